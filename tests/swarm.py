@@ -31,6 +31,8 @@ from simulator.network import Island, Link
 from simulator.world import Conditions, World
 
 TOKENS_PER_STEP = 100
+FIRST_WITH_GUESTS = 1_000_000
+"""Lower seeds have no guests, so that those in `test_swarm.py` still show what they once found."""
 LEASE_COMES_S = 10.0
 """A learner that has just joined gets its first lease within this time."""
 
@@ -81,6 +83,9 @@ def _draw_world(dice: random.Random, seed: int) -> World:
         run = replace(run, lease_items=0)
     names = [f"island-{number}" for number in range(settings.M)]
     islands = [_draw_island(dice, name) for name in names]
+    guests = random.Random(f"guests {seed}")
+    share = guests.choice([0.0, 0.5, 1.0]) if seed >= FIRST_WITH_GUESTS else 0.0
+    islands = [replace(each, is_guest=guests.random() < share) for each in islands]
     conditions = Conditions(seed=seed, merge_s=dice.choice([0.01, 0.3]))
     world = World(settings, run, islands, conditions)
     lies = random.Random(f"lies {seed}")  # its own seed, so that the rest of the run stays the same
@@ -297,7 +302,8 @@ def _expect_data(world: World) -> None:
 
 
 def _without_lease(world: World) -> list[str]:
-    nodes = world.learners.values()
+    # A fast guest may have had its share.
+    nodes = [node for node in world.learners.values() if not node.island.is_guest]
     return [n.name for n in nodes if n.core.state.phase == TRAINING and not n.leases.held]
 
 
@@ -305,7 +311,7 @@ def main() -> int:
     """Simulate the runs, and print a summary."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="number of runs")
-    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--first", type=int, default=FIRST_WITH_GUESTS, help="the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="number of processes")
     parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
     arguments = parser.parse_args()

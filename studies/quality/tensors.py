@@ -246,6 +246,7 @@ class TensorPayload(Payload):
                 contributions[name_of(part.cut)],
                 part.weight,
                 part.scale,
+                is_guest=part.is_guest,
             )
             for part in order.parts
         ]

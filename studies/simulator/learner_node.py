@@ -254,6 +254,8 @@ class LearnerNode:
             self._connect()
             return
         self.connection = self.world.new_connection()
+        if self.island.is_guest:
+            self.world.syncer.tell(ev.Invited(self.name, is_guest=True))
         self.tell(ev.LinkUp())
 
     def disconnect(self, why: str, told: bool) -> None:

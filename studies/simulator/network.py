@@ -47,3 +47,4 @@ class Island:
     step_jitter: float = 0.05
     link: Link = Link()
     joins_at_s: float = 0.0
+    is_guest: bool = False

@@ -16,13 +16,13 @@ from atoll.core.contributions import ADMISSIBLE
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.reasons import Reason
 from simulator import syncer_node
-from swarm import run_seed
+from swarm import FIRST_WITH_GUESTS, run_seed
 
 FAILED_ONCE = (
     *(5, 9, 20, 57, 61, 62, 64, 80, 88, 94, 103, 140, 142, 144, 146, 152, 157, 158, 164, 210),
     *(252, 264, 1013, 6294, 8551),
 )
-OTHERS = tuple(range(2000, 2020))
+OTHERS = (*range(2000, 2010), *range(FIRST_WITH_GUESTS, FIRST_WITH_GUESTS + 15))
 
 
 @pytest.mark.parametrize("seed", FAILED_ONCE)

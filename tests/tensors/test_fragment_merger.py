@@ -141,6 +141,17 @@ def test_merged_buffer_stays_between_the_values_of_the_learners(
     assert found == sorted(found, reverse=True) and 0.015 <= found[-1] < 0.016
 
 
+@pytest.mark.parametrize("lie", [1e30, -1e3])
+def test_guest_cannot_ruin_a_buffer(fragment_of: MakeFragment, lie: float) -> None:
+    merger = merger_of(fragment_of(("vector", 9), ("vector", 1), buffers=(1,)))
+    both = [
+        Contribution(name, "fp32", torch.tensor([0.0] * 9 + [variance]), 1.0, is_guest=name == "x")
+        for name, variance in (("a", 0.5), ("x", lie))
+    ]
+    state = merger.merge(merger.initial(torch.ones(10)), both).state
+    assert 0.5 <= state.published.values[-1] <= 1.0
+
+
 def test_codecs_may_be_mixed(fragment: Fragment) -> None:
     merger = merger_of(fragment)
     mixed = [contribution(f"l{i}", fragment, codec, 1) for i, codec in enumerate(CODECS)]

@@ -118,3 +118,13 @@ def test_learner_that_claims_many_tokens_needs_matching_work() -> None:
 def test_with_two_learners_neither_is_left_out() -> None:
     made = given_by(a=work(1), b=-work(2))
     assert judged(made) == (made, ())
+
+
+@pytest.mark.parametrize(("num_honest", "strength"), [(7, 8.0), (1, 8.0), (1, 500.0)])
+def test_guest_that_agrees_on_purpose_is_limited(num_honest: int, strength: float) -> None:
+    """It also claims many rounds, which would excuse any strength."""
+    *others, liar = given_by(**honest(num_honest), liar=work(99, strength, agreement=0.8))
+    liar = replace(liar, rounds=1000.0)
+    assert judged([*others, liar])[0][-1].scale == 1.0
+    *kept, guest = judged([*others, replace(liar, is_guest=True)])[0]
+    assert kept == others and guest.scale * strength < 2.2

@@ -32,7 +32,7 @@ _SCHEME = "Bearer "
 _SECRET = re.compile(r"^[A-Za-z0-9_-]{43}\Z")
 _NAME = re.compile(r"^[A-Za-z0-9_*-]{1,64}\Z")
 _PASS = re.compile(
-    r"^([A-Za-z0-9_*-]{1,64})\.(observer|learner|operator)\.([0-9]{1,15})\.([0-9]{1,12})"
+    r"^([A-Za-z0-9_*-]{1,64})\.(observer|learner|trusted|operator)\.([0-9]{1,15})\.([0-9]{1,12})"
     r"\.([0-9]{1,12})\.([0-9]{1,6})(\.looks)?\.([0-9a-f]{64})\Z"
 )
 
@@ -44,7 +44,9 @@ class Role(IntEnum):
     """Watch the run, and download its model."""
     LEARNER = 2
     """Train."""
-    OPERATOR = 3
+    TRUSTED = 3
+    """Train, without the limits for guests."""
+    OPERATOR = 4
     """End the run, retire sites, and revoke passes."""
 
 
@@ -107,6 +109,11 @@ class Pass:
     def allows(self, role: Role) -> bool:
         """Whether it allows what this role may do."""
         return role <= (Role.OBSERVER if self.looks else self.role)
+
+    @property
+    def is_guest(self) -> bool:
+        """Whether the limits for guests apply. With a pass for any name they would be useless."""
+        return self.name != ANYBODY and self.role < Role.TRUSTED
 
     def looking(self) -> Pass:
         """A pass that only allows watching, and can be given to others."""

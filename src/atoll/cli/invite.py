@@ -26,6 +26,7 @@ class RoleName(StrEnum):
     """The values of `--role`."""
 
     LEARNER = "learner"
+    TRUSTED = "trusted"
     OBSERVER = "observer"
     OPERATOR = "operator"
 
@@ -34,12 +35,16 @@ def invite(
     run: OwnFolder,
     name: Annotated[str, typer.Argument(help="The learner's name, or a pattern such as 'gpu-*'.")],
     role: Annotated[
-        RoleName, typer.Option(help="An observer can only look; an operator can end the run.")
+        RoleName,
+        typer.Option(
+            help="trusted: a learner without limits. observer: can only watch. operator: can "
+            "also end the run."
+        ),
     ] = RoleName.LEARNER,
     days: Annotated[float, typer.Option(help="Days until it expires; 0: never.")] = 0,
     step_tokens: Annotated[
         int,
-        typer.Option(metavar="N", help="Limit for tokens per step; 0: what is usual in the run."),
+        typer.Option(metavar="N", help="Tokens per step that it may claim; 0: like the others."),
     ] = 0,
     learners: Annotated[
         int,
@@ -53,8 +58,8 @@ def invite(
     """Write an invite for a single learner.
 
     `run.invite` lets anyone join under any name. Use this for sites that you don't fully trust.
-    Limit the tokens per step, because learners with more tokens have more influence on the model.
-    `atoll revoke` cancels an invite.
+    Such a learner is a guest: it counts no more than your best trusted learner, however fast it
+    claims to be. `atoll revoke` cancels an invite.
     """
     folder = RunFolder(run)
     expires = int(time.time() + days * DAY_S) if days else 0

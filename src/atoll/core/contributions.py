@@ -25,6 +25,7 @@ steps is scaled by H / steps. With `receipt = "keep"` the learner keeps the rest
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from atoll.core.arithmetic import median
@@ -181,7 +182,7 @@ def covered(parts: list[Contribution], weight_to_come: float) -> tuple[Contribut
     for part in parts:
         inside += part.weight
     share = inside / (inside + weight_to_come)
-    return tuple(Contribution(part.cut, part.weight, part.scale * share) for part in parts)
+    return tuple(replace(part, scale=part.scale * share) for part in parts)
 
 
 def scale_of(cut: Cut, version: int, settings: ProtocolSettings) -> float:

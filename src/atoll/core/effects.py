@@ -51,6 +51,7 @@ class Contribution:
     cut: Cut
     weight: float
     scale: float
+    is_guest: bool = False
 
 
 @dataclass(frozen=True, slots=True)

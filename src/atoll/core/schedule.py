@@ -132,6 +132,14 @@ class Schedule:
         self._count(track, 1)
         return True
 
+    def due_for(self, index: int) -> list[str]:
+        """The live learners that would call this fragment now."""
+        return [
+            name
+            for name, track in self.tracks.items()
+            if track.counts and track.step >= max(track.thresholds[index], track.apart_at)
+        ]
+
     def pick(self, quorum: int, blocked: list[bool]) -> int:
         """The index of the most overdue fragment that may be called now; -1 for none."""
         if self.num_apart < quorum:

@@ -6,6 +6,7 @@ from typing import Any
 
 from atoll.core.causes import enumerated
 from atoll.core.events import NEVER
+from atoll.core.guests import believed
 from atoll.core.quorum import Round
 from atoll.core.reasons import ENDED
 from atoll.core.roster import AWAY, BUSY, LIVE
@@ -28,7 +29,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "phase": state.phase,
         "why": state.why,
         "waiting": waiting,
-        "remark": pause or too_few,
+        "remark": pause or _limited_guests(state) or too_few,
         "registered": len(roster.everybody()),
         "live": roster.count(LIVE),
         "busy": roster.count(BUSY),
@@ -43,6 +44,22 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "repeated_streams": book.stream_repeats,
         "data_pass": book.turn,
     }
+
+
+def _limited_guests(state: SyncerState) -> str:
+    """Guests that claim at least half as much again as counts. They may well be honest."""
+    claimed = state.roster.members
+    names = [
+        name
+        for name, each in sorted(believed(claimed, state.guests).items())
+        if claimed[name].tokens * each.pace_s > 1.5 * each.tokens * claimed[name].pace_s
+    ]
+    if not names:
+        return ""
+    return (
+        f"guests that report more work than the others: {enumerated(names)}. The extra work "
+        "doesn't count. If you trust them, invite them with `--role trusted`"
+    )
 
 
 def _pause(state: SyncerState, settings: ProtocolSettings) -> str:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
+from atoll.core.roster import LEFT
 from atoll.core.syncer import SyncerCore
 from atoll.core.syncer_state import SyncerState
 from atoll.syncer.settings import SyncerSettings
@@ -50,6 +51,11 @@ class OpenRun:
     def state(self) -> SyncerState:
         """The core's state, only for reading."""
         return self.core.state
+
+    def names_in_use(self) -> list[str]:
+        """Learners that take part, or have just left and still have work waiting for a merge."""
+        since_s, members = self.clock() - self.core.run.lease_s, self.state.roster.members
+        return [name for name, m in members.items() if m.state != LEFT or m.since_s > since_s]
 
     def tell(self, event: ev.SyncerEvent) -> list[fx.Effect]:
         """Handle an event, and carry out its effects. Returns them."""

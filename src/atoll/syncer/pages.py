@@ -19,7 +19,7 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
 from atoll import dashboard
-from atoll.access.passes import ANYBODY, Role
+from atoll.access.passes import ANYBODY
 from atoll.blobs.errors import StoreError
 from atoll.core.causes import ANOTHER_MODEL
 from atoll.core.reasons import Reason
@@ -191,8 +191,8 @@ class Pages:
     async def evaluation(self, request: web.Request) -> web.Response:
         """Somebody measured the loss of the merged model: show it on the run's page."""
         loss, pass_ = _number(request, "loss"), request[PASS]
-        if pass_.name != ANYBODY and not pass_.allows(Role.OPERATOR):
-            text = "an invite for one site can't report a held-out loss: use run.invite"
+        if pass_.is_guest:
+            text = "a guest can't report a held-out loss: use run.invite"
             raise RefusedError(403, "role", text)
         best = self._history.best_held_out()
         self._history.held_out = loss

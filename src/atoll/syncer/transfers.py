@@ -141,7 +141,7 @@ class Transfers:
                 check_commit(body, upload, parcel)
                 if cut is not None:
                     await self._check_tokens(cut, request[PASS])
-                await self._work(self._take, parcel, body, upload, cut)
+                await self._work(self._take, parcel, body, upload, cut, request[PASS])
         return web.Response(status=202)
 
     async def _check_tokens(self, cut: Cut, pass_: Pass) -> None:
@@ -154,7 +154,9 @@ class Transfers:
             await self._control.answer(self._driver.blame, cut.id.learner, Reason(MISCOUNTED, text))
             raise RefusedError(422, MISCOUNTED, text)
 
-    def _take(self, parcel: Parcel, body: CommitBody, upload: Upload, cut: Cut | None) -> None:
+    def _take(
+        self, parcel: Parcel, body: CommitBody, upload: Upload, cut: Cut | None, pass_: Pass
+    ) -> None:
         """On a worker: check the bytes, then pass the cut to the core, or save version 0."""
         memory = self._context.memory
         with memory.pinned(parcel):
@@ -173,7 +175,7 @@ class Transfers:
             finite = is_finite(upload.codec, parcel.body, whole.numel, whole.num_exact)
             defect = "" if finite else "non_finite"
             memory.seal(parcel)
-            self._control.ask(self._driver.arrived, cut, defect).result()
+            self._control.ask(self._driver.arrived, cut, defect, pass_).result()
 
     def _store_initial(self, parcel: Parcel, fragment: int) -> None:
         """Write version 0 of a fragment to disk. The first complete one wins. If its learner dies

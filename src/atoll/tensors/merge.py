@@ -183,8 +183,13 @@ def _mean(fragment: Fragment, theta: Tensor, contributions: Sequence[Contributio
         mean[start:stop] = summed
     if num_exact:
         summed = torch.zeros(num_exact)
-        for each, (_, exact) in zip(contributions, bodies, strict=True):
-            moved = decode(*exact).sub_(theta[-num_exact:])
+        changes = [decode(*exact).sub_(theta[-num_exact:]) for _, exact in bodies]
+        # Buffers may change by any factor, so `trust.py` can't judge them, and one variance of 1e30
+        # ruins a model. So guests only vote for the median. "No change" breaks a tie.
+        tie = [torch.zeros(num_exact)] * (1 - len(changes) % 2)
+        voted = torch.stack(changes + tie).median(0).values
+        for each, change in zip(contributions, changes, strict=True):
+            moved = voted if each.is_guest else change
             summed.add_(moved, alpha=each.weight / total * each.scale)
         # Round towards zero. Otherwise a variance close to zero could become negative.
         mean[-num_exact:] = (summed.view(torch.int32) & ~0xFFFF).view(torch.float32)

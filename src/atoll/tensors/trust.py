@@ -17,6 +17,10 @@ in similar directions. So there are seven rules:
 * A learner that claims many more tokens than others has to agree with them at least half as well as
   they do, because more tokens mean less chance. Otherwise its work weighs the same as theirs.
 
+That is enough against accidents. But a liar can agree with the others on purpose, and add something
+of its own. So agreeing earns a guest (`core/guests.py`) at most twice the strength of a trusted
+learner, or of the majority. This limit also holds with only two learners.
+
 So a learner that sends nonsense, or lies, only changes the model by about its share.
 """
 
@@ -30,6 +34,7 @@ from statistics import median_high, median_low
 import torch
 from torch import Tensor
 
+from atoll.core.guests import most
 from atoll.tensors.codecs import Payload, chunk_bounds, decode_range, sections, split, strength
 from atoll.tensors.pieces import Fragment
 from atoll.tensors.settings import Codec, OuterSettings
@@ -45,6 +50,8 @@ AGAINST = 0.75
 The highest value of an honest learner was 0.63, once."""
 ROOM = 20.0
 """Work that agrees completely with the others may be so much stronger."""
+GUEST_ROOM = 2.0
+"""The same for a guest. It needs some room, because late work has the steps of two rounds."""
 BOLD = 4
 """Work with more than so many times the usual weight has to agree with the others."""
 NOISE = 0.1
@@ -67,6 +74,7 @@ class Contribution:
     scale: float = 1.0
     rounds: float = 1.0
     """How many rounds of steps are in it."""
+    is_guest: bool = False
 
     @property
     def learner(self) -> str:
@@ -121,16 +129,18 @@ def believed(
     usual_weight = median_low([each.weight for each in kept])
     sizes = [(each, _strength(fragment, each)) for each in kept]
     counted = {each.learner: size for each, size in sizes}
-    least = IDLE * median_high(counted.values())  # of two, the stronger one
+    backed = most(counted, {each.learner for each in kept if each.is_guest})
+    least = IDLE * min(backed, median_high(counted.values()))  # of two, the stronger one
     strays += tuple(e.name for e, size in sizes if size < least and e.weight > BOLD * usual_weight)
     sizes = [(each, size) for each, size in sizes if not size < least]  # NaN is refused later
     kept, strengths = [each for each, _ in sizes], [size for _, size in sizes]
     usual = median_low(strengths)
-    if len(kept) < FEWEST or not (usual or typical):
+    if not (usual or typical):
         lately.keep(fragment, usual, counted)
         return kept, strays
     found: list[Contribution] = []
-    agreements = _agreements(fragment, kept, strengths, usual)
+    can_compare = len(kept) >= FEWEST
+    agreements = _agreements(fragment, kept, strengths, usual) if can_compare else [0.0] * len(kept)
     usual_agreement = median_low(agreements)
     do_agree = usual_agreement > NOISE
     for each, size, agreement in zip(kept, strengths, agreements, strict=True):
@@ -143,7 +153,8 @@ def believed(
             each = replace(each, weight=usual_weight)
         # The other three rules: how strong it may be.
         room = max(usual, typical) ** 2 + lately.spared(each.learner, fragment)
-        limit = max(room**0.5, usual * (1 + ROOM * max(0.0, agreement)))
+        earned = usual * (1 + ROOM * max(0.0, agreement)) if can_compare else size
+        limit = max(room**0.5, min(earned, GUEST_ROOM * backed) if each.is_guest else earned)
         counted[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
     lately.keep(fragment, usual, counted)

@@ -1,0 +1,136 @@
+"""No guest gets more than its share, or stops the merges of others, whatever it claims.
+
+Each lie is also told by a trusted learner. That shows that it would work without the limits.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.guests import are_backed, most
+from atoll.core.settings import ProtocolSettings, RunSettings
+from simulator import learner_node
+from simulator.network import Island, Link
+from simulator.world import World
+
+LINK = Link(bulk_s=0.2)
+X = Island("x", link=LINK, joins_at_s=20.0, is_guest=True)
+FAST = replace(X, step_s=0.05, link=Link(delay_s=0.001))
+
+
+class Run:
+    """Honest learners and x. `influence` adds up each learner's share of every merge."""
+
+    def __init__(self, x: Island, others: str = "abc", are_guests: bool = False, **run: int):
+        islands = [Island(name, link=LINK, is_guest=are_guests) for name in others]
+        settings = ProtocolSettings(M=len(others) + 1, P=4)
+        self.world = World(settings, RunSettings("run", "layout", 10**12, **run), [*islands, x])
+        self.x, self.state = self.world.learners["x"], self.world.syncer.core.state
+        self.influence = Counter[str]()
+        self.world.recorders.append(self._record)
+
+    def _record(self, party: str, now_s: float, event: object, effects: list[fx.Effect]) -> None:
+        for merge in (each for each in effects if isinstance(each, fx.Merge)):
+            whole = sum(part.weight for part in merge.parts)
+            for part in merge.parts:
+                self.influence[part.cut.id.learner] += part.weight / whole * part.scale
+
+    def merged_of(self, name: str) -> float:
+        """The share of its settled work that was merged."""
+        ledgers = [each.ledger for each in self.world.learners[name].core.state.holdings]
+        return sum(each.merged for each in ledgers) / max(1, sum(each.origin for each in ledgers))
+
+
+def claims_speed(run: Run) -> None:
+    run.x.island = replace(FAST, is_guest=run.x.island.is_guest)
+
+
+def claims_tokens(run: Run) -> None:
+    run.x.boast = 50
+
+
+def claims_both(run: Run) -> None:
+    claims_speed(run)
+    claims_tokens(run)
+
+
+def leaves_and_joins(run: Run) -> None:
+    claims_both(run)
+    for second in range(22, 300, 2):
+        run.world.clock.at(second, run.x.leave)
+        run.world.clock.at(second + 1.5, run.x.revive)
+
+
+@pytest.mark.parametrize("lie", [claims_speed, claims_tokens, claims_both, leaves_and_joins])
+@pytest.mark.parametrize(("others", "are_guests"), [("abc", False), ("a", False), ("ab", True)])
+def test_lying_guest_gets_only_its_share(
+    lie: Callable[[Run], None], others: str, are_guests: bool
+) -> None:
+    fair, guest = Run(X, others, are_guests), Run(X, others, are_guests)
+    trusted = Run(replace(X, is_guest=False), others, are_guests)
+    lie(guest)
+    lie(trusted)
+    trusted.world.run_for(100.0)
+    assert trusted.influence["x"] > 2 * trusted.influence["a"]
+    fair.world.run_for(300.0)
+    guest.world.run_for(300.0)
+    assert guest.influence["x"] < 1.4 * guest.influence["a"]
+    assert guest.merged_of("a") > 0.98 * fair.merged_of("a")
+    assert guest.state.spent < 1.15 * fair.state.spent
+
+
+def test_equal_guests_lose_nothing() -> None:
+    trusted, guests = Run(replace(X, is_guest=False)), Run(X, are_guests=True)
+    for run in (trusted, guests):
+        run.world.run_for(600.0)
+    assert guests.state.spent == pytest.approx(trusted.state.spent, rel=0.02)
+    assert not guests.world.syncer.core.status()["remark"]
+
+
+def test_guest_with_eight_gpus_counts_in_full_if_its_invite_says_so() -> None:
+    run = Run(X)
+    run.x.boast = 8
+    run.world.run_for(100.0)
+    assert "than the others: x" in run.world.syncer.core.status()["remark"]
+    run.world.syncer.tell(ev.Invited("x", is_guest=True, step_tokens=800))
+    run.influence.clear()
+    run.world.run_for(200.0)
+    assert run.influence["x"] / run.influence["a"] == pytest.approx(8 * 8, rel=0.1)
+    assert not run.world.syncer.core.status()["remark"]
+
+
+def test_guest_goes_on_at_the_usual_pace_while_the_trusted_learner_hangs() -> None:
+    run = Run(FAST, "a")
+    run.world.run_for(60.0)
+    before = run.state.fragments[0].version
+    run.world.learners["a"].stall(250.0)
+    run.world.run_for(250.0)
+    assert 9 <= run.state.fragments[0].version - before <= 11
+
+
+def test_guest_with_tiny_steps_does_not_make_others_look_like_liars() -> None:
+    run = Run(X, "a")
+    run.world.learners["a"].boast = 100
+    run.world.run_for(200.0)
+    assert "miscounted" not in run.state.tally.dropped
+
+
+@pytest.mark.parametrize("is_guest", [True, False])
+def test_guest_cannot_use_up_the_shared_data(is_guest: bool) -> None:
+    run = Run(replace(FAST, is_guest=is_guest), dataset_items=10**6, lease_items=40)
+    run.world.run_for(200.0)
+    one_share = 200 * learner_node.ITEMS_PER_STEP
+    assert (run.state.leases.next_index < 6 * one_share) == is_guest
+
+
+def test_trusted_learners_win_a_tie() -> None:
+    assert not are_backed("x", "ax", guests="x") and are_backed("a", "axy", guests="xy")
+    assert are_backed("x", "xy", guests="xy") and not are_backed("x", "xyz", guests="xyz")
+    assert most({"a": 2, "b": 1, "c": 1, "x": 50}, guests="bcx") == 2
+    assert most({"a": 3, "b": 2, "c": 1, "x": 50}, guests="abcx") == 3
