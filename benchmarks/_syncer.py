@@ -18,8 +18,8 @@ from types import TracebackType
 from typing import Any, Self
 
 from atoll.access.addresses import Address
-from atoll.access.invite import invite_to
-from atoll.access.passes import new_secret
+from atoll.access.invite import Invite, invite_to
+from atoll.access.passes import Role, new_secret
 from atoll.access.private import write_private
 from atoll.access.tls import make_certificate, write_credentials
 from atoll.chaos.links import Links
@@ -111,6 +111,9 @@ class ScriptedSyncer:
         assert self._link is not None and self._mbit_s is not None
         shape = Shape(mbit_s=self._mbit_s, cut=word == "cut")
         self._link.shape([0], shape, shape)
+
+    def invite_for(self, name: str, role: Role) -> Invite:
+        return self.invite.with_pass(self._secret, name, role)
 
     def status(self) -> dict[str, Any]:
         connection = BulkConnection(endpoint_of(self.invite), RateLimit())

@@ -1,56 +1,121 @@
-"""How much a run suffers if strangers flood the syncer's port with connections.
+"""What a hostile guest and a flood of strangers cost an honest run, both at once.
 
-    python benchmarks/flood.py                # 200 connections a second, two minutes python
-    benchmarks/flood.py --guests 50    # or guests with an invite, who ask for metrics all the time
+    python benchmarks/flood.py              # quiet and attacked runs in turn, 15 minutes
+    python benchmarks/flood.py --trusted    # the same attack without the limits for guests
 
-Three learners train over TLS on the loopback interface. The strangers are in another process. They
-do the TLS handshake, and then send nothing. Quiet and flooded periods alternate in the same run. It
-prints how much work is merged, how long a status request takes, and the syncer's CPU time.
+Seven learners train a small decoder over TLS, each in its own process. In every second run
+
+* a guest claims 20 times their speed and 50 times their tokens, and pushes the model in a direction
+  of its own;
+* another guest asks for metrics over 100 connections, and sends pings as fast as it can;
+* strangers open 200 TLS connections a second, and send nothing.
+
+It prints how much of the honest work is merged, the held-out loss, and how long a ping takes on a
+control connection.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import logging
 import multiprocessing
 import selectors
 import socket
 import ssl
 import threading
 import time
-from contextlib import suppress
-from statistics import median, quantiles
+from contextlib import AbstractContextManager, suppress
+from statistics import fmean, median, quantiles
 
 import torch
-from _common import machine
+from _common import instructions, machine
 from _syncer import ScriptedSyncer
-from torch import nn
 from websockets.exceptions import WebSocketException
-from websockets.sync.client import connect
+from websockets.sync.client import ClientConnection, connect
 
 import atoll
 from atoll.access.invite import Invite
+from atoll.access.passes import Role
 from atoll.core.messages import Standing
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
 from atoll.links.errors import LinkError
-from atoll.tensors import Layout
+from atoll.train.data import load_batch, load_sources
+from atoll.train.model import build_model
+from atoll.train.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
+from atoll.train.step import build_optimizer, evaluate, set_learning_rate, train_step
 from atoll.wire.frames import encode
 from atoll.wire.protocol import CONTROL
 
-NUM_LEARNERS = 3
-NUM_FRAGMENTS = 4
-STEP_S = 0.2
+MODEL = ModelSettings.preset("tiny", context=64)
+BATCH, STEP_S, RATE = 4, 0.3, 3e-3
+TOKENS = BATCH * MODEL.context
 
 
-def make_model() -> nn.Module:
-    return nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 64))
+def train(invite: Invite, seed: int, site: int, num_steps: int) -> tuple[float, float]:
+    """An honest learner. Returns the share of its work that was merged, and the final loss."""
+    logging.disable()
+    torch.set_num_threads(1)
+    model, data = build_model(MODEL, seed), load_sources(DataSettings(), MODEL.context)
+    optimizer = build_optimizer(model, OptimizerSettings())
+    dice = torch.Generator().manual_seed(100 * seed + site)
+    with atoll.join(model, optimizer, invite=invite, name=f"site-{site}") as learner:
+        began_s = time.monotonic()
+        for step in range(1, num_steps + 1):
+            set_learning_rate(optimizer, RATE * min(step / 20, 1 - step / num_steps))
+            windows = torch.randint(len(data.train), (BATCH,), generator=dice).tolist()
+            train_step(model, optimizer, load_batch(data.train, windows), StepSettings())
+            learner.step(tokens=TOKENS)
+            time.sleep(max(0.0, began_s + step * STEP_S - time.monotonic()))
+        driver = learner._processes.driver  # noqa: SLF001  # only its ledgers have this figure
+        assert driver is not None
+        merged = fmean(each.ledger.merged for each in driver.core.state.holdings)
+        with learner.merged():
+            loss = evaluate(model, data.held_out, 16, 16, StepSettings())
+    return merged / (num_steps * TOKENS), loss
 
 
-def train(invite: Invite, name: str, stop: threading.Event) -> None:
-    with atoll.join(make_model(), invite=invite, name=name) as learner:
-        while not stop.is_set() and learner.step(tokens=100):
-            time.sleep(STEP_S)
+@torch.no_grad()
+def lie(invite: Invite, strength: float) -> None:
+    """Claim much, and always push the same way."""
+    logging.disable()
+    torch.set_num_threads(1)
+    model = build_model(MODEL, 0)
+    pushes = [strength * RATE / 20 * torch.randn_like(each) for each in model.parameters()]
+    with atoll.join(model, invite=invite, name="liar") as learner:
+        while learner.step(tokens=50 * TOKENS):
+            for each, push in zip(model.parameters(), pushes, strict=True):
+                each.add_(push)
+            time.sleep(STEP_S / 20)
+
+
+def control(invite: Invite) -> AbstractContextManager[ClientConnection]:
+    endpoint = endpoint_of(invite)
+    url = f"wss://{endpoint.addresses[0]}{endpoint.path(CONTROL)}"
+    return connect(url, ssl=endpoint.tls, additional_headers=endpoint.headers(), proxy=None)
+
+
+def pester(invite: Invite) -> None:
+    """Ask for metrics, which are expensive for the syncer, and send pings."""
+    logging.disable()
+
+    def ask() -> None:
+        connection = BulkConnection(endpoint_of(invite.looking()), RateLimit())
+        while True:
+            try:
+                connection.ask(Request("GET", "/metrics"))
+            except LinkError:
+                time.sleep(0.5)  # or this process takes the cores that the learners need
+
+    for _ in range(100):
+        threading.Thread(target=ask, daemon=True).start()
+    empty_pings = 1000 * b"\x89\x80\0\0\0\0"
+    while True:
+        with suppress(OSError, WebSocketException), control(invite) as connection:
+            while True:
+                connection.socket.sendall(empty_pings)
+        time.sleep(0.5)
 
 
 def strangers(port: int, each_s: float, num_hosts: int) -> None:
@@ -82,90 +147,59 @@ def strangers(port: int, each_s: float, num_hosts: int) -> None:
                     connection.close()
 
 
-def guests(invite: Invite, num: int) -> None:
-    """Request metrics, which are expensive for the syncer, over `num` connections.
-
-    One more connection is a learner that never trains, and sends its state as often as it can.
-    """
-
-    def ask() -> None:
-        connection = BulkConnection(endpoint_of(invite.looking()), RateLimit())
-        while True:
-            with suppress(LinkError):
-                connection.ask(Request("GET", "/metrics"))
-
-    for _ in range(num):
-        threading.Thread(target=ask).start()
-    endpoint, layout = endpoint_of(invite), Layout.from_module(make_model(), NUM_FRAGMENTS)
-    url = f"wss://{endpoint.addresses[0]}{endpoint.path(CONTROL)}"
-    while True:
-        with (
-            suppress(OSError, WebSocketException),
-            connect(url, ssl=endpoint.tls, additional_headers=endpoint.headers()) as control,
-        ):
-            for number in itertools.count(1):
-                control.send(encode(Standing("guest", "it", layout.fingerprint(), number)))
+def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> str:
+    """A row of the table."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["atoll.run.preloaded"])
+    settings = {"protocol": {"M": options.learners + 1}, "uplink": "int4"}
+    role = Role.TRUSTED if options.trusted else Role.LEARNER
+    with ScriptedSyncer(settings, tls=True) as syncer, context.Pool(options.learners) as pool:
+        sites = [(syncer.invite, seed, site, options.steps) for site in range(options.learners)]
+        results = pool.starmap_async(train, sites, chunksize=1)
+        while not results.ready() and not syncer.status().get("trained"):
+            time.sleep(0.2)
+        port = syncer.invite.addresses[0].port
+        attackers = [
+            context.Process(target=lie, args=(syncer.invite_for("liar", role), options.strength)),
+            context.Process(target=pester, args=(syncer.invite_for("pest", role),)),
+            context.Process(target=strangers, args=(port, 1 / options.rate, 50)),
+        ] * is_attacked
+        pings_s, began_s, cpu_s = list[float](), time.monotonic(), syncer.cpu_s()
+        with control(syncer.invite) as connection:
+            # Without a first message, the syncer would close the connection.
+            connection.send(encode(Standing("probe", "probe", "no layout", 1)))
+            for each in attackers:
+                each.daemon = True
+                each.start()
+            while not results.ready():
+                sent_s = time.perf_counter()
+                connection.ping().wait()
+                pings_s.append(time.perf_counter() - sent_s)
+                time.sleep(0.05)
+        load = (syncer.cpu_s() - cpu_s) / (time.monotonic() - began_s)
+        for each in attackers:
+            assert each.is_alive(), "an attacker has crashed"
+            each.kill()
+            each.join()
+        merged, losses = zip(*results.get(), strict=True)
+    pings = f"{1e3 * median(pings_s):.1f} / {1e3 * quantiles(pings_s, n=100)[98]:.0f} ms"
+    run = "attacked" if is_attacked else "quiet"
+    return f"| {seed} | {run} | {fmean(merged):.1%} | {median(losses):.3f} | {pings} | {load:.0%} |"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--rate", type=float, default=200.0, help="connections per second")
-    parser.add_argument("--seconds", type=float, default=30.0, help="length of each period")
-    parser.add_argument("--turns", type=int, default=2)
-    parser.add_argument(
-        "--hosts", type=int, default=50, help="number of addresses that strangers connect from"
-    )
-    parser.add_argument(
-        "--guests", type=int, default=0, help="number of guests, instead of strangers"
-    )
+    parser.add_argument("--rate", type=float, default=200.0, help="strangers per second")
+    parser.add_argument("--learners", type=int, default=7, help="number of honest ones")
+    parser.add_argument("--steps", type=int, default=400)
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--strength", type=float, default=0.5, help="of the liar's push")
+    parser.add_argument("--trusted", action="store_true", help="the attackers are trusted")
     options = parser.parse_args()
-    print(machine())
-    torch.set_num_threads(1)
-    context = multiprocessing.get_context("spawn")
-    protocol = {"M": NUM_LEARNERS, "P": NUM_FRAGMENTS, "H": 12, "first_H": 12}
-    with ScriptedSyncer({"protocol": protocol}, tls=True) as syncer:
-        port, stop = syncer.invite.addresses[0].port, threading.Event()
-        learners = [
-            threading.Thread(target=train, args=(syncer.invite, f"site-{n}", stop), daemon=True)
-            for n in range(NUM_LEARNERS)
-        ]
-        for learner in learners:
-            learner.start()
-        while syncer.status().get("phase") != "training":
-            time.sleep(0.2)
-        time.sleep(10.0)
-        for turn in range(2 * options.turns):
-            if options.guests:
-                asking = (syncer.invite, options.guests)
-                flood = context.Process(target=guests, args=asking, daemon=True)
-            else:
-                coming = (port, 1 / options.rate, options.hosts)
-                flood = context.Process(target=strangers, args=coming, daemon=True)
-            if turn % 2:
-                flood.start()
-                time.sleep(2.0)
-            before, cpu_s, times = syncer.status(), syncer.cpu_s(), list[float]()
-            until_s = time.monotonic() + options.seconds
-            while time.monotonic() < until_s:
-                began_s = time.perf_counter()
-                syncer.status()  # waits for the event loop of the core
-                times.append(time.perf_counter() - began_s)
-                time.sleep(0.05)
-            after, cpu_s = syncer.status(), syncer.cpu_s() - cpu_s
-            if turn % 2:
-                flood.kill()
-                flood.join()
-            merged, trained = (after[name] - before[name] for name in ("merged", "trained"))
-            p99_s = quantiles(times, n=100)[98]
-            print(
-                f"{'flooded' if turn % 2 else 'quiet  '}  {merged / trained:5.1%} merged   "
-                f"status in {1e3 * median(times):5.1f} ms, p99 {1e3 * p99_s:5.1f}   "
-                f"syncer {cpu_s / options.seconds:4.0%} of a core",
-                flush=True,
-            )
-        stop.set()
-        for learner in learners:
-            learner.join()
+    print(machine(), instructions())
+    print("| seed | run | merged | loss | ping, median / 99 % | syncer's share of a core |")
+    for seed, is_attacked in itertools.product(range(options.seeds), (False, True)):
+        print(one_run(options, seed, is_attacked), flush=True)
 
 
 if __name__ == "__main__":

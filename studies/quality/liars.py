@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from typing import Any
 from unittest import mock
 
 import torch
@@ -20,6 +21,7 @@ from torch import Tensor
 import training
 from atoll.train.data import load_sources
 from configuration import decoupled, half_run
+from simulator.world import World
 from tensors import TensorPayload
 from training import TrainingResult, simulate_training
 
@@ -33,10 +35,14 @@ LIES: dict[str, Callable[[Tensor], Tensor]] = {
     BOASTER: torch.zeros_like,
     "one sends the opposite": lambda work: -work,
     "one sends the opposite, 9 times as strong": lambda work: -9 * work,
-    "one sends noise, 9 times as strong": lambda work: (
-        9 * work.std() * torch.randn(work.shape, generator=torch.Generator().manual_seed(1))
-    ),
+    "one sends noise, 9 times as strong": lambda work: 9 * own_direction(work),
+    "one hides its own direction in its work": lambda work: 5 * (work + own_direction(work)),
 }
+
+
+def own_direction(work: Tensor) -> Tensor:
+    """Noise as strong as the work. It is always the same, so that it adds up."""
+    return work.std() * torch.randn(work.shape, generator=torch.Generator().manual_seed(1))
 
 
 def lying(lie: Callable[[Tensor], Tensor], claims: int = 1) -> type[TensorPayload]:
@@ -56,6 +62,15 @@ def lying(lie: Callable[[Tensor], Tensor], claims: int = 1) -> type[TensorPayloa
     return Lying
 
 
+class WorldWithGuest(World):
+    """The liar has an invite of its own."""
+
+    def __init__(self, *args: Any):
+        super().__init__(*args)
+        liar = self.learners[LIAR]
+        liar.island = replace(liar.island, is_guest=True)
+
+
 def losses(seed: int) -> Iterator[tuple[str, float]]:
     """The final loss of each run."""
     settings = half_run(seed)
@@ -73,7 +88,8 @@ def losses(seed: int) -> Iterator[tuple[str, float]]:
     yield "seven honest ones alone", last.loss
     for name, lie in LIES.items():
         claims = CLAIMS if name == BOASTER else 1
-        with mock.patch.object(training, "TensorPayload", lying(lie, claims)):
+        payload = lying(lie, claims)
+        with mock.patch.multiple(training, TensorPayload=payload, World=WorldWithGuest):
             *_, last = simulate_training(settings, sources)
         assert isinstance(last, TrainingResult)
         yield name, last.loss

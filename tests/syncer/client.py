@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -56,6 +57,7 @@ SECRET = Secret("s" * 43)
 RUN = "syncer-test"
 
 
+@cache  # each new pass would have its own allowance
 def authorization(role: Role = Role.LEARNER, name: str = "*", tokens: int = 0) -> str:
     return issue(SECRET, name, role, tokens=tokens).authorization
 

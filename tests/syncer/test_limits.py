@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import resource
 import socket
 import time
@@ -12,9 +13,10 @@ import pytest
 import torch
 
 import words
-from atoll.access.passes import Role
+from atoll.access.passes import Role, issue
 from atoll.core.ids import CutId
 from atoll.core.reasons import Reason
+from atoll.syncer import allowance
 from atoll.syncer.driver import LONGEST_LINE, MOST_LINES
 from atoll.syncer.errors import RefusedError
 from atoll.syncer.pages import LARGE_BODIES
@@ -29,6 +31,7 @@ from atoll.wire.protocol import (
 )
 from syncer.client import (
     ROOT,
+    SECRET,
     Client,
     Http,
     Merger,
@@ -158,7 +161,6 @@ def test_announced_but_unsent_parts_leave_room_for_others(
 def test_memory_for_large_bodies_is_limited(tmp_path: Path, what: str) -> None:
     with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as s:
         port = service.address.port
-        begun(port).leave()
         before = resident_bytes()
         for _ in range(8):
             s.enter_context(announce(port, f"PUT {ROOT}/{what}", LAYOUT_BYTES, "guest"))
@@ -200,6 +202,54 @@ def test_invite_for_one_site_cannot_report_a_loss(tmp_path: Path) -> None:
             http = Http(service.address.port, name=name, role=role)
             assert http.ask("POST", f"{ROOT}/evaluation?loss=0.001").status == status
             http.close()
+
+
+def test_oldest_connection_of_a_guest_makes_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(allowance, "MOST_CONNECTIONS", 3)
+    with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as stack:
+        other, oldest, *newer = (Http(service.address.port, name=name) for name in "yxxxx")
+        for each in (other, oldest, *newer):
+            stack.callback(each.close)
+            assert each.status()
+        with pytest.raises(ConnectionError):
+            oldest.status()
+        assert all(each.status() for each in (other, *newer))
+
+
+def test_guest_that_asks_too_much_is_refused_and_others_are_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(allowance, "DEAR_S", 1.0)
+    with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as stack:
+        merger = Merger(begun(service.address.port))
+        for _ in range(30):
+            stack.enter_context(announce(service.address.port, "GET /metrics", 0, "guest"))
+        until(lambda: service.counts.refused.get("rate"), "a refusal")
+        merger.round()
+        merger.client.leave()
+
+
+def test_role_in_the_invite_decides_who_is_a_guest(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        begun(service.address.port).leave()
+        for name, role in [("x", Role.LEARNER), ("b", Role.TRUSTED)]:
+            client = Client(service.address.port, name, pass_=issue(SECRET, name, role, tokens=7))
+            client.hello()
+            client.leave()
+        assert service._running.driver.run.state.guests == {"x": 7}
+
+
+def test_guest_cannot_add_files_to_the_export_of_a_running_model(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        client, guest = begun(service.address.port), Http(service.address.port, name="x")
+        path, files = f"{ROOT}/{MODEL_FILES}", json.dumps({"texts": {"config.json": "{}"}})
+        assert guest.ask("PUT", path, files).status == 200
+        assert client.http.ask("PUT", path, files).status == 201
+        assert guest.ask("PUT", path, b"not even JSON" * 10_000).status == 200, "it isn't read"
+        guest.close()
+        client.leave()
 
 
 def resident_bytes() -> int:

@@ -147,7 +147,14 @@ def test_model_files_are_stored_once_and_need_plain_names(http: Http) -> None:
         body = json.dumps({"texts": texts}).encode()
         return http.ask("PUT", path, body, {LEARNER_HEADER: "site-c"})
 
-    for name in ("../config.json", "model.py", ".hidden.json", "weights.bin", "a/b.json"):
+    for name in (
+        "../config.json",
+        "model.py",
+        ".hidden.json",
+        "weights.bin",
+        "a/b.json",
+        "modules.json",
+    ):
         reply = bring(**{name: "{}"})
         assert (reply.status, reply.code) == (422, "malformed")
         assert name in reply.plain["sentence"]
@@ -155,7 +162,7 @@ def test_model_files_are_stored_once_and_need_plain_names(http: Http) -> None:
     assert http.ask("GET", f"{ROOT}/settings").plain["conventions"] is None
     first = {"config.json": '{"id2label": {"0": "cat"}}'}
     assert bring(**first).status == 201
-    assert bring(**{"config.json": "second"}).status == 200
+    assert bring(**{"config.json": "[2]"}).status == 200
     assert http.ask("GET", f"{ROOT}/settings").plain["conventions"] == {"label 0": "cat"}
     assert http.ask("GET", path).plain["texts"] == first
     other = bring(**{"config.json": '{"id2label": {"0": "dog"}}'})
@@ -172,6 +179,9 @@ def test_entries_with_code_are_removed_from_configurations() -> None:
     kernel = {"attn_implementation": "evil/kernel", "_experts_implementation": "evil/kernel"}
     body = json.dumps({"texts": {"config.json": json.dumps(kernel)}}).encode()
     assert json.loads(model_files_in(body).texts["config.json"]) == {}
+    hidden = r'{"auto\u005fmap": {}, "vocab_file": "/etc/passwd", "label2id": {"log_file": 0}}'
+    body = json.dumps({"texts": {"config.json": hidden}}).encode()
+    assert json.loads(model_files_in(body).texts["config.json"]) == {"label2id": {"log_file": 0}}
     with pytest.raises(WireError, match="the same name"):
         model_files_in(json.dumps({"names": {"a": "x", "b": "x"}}).encode())
 

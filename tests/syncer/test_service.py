@@ -35,7 +35,7 @@ from atoll.core import effects as fx
 from atoll.learner.run_terms import FirstContact
 from atoll.links.endpoint import endpoint_of
 from atoll.links.errors import OtherServerError
-from atoll.syncer.model_files import keep_model_files, kept_model_files
+from atoll.syncer.model_files import KeptFiles, kept_model_files
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import settings_from
@@ -302,9 +302,9 @@ def test_initial_file_waits_for_room_on_the_disk(tmp_path: Path) -> None:
 
 def test_only_one_of_several_uploads_of_model_files_is_kept(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path)
-    bodies = [json.dumps({"texts": {"config.json": "x" * n * 10**6}}).encode() for n in range(1, 5)]
+    bodies = [json.dumps({"texts": {"vocab.txt": "x" * n * 10**6}}).encode() for n in range(1, 5)]
     with ThreadPoolExecutor() as learners:
-        taken = list(learners.map(keep_model_files, [blobs] * 4, bodies))
+        taken = list(learners.map(KeptFiles(blobs).keep, bodies))
     assert taken.count(True) == 1
     assert kept_model_files(blobs) == model_files_in(bodies[taken.index(True)])
 

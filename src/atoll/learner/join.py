@@ -350,8 +350,11 @@ def _meet(ranks: Ranks | Alone, ours: _Ours, endpoint: Endpoint | None, until_s:
         with _telling_why(endpoint), closing(FirstContact(endpoint, until_s)) as first_contact:
             theirs = first_contact.agree(layout)
             files = files_of(ours.model, ours.tensors(), ours.tokenizer)
-            if terms.conventions is None or files.misfit(terms.conventions):
+            wrong = terms.conventions and files.misfit(terms.conventions)
+            if terms.conventions is None or wrong:
                 first_contact.bring_model_files(files)
+            if wrong:  # the syncer may not have read them
+                raise LinkError(wrong)
         return dict(theirs.frozen_digests)
 
     said = {

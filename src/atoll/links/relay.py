@@ -60,6 +60,8 @@ one that has been silent for longest makes room for the next."""
 SWEEP_S = 60.0
 RETRY_S = 1.0
 NUM_THREADS = 8
+MOST_ASKED = 16
+"""Open requests of one process. A learner has one for each of its six threads."""
 
 log = logging.getLogger("atoll.syncer")
 
@@ -70,7 +72,7 @@ class Relay:
     def __init__(self, store: Blobs, run: str, secret: Secret, address: Address) -> None:
         self.store = store
         self.changed = threading.Condition()
-        self.pool = ThreadPoolExecutor(NUM_THREADS, "atoll-relay")
+        self._pool = ThreadPoolExecutor(NUM_THREADS, "atoll-relay")
         self._run, self._secret, self._address = run, secret, address
         self._callers: dict[Place, _Caller] = {}
         self._unowned: set[str] = set()
@@ -92,9 +94,9 @@ class Relay:
             self.changed.notify_all()
         for thread in self._threads:
             thread.join()
-        self.pool.shutdown(cancel_futures=True)
+        self._pool.shutdown(cancel_futures=True)
         for caller in self._callers.values():
-            caller.hang_up()
+            caller.close(wait=True)
 
     # ------------------------------------------------------------ reading
 
@@ -142,7 +144,7 @@ class Relay:
             theirs = [each for each in self._callers if each.learner == place.learner]
             if len(theirs) >= MOST_PROCESSES:
                 oldest = min(theirs, key=lambda each: self._callers[each].seen_s)
-                self._callers.pop(oldest).hang_up()
+                self._callers.pop(oldest).close()
             learner = "" if place.learner == NOBODY else place.learner
             endpoint = Endpoint(
                 self._run, run_id(self._secret), (self._address,), pass_, None, learner=learner
@@ -159,8 +161,7 @@ class Relay:
         now_s = time.monotonic()
         for place, caller in list(self._callers.items()):
             if now_s > caller.seen_s + SILENT_S:
-                caller.hang_up()
-                del self._callers[place]
+                self._callers.pop(place).close()
         known = {place.token for place in self._callers}
         names = {name: name.split("/")[1] for name in self.store.names(TO)}
         names |= {name: (*name.split("/"), "")[2] for name in self.store.names(IN)}
@@ -177,7 +178,7 @@ class Relay:
                     return
                 due = self._due()
             try:
-                list(self.pool.map(_Caller.write, due))
+                list(self._pool.map(_Caller.write, due))
             except StoreError as error:
                 log.warning("can't write to the learners: %s", error)
                 self._stopping.wait(RETRY_S)
@@ -197,6 +198,9 @@ class _Caller:
         """The numbers of the last reply that was written, and of the last one that was deleted."""
         self._wrote_s = time.monotonic()
         self._asked: set[int] = set()
+        self._requests = ThreadPoolExecutor(2, "atoll-relay")
+        """Its own threads, because the syncer may let a guest's requests wait."""
+        self._room = threading.Semaphore(MOST_ASKED)
         self._link = 0
         self._control: ControlLink | None = None
         self._is_up = False
@@ -213,8 +217,13 @@ class _Caller:
             self._number = max(self._number, letter.heard)
             known, self._asked = self._asked, {each.number for each in letter.asked}
             for asked in letter.asked:
-                if asked.number not in known:
-                    self._relay.pool.submit(self._answer, asked)
+                if asked.number in known:
+                    continue
+                if self._room.acquire(blocking=False):
+                    answer = self._requests.submit(self._answer, asked)
+                    answer.add_done_callback(lambda _: self._room.release())
+                else:
+                    self._asked.discard(asked.number)  # its next letter repeats it
             is_new, self._frame = letter.frame != self._frame, letter.frame
             if letter.link not in (self._link, 0):
                 self.hang_up()
@@ -228,6 +237,11 @@ class _Caller:
         read = range(max(self._removed, letter.heard - MOST_UNREAD) + 1, letter.heard + 1)
         self._relay.store.delete(self._place.reply(number) for number in read)
         self._removed = max(self._removed, letter.heard)
+
+    def close(self, wait: bool = False) -> None:
+        """Forget its requests, and hang up."""
+        self._requests.shutdown(wait, cancel_futures=True)
+        self.hang_up()
 
     def hang_up(self) -> None:
         """Close the control connection."""

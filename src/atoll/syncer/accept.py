@@ -1,4 +1,4 @@
-"""Accepts connections, and limits those that haven't sent a request yet.
+"""Accepts connections, and limits those that haven't shown a pass yet.
 
 `authorize.py` decides who may connect.
 """
@@ -12,7 +12,6 @@ import resource
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -22,7 +21,7 @@ log = logging.getLogger("atoll.syncer")
 
 HANDSHAKE_S = 10.0
 HEAD_S = 10.0
-"""How long a new connection may take for its first request."""
+"""How long a new connection may take to show a pass."""
 IDLE_S = 30.0
 """An idle connection is closed after this. Clients open another one when they need it."""
 MOST_NEW = 256
@@ -53,7 +52,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 class Connections:
-    """Accepts connections. Anybody can open one, so those without a request are limited: together
+    """Accepts connections. Anybody can open one, so those without a pass are limited: together
     they use at most half of the process's file descriptors, shared fairly between addresses.
     """
 
@@ -135,24 +134,18 @@ class Connections:
         return True
 
     def _let_go(self, protocol: web.RequestHandler) -> None:
-        """Close a connection that hasn't sent a request in time."""
+        """Close a connection that hasn't shown a pass in time."""
         if protocol in self._new:
-            self._stop_counting(protocol)
+            self.admit(protocol)
             protocol.force_close()
 
-    def _stop_counting(self, protocol: web.RequestHandler) -> None:
-        """A connection has sent a request, or was closed."""
+    def admit(self, protocol: web.RequestHandler) -> None:
+        """Stop counting a connection.
+
+        One without a pass counts for all of `HEAD_S`, even if it is closed earlier. That limits
+        how many handshakes an address gets.
+        """
         host = self._new.pop(protocol, None)
         if host is not None:
             self._num_new[host] -= 1
             self._num_new += Counter()  # forgets addresses without new connections
-
-    @web.middleware
-    async def hear(
-        self,
-        request: web.Request,
-        handler: Callable[[web.Request], Awaitable[web.StreamResponse]],
-    ) -> web.StreamResponse:
-        """A connection sent a request, so it isn't new any more."""
-        self._stop_counting(request.protocol)
-        return await handler(request)

@@ -14,9 +14,10 @@ from aiohttp import web
 from atoll.access.addresses import is_loopback, parse_address
 from atoll.access.errors import AccessError
 from atoll.access.passes import Pass, Role, Secret, presented
-from atoll.syncer.context import Counts
+from atoll.syncer.accept import Connections
+from atoll.syncer.allowance import CHEAP_S, DEAR_S, Allowance
+from atoll.syncer.context import Context
 from atoll.syncer.errors import RefusedError
-from atoll.syncer.revocations import Revocations
 from atoll.wire.errors import WireError
 from atoll.wire.protocol import (
     CONTROL,
@@ -36,6 +37,8 @@ PAGE = "/"
 FOR_OPERATORS = (STOP, RETIRE, REVOKE)
 PASS = web.RequestKey("pass", Pass)
 """The pass of a request."""
+ALLOWANCE = web.RequestKey("allowance", Allowance)
+"""Only the requests of guests have one."""
 STALL_S = 30.0
 """Give up on a request if nothing arrives for this long."""
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -51,30 +54,37 @@ def refusal(error: RefusedError) -> web.Response:
         response.headers["Retry-After"] = str(error.retry_s)
     if error.status == 401:
         response.headers["WWW-Authenticate"] = "Bearer"
+    if error.status in (401, 403, 429):
         response.force_close()
     if error.status == 426:
         response.headers["Upgrade"] = f"{PROTOCOL_HEADER}/{PROTOCOL}"
     return response
 
 
-def guard(
-    secret: Secret, run: str, revoked: Revocations, counts: Counts, is_local: bool
-) -> Middleware:
+def guard(secret: Secret, context: Context, connections: Connections, is_local: bool) -> Middleware:
     """Checks requests, and answers the refused ones.
 
     `is_local`: only this machine can reach the syncer, so its page needs no pass.
     """
+    allowances: dict[str, Allowance] = {}
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
+            if is_local:
+                connections.admit(request.protocol)
             if request.path not in (HEALTH, PAGE) and not (is_local and _is_own_page(request)):
                 pass_ = request[PASS] = _pass_of(request, secret)
-                _check(request, pass_, run)
-                revoked.check(pass_, learner_of(request))
+                context.revocations.check(pass_, learner_of(request))
+                if pass_.is_guest:
+                    request[ALLOWANCE] = allowances.setdefault(pass_.claim, Allowance(pass_))
+                    price_s = CHEAP_S if "fragment" in request.match_info else DEAR_S
+                    await request[ALLOWANCE].admit(request.transport, price_s)
+                connections.admit(request.protocol)
+                _check(request, pass_, context.settings.run.run)
             return await handler(request)
         except RefusedError as error:
-            counts.refuse(error.code)
+            context.counts.refuse(error.code)
             return refusal(error)
         except web.HTTPException as error:
             if error.status < 400:

@@ -3,29 +3,14 @@
 from __future__ import annotations
 
 import threading
-from functools import lru_cache
+
+import msgspec
 
 from atoll.blobs.interface import Blobs
 from atoll.run_log import documents
 from atoll.syncer.errors import RefusedError
 from atoll.wire.errors import WireError
 from atoll.wire.model_files import ModelFiles, model_files_in
-
-_one_at_a_time = threading.Lock()
-
-
-def keep_model_files(blobs: Blobs, body: bytes) -> bool:
-    """Save them, unless there are some already. Returns whether it did. Raises WireError,
-    StoreError, and RefusedError if they contradict those.
-    """
-    files = model_files_in(body)
-    with _one_at_a_time:
-        if not documents.kept(blobs, documents.MODEL_FILES):
-            documents.keep(blobs, documents.MODEL_FILES, body)
-            return True
-    if wrong := files.misfit(kept_conventions(blobs) or {}):
-        raise RefusedError(409, "conventions", wrong)
-    return False
 
 
 def kept_model_files(blobs: Blobs) -> ModelFiles:
@@ -36,16 +21,32 @@ def kept_model_files(blobs: Blobs) -> ModelFiles:
         return ModelFiles()
 
 
-def kept_conventions(blobs: Blobs) -> dict[str, str] | None:
-    """What the numbers of the run's model mean; None if it has no files."""
-    with _one_at_a_time:  # or all who wait would read them
-        return _conventions_in(documents.kept(blobs, documents.MODEL_FILES))
+class KeptFiles:
+    """The run's model files, read only once: a large tokenizer takes seconds. For workers."""
 
+    def __init__(self, blobs: Blobs) -> None:
+        self._blobs = blobs
+        self._lock = threading.RLock()
+        self._kept: tuple[bytes, dict[str, str] | None] = (b"", None)
 
-@lru_cache(1)  # a large tokenizer takes seconds, and every learner asks
-def _conventions_in(body: bytes) -> dict[str, str] | None:
-    try:
+    def read(self) -> tuple[bytes, dict[str, str] | None]:
+        """The files as JSON, and their `conventions`; None for these if there are no files."""
+        with self._lock:
+            if self._kept[1] is None:
+                files = kept_model_files(self._blobs)
+                self._kept = msgspec.json.encode(files), files.conventions if files.texts else None
+            return self._kept
+
+    def keep(self, body: bytes) -> bool:
+        """Save them, unless there are some already. Returns whether it did. Raises WireError,
+        StoreError, and RefusedError if they contradict those.
+        """
         files = model_files_in(body)
-    except WireError:
-        return None
-    return files.conventions if files.texts else None
+        with self._lock:
+            _, conventions = self.read()
+            if conventions is None:
+                documents.keep(self._blobs, documents.MODEL_FILES, body)
+                return True
+        if wrong := files.misfit(conventions):
+            raise RefusedError(409, "conventions", wrong)
+        return False

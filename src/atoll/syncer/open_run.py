@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+import msgspec
 from torch import Tensor
 
 from atoll.core import effects as fx
@@ -117,6 +118,7 @@ class GlobalParameters:
     def __init__(self, layout: Layout, settings: SyncerSettings) -> None:
         self.layout = layout
         self.fingerprint = layout.fingerprint()
+        self.layout_json = msgspec.json.encode(layout.to_dict())
         self.mergers = mergers_of(layout.fragments, settings.merge)
         self.merging: Merging | None = None
         """How the run merges; None until version 0 is complete."""

@@ -23,6 +23,7 @@ from atoll.access.passes import ANYBODY
 from atoll.blobs.errors import StoreError
 from atoll.core.causes import ANOTHER_MODEL
 from atoll.core.reasons import Reason
+from atoll.core.syncer_state import INITIAL
 from atoll.dashboard.history import History
 from atoll.run_log.entries import LaidOut
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
@@ -30,9 +31,7 @@ from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.errors import RefusedError
 from atoll.syncer.metrics import StatusCollector
 from atoll.syncer.model_files import (
-    keep_model_files,
-    kept_conventions,
-    kept_model_files,
+    KeptFiles,
 )
 from atoll.syncer.recovery import RunSetup, layout_refusal, new_run
 from atoll.syncer.status import status_of
@@ -58,7 +57,7 @@ LOOK_S = 0.1
 LARGE_BODIES = 4
 """How many layouts or model files may arrive at once. Each may have 64 MB, and more when parsed."""
 USUAL_S, REST = 0.5, 10
-"""Whose large body took more processor time has to wait before the next one, ten times as long."""
+"""If a large body takes more processor time than usual, its sender waits ten times the excess."""
 SMALL_BYTES = 1 << 16
 LOOKS = 100
 """After looking this often, answer a waiting page that there is nothing new."""
@@ -83,6 +82,7 @@ class Pages:
         self._work = driver.context.work
         self._control = driver.context.control
         self._setup = setup
+        self._files = KeptFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
         self._looking: Future[dict[str, Any]] | None = None
         self._next_s: dict[tuple[str, str], float] = {}
@@ -163,7 +163,7 @@ class Pages:
         run, log = self._driver.run, self._context.log
         layout = run.parameters.fingerprint if run else ""
         plain = self._context.settings.for_learners(log.epoch, layout)
-        plain["conventions"] = await self._work(kept_conventions, log.blobs)
+        plain["conventions"] = (await self._work(self._files.read))[1]
         return web.Response(body=msgspec.json.encode(plain), content_type="application/json")
 
     async def run_file(self, _: web.Request) -> web.Response:
@@ -206,20 +206,20 @@ class Pages:
         run = self._driver.run
         if run is None:
             raise RefusedError(404, "no_layout", "no learner has sent the layout yet: PUT it")
-        body = await self._work(lambda: msgspec.json.encode(run.parameters.layout.to_dict()))
-        return web.Response(body=body, content_type="application/json")
+        return web.Response(body=run.parameters.layout_json, content_type="application/json")
 
     async def put_layout(self, request: web.Request) -> web.Response:
         """201: it is now the run's layout; 200: it already was; 409: the run has another one."""
+        run, num_bytes = self._driver.run, request.content_length or 0
+        if run is not None and num_bytes > 2 * len(run.parameters.layout_json) + SMALL_BYTES:
+            # Reading it could take a minute.
+            text = "its model has far more tensors than the run's"
+            await self._blame(request, text)
+            raise RefusedError(409, "layout", text)
         is_new = await self._take_model(request, LAYOUT_BYTES, self._take_layout)
         return web.Response(status=201 if is_new else 200)
 
     def _take_layout(self, raw: bytes) -> bool:
-        run = self._driver.run
-        if run is not None:
-            ours = msgspec.json.encode(run.parameters.layout.to_dict())
-            if len(raw) > 2 * len(ours) + SMALL_BYTES:  # reading it could take a minute
-                raise RefusedError(409, "layout", "its model has far more tensors than the run's")
         layout = _layout_in(raw)
         with self._layout_lock:
             run = self._driver.run
@@ -238,12 +238,18 @@ class Pages:
 
     async def get_model_files(self, _: web.Request) -> web.Response:
         """The files that are exported next to the weights."""
-        kept = await self._work(kept_model_files, self._context.log.blobs)
-        return web.Response(body=msgspec.json.encode(kept), content_type="application/json")
+        body = (await self._work(self._files.read))[0]
+        return web.Response(body=body, content_type="application/json")
 
     async def put_model_files(self, request: web.Request) -> web.Response:
         """201: saved; 200: the run already has some; 409: they contradict those."""
-        keep = partial(keep_model_files, self._context.log.blobs)
+        run, keep = self._driver.run, self._files.keep
+        if request[PASS].is_guest and run is not None and run.state.phase != INITIAL:
+            # A guest that comes later has no say in the export. Its files are only compared, and
+            # not even that if they are much larger: reading 64 MB stops the syncer for seconds.
+            ours, conventions = await self._work(self._files.read)
+            if conventions is None or (request.content_length or 0) > 2 * len(ours) + SMALL_BYTES:
+                return web.Response(status=200)
         try:
             is_new = await self._take_model(request, MODEL_FILES_BYTES, keep)
         except WireError as error:
@@ -277,12 +283,15 @@ class Pages:
         try:
             return await self._work(take_and_time, await read_body(request, limit_bytes))
         except RefusedError as refused:
-            if refused.status == 409 and pass_.admits(name):
-                reason = Reason(ANOTHER_MODEL, refused.sentence)
-                await self._control.answer(self._driver.blame, name, reason)
+            if refused.status == 409:
+                await self._blame(request, refused.sentence)
             raise
         finally:
             self._next_s[who] = time.monotonic() + REST * max(0.0, took_s - USUAL_S)
+
+    async def _blame(self, request: web.Request, why: str) -> None:
+        if request[PASS].admits(name := learner_of(request)):
+            await self._control.answer(self._driver.blame, name, Reason(ANOTHER_MODEL, why))
 
 
 def _number(request: web.Request, name: str) -> float:

@@ -92,9 +92,8 @@ class Running:
         self, listener: socket.socket, secret: Secret, tls: ssl.SSLContext | None
     ) -> None:
         root, context = f"{ROOT}/{{run}}", self.driver.context
-        run, revoked, counts = context.settings.run.run, context.revocations, context.counts
-        order: Any = [self._connections.hear, guard(secret, run, revoked, counts, tls is None)]
-        app = web.Application(middlewares=order)
+        checks: Any = guard(secret, context, self._connections, is_local=tls is None)
+        app = web.Application(middlewares=[checks])
         app.add_routes(ControlSocket(self.driver).routes(root))
         app.add_routes(Pages(self.driver, self._setup, self._history).routes(root))
         app.add_routes(Transfers(self.driver).routes(root))

@@ -23,14 +23,20 @@ MOST_FILES = 32
 ANY = "AutoModel"
 CODE = (
     "auto_map",
+    "auto_mapping",
     "custom_pipelines",
+    "megatron_core",
+    "transformers_weights",
     "trust_remote_code",
     *[f"{each}_implementation" for each in ("attn", "_attn", "experts", "_experts")],
     *[f"{each}_implementation_internal" for each in ("_attn", "_experts")],
 )
-"""Keys under which transformers looks for code. The implementations can be kernels on the Hub."""
+"""Keys under which libraries look for code. The implementations can be kernels on the Hub."""
+PATHS = ("_file", "_files")
+"""The ends of keys that name a file on the machine that loads the model."""
 _MODEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]*\Z")
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}\.(json|txt|jinja)\Z")
+# sentence-transformers imports what modules.json names.
+_NAME = re.compile(r"(?!(?i:modules)\.json)[A-Za-z0-9][A-Za-z0-9_-]{0,63}\.(json|txt|jinja)\Z")
 
 
 class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -92,18 +98,28 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _without_code(name: str, text: str) -> str:
-    """The text without the entries that name code."""
-    if not name.endswith(".json") or not any(key in text for key in CODE):
+    """The text without the entries that name code or paths.
+
+    Searching the text for them isn't enough, because JSON can escape any letter of a key.
+    """
+    if not name.endswith(".json") or name == "tokenizer.json":  # that is large, and only has words
         return text
     try:
-        return json.dumps(_cleaned(json.loads(text)), indent=2, ensure_ascii=False) + "\n"
+        plain = json.loads(text)
+        cleaned = _cleaned(plain)
+        return text if cleaned == plain else json.dumps(cleaned, indent=2) + "\n"
     except (ValueError, RecursionError) as error:
         raise WireError("malformed", f"{name[:80]!r} is not JSON: {error}") from error
 
 
 def _cleaned(plain: Any) -> Any:
     if isinstance(plain, dict):
-        return {key: _cleaned(value) for key, value in plain.items() if key not in CODE}
+        return {
+            key: _cleaned(value)
+            for key, value in plain.items()
+            # With a number, it is a word of the vocabulary, or a label.
+            if type(value) is int or not (key in CODE or key.endswith(PATHS))
+        }
     return [_cleaned(each) for each in plain] if isinstance(plain, list) else plain
 
 

@@ -1,0 +1,74 @@
+"""Limits how much of the syncer a guest can use: its connections, and its time.
+
+One event loop serves everybody. So each request or message of a guest has a price in seconds,
+several times what it costs the syncer, and a guest may spend one second per second. Say that it
+asks for the metrics (0.1 s each) over 30 connections. It gets 20 answers at once, and then ten a
+second, however many connections it opens. An honest learner spends far less, and never waits.
+
+Everything here belongs to the control thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from atoll.access.passes import Pass
+from atoll.syncer.errors import RefusedError
+
+MOST_CONNECTIONS = 32
+"""For each learner of an invite. It needs seven, and as many again after its link was cut."""
+MANY_LEARNERS = 1024
+"""Assumed for an invite with a pattern and no limit."""
+BURST_S = 2.0
+"""A guest may spend this much in advance."""
+LONGEST_WAIT_S = 5.0
+"""Requests that would wait longer are refused, so that they don't pile up."""
+CHEAP_S = 0.004
+"""The price of a message, or of a part of a fragment. Parts of 4 MiB make that 8 Gbit/s."""
+DEAR_S = 0.1
+"""The price of everything else, such as the status, or a new connection."""
+
+
+class Budget:
+    """Time that refills by itself."""
+
+    def __init__(self, num_learners: int = 1) -> None:
+        self._num_learners = num_learners
+        self._paid_at_s = 0.0
+        """When everything that was spent so far will be paid for."""
+
+    @property
+    def wait_s(self) -> float:
+        """How long the next spender has to wait."""
+        return max(0.0, self._paid_at_s - BURST_S - time.monotonic())
+
+    async def spend(self, price_s: float) -> None:
+        """Wait until there is enough."""
+        self._paid_at_s = max(self._paid_at_s, time.monotonic()) + price_s / self._num_learners
+        await asyncio.sleep(self.wait_s)
+
+
+class Allowance:
+    """What all users of one invite share."""
+
+    def __init__(self, pass_: Pass) -> None:
+        num_learners = pass_.learners or (MANY_LEARNERS if "*" in pass_.name else 1)
+        self.requests = Budget(num_learners)
+        self.messages = Budget(num_learners)
+        """Separate, so that a busy `atoll watch` doesn't make its site look silent."""
+        self._most = MOST_CONNECTIONS * num_learners
+        self._connections: list[asyncio.Transport] = []
+
+    async def admit(self, connection: asyncio.Transport | None, price_s: float) -> None:
+        """Wait until it is this request's turn. Raises RefusedError if that would take long."""
+        if self.requests.wait_s > LONGEST_WAIT_S:
+            raise RefusedError(429, "rate", "too many requests with this invite: try again", 5)
+        if connection is not None and connection not in self._connections:
+            self._connections = [each for each in self._connections if not each.is_closing()]
+            self._connections.append(connection)
+            if len(self._connections) > self._most:
+                # The oldest one goes. After a cut link, dead ones would keep the learner out.
+                self._connections.pop(0).abort()
+            price_s = max(price_s, DEAR_S)  # for the TLS handshake
+        await self.requests.spend(price_s)
