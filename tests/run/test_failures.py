@@ -22,7 +22,7 @@ import pytest
 
 from atoll.access.addresses import Address
 from atoll.access.invite import read_invite, write_invite
-from atoll.blobs.orders import DISK_FULL
+from atoll.chaos.orders import DISK_FULL, make_obey
 from atoll.run.folder import RunFolder
 from atoll.run.processes import LocalRun
 from atoll.run.run_file import read_run_file, with_leases
@@ -120,7 +120,7 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     write_invite(folder.own_invite(B), invite)
     made = Story(LocalRun(folder, run_file), link, home / "orders")
     made.orders.mkdir()
-    made.local.syncer_options = ["--chaos-dir", str(made.orders)]
+    make_obey(made.local.syncer, made.orders)
     try:
         made.local.start()
         made.wait("both learners", lambda: made.status and min(made.life(A), made.life(B)) > 0)
@@ -233,7 +233,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "cli/demo.py": "the name of a folder",
         "cli/export.py": "shown",
         "learner/run_terms.py": "shown",
-        "blobs/orders.py": "for faults on purpose",
+        "chaos/orders.py": "for faults on purpose",
         "dashboard/history.py": "shown: when something happened",
         "run/status.py": "shown: whether a syncer still writes; by its changes, too",
         "run/processes.py": "shown: the same in the terminal",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from atoll.access.invite import read_secret
 from atoll.access.tls import server_context
-from atoll.blobs.orders import DiskOnOrders
+from atoll.chaos.orders import DiskOnOrders
 from atoll.cli import is_users_mistake
 from atoll.observe.lines import log_to_stderr
 from atoll.syncer.main import MISTAKE, Manner, serve_run

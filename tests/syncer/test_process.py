@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 from websockets.exceptions import ConnectionClosed
 
 from atoll.blobs.folder import FolderBlobs
-from atoll.blobs.orders import DISK_FULL
+from atoll.chaos.orders import DISK_FULL
 from atoll.run_log.entries import Begun, LaidOut, Stopped
 from atoll.run_log.errors import Fenced
 from atoll.run_log.folder import blobs_of

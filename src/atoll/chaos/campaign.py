@@ -15,9 +15,12 @@ from typing import Any
 
 from atoll.access.addresses import Address
 from atoll.access.invite import read_invite, write_invite
+from atoll.access.passes import Role
 from atoll.chaos.faults import Targets
 from atoll.chaos.injector import Injector, versions_in
+from atoll.chaos.kinds import KINDS
 from atoll.chaos.links import Links
+from atoll.chaos.orders import make_obey
 from atoll.chaos.plan import Fault
 from atoll.core.settings import SettingsError
 from atoll.run import report
@@ -147,9 +150,12 @@ class Campaign:
         return self.run_file.syncer.protocol.H * self.run_file.local.min_step_s
 
     def _invite(self, folder: RunFolder, names: list[str]) -> None:
-        """Give each learner an invite with the address of its own link."""
-        invite = read_invite(folder.invite)
+        """Give each learner an invite with the address of its own link. Liars are guests."""
+        liars = {each.who for each in self.faults if KINDS[each.kind].group == "lie"}
         for name, port in zip(names, self.links.ports, strict=True):
+            invite = read_invite(folder.invite)
+            if name in liars:
+                invite = invite.with_pass(folder.own_secret(), name, Role.LEARNER)
             path = folder.own_invite(name)
             path.parent.mkdir(parents=True, exist_ok=True)
             write_invite(path, replace(invite, addresses=(Address(LOOPBACK, port),)))
@@ -158,9 +164,8 @@ class Campaign:
         local = self.session.local
         orders = folder.root / "links"
         orders.mkdir()
-        local.syncer_options = ["--chaos-dir", str(orders)]
-        for child in local.learners.values():
-            child.command += ["--chaos-dir", str(orders)]
+        for child in (local.syncer, *local.learners.values()):
+            make_obey(child, orders)
         targets = Targets(
             processes={**local.learners, "syncer": local.syncer},
             links=self.links,

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.blobs.folder import TEMPORARY, FolderBlobs
-from atoll.blobs.orders import DISK_FULL, clock_order, lie_order
 from atoll.chaos.kinds import KINDS
 from atoll.chaos.links import WHOLE, Links
+from atoll.chaos.orders import DISK_FULL, clock_order, lie_order
 from atoll.chaos.plan import Fault
 from atoll.chaos.proxy import Shape
 from atoll.run.child import Child
@@ -84,7 +84,7 @@ class Targets:
     run_dir: Path
     """The run's folder in the store."""
     orders: Path
-    """The folder for orders to the processes, which simulate some faults (`blobs/orders.py`)."""
+    """The folder for orders to the processes, which simulate some faults (`chaos/orders.py`)."""
     _frozen: dict[str, Process] = field(default_factory=dict)
 
     def begin(self, fault: Fault) -> str | None:

@@ -16,7 +16,6 @@ from typing import Annotated
 import typer
 
 from atoll.access.invite import INVITE
-from atoll.blobs.orders import jump_on_orders
 from atoll.blobs.places import is_bucket
 from atoll.observe.lines import log_to_stderr
 from atoll.run.begin import syncer_beside
@@ -89,7 +88,6 @@ def learner(
         bool,
         typer.Option("--shard", help="With torchrun: use FSDP2 instead of DDP."),
     ] = False,
-    chaos_dir: Annotated[Path | None, typer.Option(hidden=True)] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a line of JSON per step.")] = False,
 ) -> None:
     """Train a built-in model as one learner of a run.
@@ -105,11 +103,6 @@ def learner(
     log_to_stderr("info")
     if watch_stdin:
         _stop_with_parent()
-    if chaos_dir is not None:
-        from atoll.chaos.lies import lie_on_orders
-
-        jump_on_orders(chaos_dir, name)
-        lie_on_orders(chaos_dir, name)
     if checkpoint is None:  # a fixed place: after a crash, the same command finds it there
         beside = invite / INVITE if invite.is_dir() else invite
         if is_bucket(str(invite)) or (invite / LOG).is_dir():

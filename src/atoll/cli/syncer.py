@@ -11,7 +11,6 @@ import typer
 
 from atoll.access.addresses import parse_address, refuse_plain_listener
 from atoll.access.invite import write_invite
-from atoll.blobs.orders import DiskOnOrders, jump_on_orders
 from atoll.cli.headline import headline, next_step
 from atoll.core.settings import SettingsError
 from atoll.observe.lines import log_to_stderr
@@ -38,7 +37,6 @@ def syncer(
         float, typer.Option(metavar="S", help="Seconds of silence before a standby takes over.")
     ] = SILENCE_S,
     watch_stdin: Annotated[bool, typer.Option("--watch-stdin", hidden=True)] = False,
-    chaos_dir: Annotated[Path | None, typer.Option(hidden=True)] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines.")] = False,
 ) -> None:
     """Start the syncer of a run.
@@ -77,14 +75,10 @@ def syncer(
         port = port or (0 if folder.is_shared else _standby_port(run))
     if not (as_json or standby):
         print(f"to watch the run: atoll watch {folder.root} --open", file=sys.stderr)
-    disk = None
-    if chaos_dir is not None:
-        disk = DiskOnOrders(chaos_dir)
-        jump_on_orders(chaos_dir, "syncer")
     service = run.syncer.service
     service = replace(service, host=host or service.host, port=port or service.port)
     # A standby may start while the store is down, so don't ask the store whether the run is new.
-    options = folder.syncer_options(run, disk, new=not standby and folder.is_new)
+    options = folder.syncer_options(run, new=not standby and folder.is_new)
     manner = Manner(as_json, takeover_after if standby else 0.0, watch_stdin)
     code = serve_run(replace(run.syncer, service=service), options, manner)
     kept = kept_status(folder.blobs())

@@ -74,6 +74,8 @@ class Together:
     all processes. Only the first process has a `driver`.
     """
 
+    can_leave_alone = False
+
     def __init__(
         self,
         ranks: Ranks,
@@ -115,6 +117,14 @@ class Together:
         optimizer.register_step_post_hook(stepped)
 
     # ------------------------------------------------------------ in the training thread
+
+    def all_tokens(self, own: int) -> int:
+        """As `OneProcess`. The rows have this process's tokens too."""
+        return self.tokens
+
+    def must_leave(self, was_told: bool) -> bool:
+        """Only the rows count, so that all loops end after the same step."""
+        return self.leaves_within_s < math.inf
 
     def cross(self, report: Report, *, is_closing: bool = False, enough: bool = False) -> None:
         """Do the jobs that all processes had at the last boundary, and send this one's row.

@@ -275,7 +275,7 @@ class RunFolder:
             self.begin(changed)
         return changed
 
-    def syncer_options(self, run_file: RunFile, disk: Disk | None, new: bool) -> SyncerOptions:
+    def syncer_options(self, run_file: RunFile, new: bool) -> SyncerOptions:
         """The options to start a syncer for this run."""
         from atoll.syncer.service import SyncerOptions  # late, as torch below
 
@@ -286,7 +286,6 @@ class RunFolder:
             new,
             tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
             tapes=self.tapes,
-            disk=disk,
             run_file=self.run_file.read_text(encoding="utf-8"),
             layout=_layout_of(run_file) if run_file.names_model else None,
             letters=self.is_shared,

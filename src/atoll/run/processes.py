@@ -95,8 +95,8 @@ class LocalRun:
         self.run_file = run_file
         self.began_s = 0.0
         self.progress = Progress()
-        self.syncer_options: list[str] = []
-        self.syncer = Child("syncer", [], folder.log("syncer"))
+        command = [sys.executable, "-m", "atoll", "syncer", str(folder.run_file)]
+        self.syncer = Child("syncer", [*command, "--watch-stdin", "--json"], folder.log("syncer"))
         self._told_at = time.time()
         threads = run_file.local.threads
         names = [f"island-{number}" for number in range(run_file.local.learners)]
@@ -126,7 +126,6 @@ class LocalRun:
     def _start_syncer(self) -> None:
         watch = self._owner_watch()
         watch.look()
-        self.syncer.command = self._syncer_command()
         self.syncer.start(has_stdout=True)
         process = self.syncer.process
         assert process is not None and process.stdout is not None
@@ -185,11 +184,7 @@ class LocalRun:
         due = child.process is None and not child.ended_well and child.starts > 0
         if not due or time.monotonic() < child.again_at_s:
             return
-        if (
-            child is self.syncer
-        ):  # don't wait until it listens: the learners reconnect by themselves
-            child.command = self._syncer_command()
-        child.start()
+        child.start()  # no need to wait for a syncer: the learners reconnect by themselves
         self.say(child.name, "was started again")
 
     def _say_death(self, child: Child, status: int) -> None:
@@ -220,10 +215,6 @@ class LocalRun:
         return fetch_status(read_invite(self.folder.invite)) if self.syncer.is_running else {}
 
     # ------------------------------------------------------------ commands
-
-    def _syncer_command(self) -> list[str]:
-        command = [sys.executable, "-m", "atoll", "syncer", str(self.folder.run_file)]
-        return [*command, "--watch-stdin", "--json", *self.syncer_options]
 
     def _learner_command(self, name: str) -> list[str]:
         folder = self.folder

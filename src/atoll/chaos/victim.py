@@ -1,19 +1,25 @@
-"""Makes a learner lie: it sends something other than its work.
+"""Runs a command of `atoll` in a process that obeys the orders of `atoll chaos`.
 
-It lies as long as there is a file with an order. Everything else works as usual, so a lie passes
-through encoding and the syncer's checks like any other contribution. Only used with `--chaos-dir`.
+    python -m atoll.chaos.victim ORDERS NAME learner --invite ...
+
+It replaces the clock, the disk, and what a learner sends. So the commands themselves know nothing
+about chaos, and a lie passes through encoding and the syncer's checks like any other contribution.
 """
 
 from __future__ import annotations
 
+import runpy
+import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor
 
-from atoll.blobs.orders import lie_order
+from atoll.chaos.orders import DiskOnOrders, jump_on_orders, lie_order
 from atoll.learner.learner import Learner
 from atoll.learner.transfers import KeptCut, Transfers
 from atoll.tensors.codecs import decode, encode
@@ -59,3 +65,11 @@ def lie_on_orders(orders: Path, name: str) -> None:
 
     Transfers.encoded = encoded  # type: ignore[method-assign]
     Learner.step = boasting_step  # type: ignore[method-assign]
+
+
+if __name__ == "__main__":
+    folder, who = Path(sys.argv.pop(1)), sys.argv.pop(1)
+    jump_on_orders(folder, who)
+    lie_on_orders(folder, who)
+    with mock.patch("atoll.blobs.folder.Disk", partial(DiskOnOrders, folder)):
+        runpy.run_module("atoll", run_name="__main__")

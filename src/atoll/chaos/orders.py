@@ -4,7 +4,7 @@ The process looks into a folder with orders:
 
     disk-full     while this file exists, only half of each write succeeds, and the disk is full
     clock-NAME    how many seconds the wall clock of the process NAME is wrong
-    lie-NAME      how the learner NAME lies (`chaos/lies.py`)
+    lie-NAME      how the learner NAME lies (`victim.py`)
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 
 from atoll.blobs.disk import Buffer, Disk
+from atoll.run.child import Child
 
 DISK_FULL = "disk-full"
 _true_time_s = time.time
@@ -37,6 +38,12 @@ class DiskOnOrders(Disk):
     def free_bytes(self, path: Path) -> int:
         """The free space; 0 with an order."""
         return 0 if self._full.exists() else super().free_bytes(path)
+
+
+def make_obey(child: Child, orders: Path) -> None:
+    """From its next start on, this process obeys the orders."""
+    python, _, _, *arguments = child.command  # python -m atoll ...
+    child.command = [python, "-m", "atoll.chaos.victim", str(orders), child.name, *arguments]
 
 
 def clock_order(orders: Path, name: str) -> Path:
