@@ -23,7 +23,7 @@ from atoll.learner.run_terms import FirstContact
 from atoll.links.bulk_connection import BulkConnection, RateLimit
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import Parcel, Uploader, parcel_of
-from atoll.links.transfer_threads import Workers
+from atoll.links.transfer_threads import TransferThreads
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
 from atoll.tensors.raw_bytes import byte_view
@@ -69,7 +69,7 @@ class Scripted:
         self.layout = layout
         self.own = BulkConnection(self.endpoint, RateLimit())
         self.crashes: list[BaseException] = []
-        self.workers = Workers(
+        self.workers = TransferThreads(
             num_connections, lambda: BulkConnection(self.endpoint, RateLimit()), self.crashes.append
         )
         self.uploader = Uploader(self.workers)

@@ -26,12 +26,12 @@ import torch
 from _common import Spread, in_turn, instructions, processor, spread, write_results
 from torch import Tensor
 
-from atoll.tensors import Fragment, Piece
+from atoll.tensors import FragmentLayout, Piece
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.merge import FragmentMerger, average
 from atoll.tensors.settings import CODECS, Codec, MergeSettings, Rule
 from atoll.tensors.sizes import encoded_bytes
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 
 NUM_CONTRIBUTIONS = 8
 COPY_BUFFER_BYTES = 1 << 28
@@ -76,7 +76,7 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def transformer_fragment(numel: int) -> Fragment:
+def transformer_fragment(numel: int) -> FragmentLayout:
     """A fragment of matrices (1024 x 4096), each followed by a vector with 1000 values."""
     pieces: list[Piece] = []
     offset = 0
@@ -88,13 +88,13 @@ def transformer_fragment(numel: int) -> Fragment:
                 name, rows = f"tensor{len(pieces)}", max(1, size // 4096)
                 pieces.append(Piece(name, kind, False, 0, rows, offset, size))  # type: ignore[arg-type]
                 offset += size
-    return Fragment(tuple(pieces))
+    return FragmentLayout(tuple(pieces))
 
 
 def price(num_rows: int, num_columns: int, rule: Rule, repeats: int) -> dict[str, object]:
     """The CPU time to merge two contributions to one matrix, scaled to 10^9 parameters."""
     numel = num_rows * num_columns
-    fragment = Fragment((Piece("matrix", "matrix", False, 0, num_rows, 0, numel),))
+    fragment = FragmentLayout((Piece("matrix", "matrix", False, 0, num_rows, 0, numel),))
     torch.manual_seed(0)
     arrived = arrived_as("int4", [encode("int4", 1e-3 * torch.randn(numel)) for _ in range(2)])
     merger = FragmentMerger(fragment, MergeSettings(rule))
@@ -112,7 +112,7 @@ def price(num_rows: int, num_columns: int, rule: Rule, repeats: int) -> dict[str
 class Bench:
     """The functions to measure, for one fragment."""
 
-    def __init__(self, fragment: Fragment, repeats: int) -> None:
+    def __init__(self, fragment: FragmentLayout, repeats: int) -> None:
         self.fragment = fragment
         self.numel = fragment.numel
         self.repeats = repeats
@@ -138,7 +138,7 @@ class Bench:
         rows.append(self.row("decode", codec, decoding, both_bytes))
         return rows
 
-    def whole(self, arrived: Sequence[Contribution]) -> Callable[[], object]:
+    def whole(self, arrived: Sequence[Displacement]) -> Callable[[], object]:
         merger = FragmentMerger(self.fragment, MergeSettings("mean"))
         state = merger.initial(torch.zeros(self.numel))
         return lambda: merger.merge(state, arrived)
@@ -160,10 +160,10 @@ class Bench:
             left -= part
 
 
-def arrived_as(codec: Codec, payloads: Sequence[Tensor]) -> list[Contribution]:
+def arrived_as(codec: Codec, payloads: Sequence[Tensor]) -> list[Displacement]:
     """Contributions with different weights."""
     return [
-        Contribution(str(index), codec, payload, 1.0 + index)
+        Displacement(str(index), codec, payload, 1.0 + index)
         for index, payload in enumerate(payloads)
     ]
 

@@ -36,7 +36,7 @@ from typing import Any
 
 from atoll.chaos.campaign import Campaign
 from atoll.chaos.faults import Struck
-from atoll.chaos.plan import Fault
+from atoll.chaos.plan import PlannedFault
 from atoll.core.effects import Merge
 from atoll.core.events import Boundary, Merged
 from atoll.run.run_file import read_run_file, write_resolved
@@ -218,7 +218,8 @@ def of_atoll(folder: Path, num_kills: int, is_forked: bool) -> list[Kill]:
     """Kill a learner of `atoll train` as often, at the same intervals."""
     run = read_run_file(RUN_FILE)
     faults = [
-        Fault(SETTLE_S + n * (SETTLE_S + BETWEEN_S), "kill", "island-1") for n in range(num_kills)
+        PlannedFault(SETTLE_S + n * (SETTLE_S + BETWEEN_S), "kill", "island-1")
+        for n in range(num_kills)
     ]
     minutes = (faults[-1].at_s + SETTLE_S + BETWEEN_S) / 60
     campaign = Campaign(folder, run, faults, minutes)

@@ -32,7 +32,7 @@ from atoll.tensors.layout import Layout
 from atoll.tensors.merge import FragmentMerger
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import MergeSettings
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 from common import parser_of, write_results
 
 CONTEXT, BATCH = 32, 32
@@ -113,7 +113,7 @@ def tune_together(folder: str, bases: list[str], text: Tensor, seed: int) -> Ten
         for number, model in enumerate(models):
             train(model, optimizers[number], [batch_of(text, dice[number]) for _ in range(H)])
             difference = gather(layout, 0, tensors_of(model)) - state.published.values
-            parts.append(Contribution(str(number), "fp32", byte_view(difference), 1.0))
+            parts.append(Displacement(str(number), "fp32", byte_view(difference), 1.0))
         state = merger.merge(state, parts).state
         for model in models:
             scatter_(layout, 0, state.published.values, tensors_of(model))

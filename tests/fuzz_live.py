@@ -44,7 +44,7 @@ from atoll.blobs.errors import StoreError  # noqa: E402
 from atoll.blobs.folder import FolderBlobs  # noqa: E402
 from atoll.core.ids import Cut, CutId  # noqa: E402
 from atoll.core.messages import Position, Standing  # noqa: E402
-from atoll.links.letters import IN, Asked, Letter, Place, seal  # noqa: E402
+from atoll.links.letters import IN, Asked, Letter, Postbox, seal  # noqa: E402
 from atoll.tensors import Layout  # noqa: E402
 from atoll.tensors.codecs import encode as encode_values  # noqa: E402
 from atoll.wire.errors import WireError  # noqa: E402
@@ -284,7 +284,7 @@ class Attack:
         """Write letters, some of them damaged or with a wrong name."""
         dice = self.dice
         for number in range(until):
-            place = Place("guest", str(number // 3))
+            place = Postbox("guest", str(number // 3))
             data = body(dice)
             request = Asked(
                 self._number(),

@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 import textwrap
+from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -44,6 +45,13 @@ def listed(paths: Iterable[Path], rule: Callable[[ast.Module, Path], Iterable[Co
         for path in paths
         for each in rule(parse(path), path)
     )
+
+
+def test_no_two_classes_have_the_same_name() -> None:
+    """One word for one thing. Each integration has a callback, which is the same thing."""
+    nodes = [node for path in sources() for node in parse(path).body]
+    names = Counter(node.name for node in nodes if isinstance(node, ast.ClassDef))
+    assert [name for name, count in names.items() if count > 1] == ["AtollCallback"]
 
 
 def assert_none(complaints: str) -> None:

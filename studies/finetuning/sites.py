@@ -27,7 +27,7 @@ from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge import FragmentState, mergers_of
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 from finetuning.orders import Order, site_name
 from finetuning.runs import Look, Run
 from finetuning.texts import KINDS, Texts
@@ -161,7 +161,7 @@ class Training:
     def merge(self, order: Merge) -> None:
         """Merge the contributions, and publish the result."""
         parts = [
-            Contribution(
+            Displacement(
                 str(part.cut.id),
                 self.uplink,
                 self.uploads.pop(_name_of(part.cut)),

@@ -17,7 +17,7 @@ from unittest import mock
 
 import training
 from atoll.tensors import merge, trust
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 from atoll.train.data import Ids, TokenSource, load_sources
 from configuration import half_run
 from judging import judge
@@ -63,8 +63,8 @@ class Mixed(TensorPayload):
 
 
 def _believe_all(
-    _: Any, __: Any, contributions: Sequence[Contribution], *___: Any
-) -> tuple[Sequence[Contribution], tuple[str, ...]]:
+    _: Any, __: Any, contributions: Sequence[Displacement], *___: Any
+) -> tuple[Sequence[Displacement], tuple[str, ...]]:
     return contributions, ()
 
 

@@ -31,7 +31,7 @@ from atoll.tensors.layout import Layout
 from atoll.tensors.merge import FragmentMerger
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 from atoll.train.data import Sources, load_batch
 from atoll.train.model import Decoder
 from atoll.train.step import build_optimizer
@@ -271,7 +271,7 @@ class WholeRounds:
         """Merge all differences, and install the new version in every model."""
         base = self.state.published.values
         parts = [
-            Contribution(
+            Displacement(
                 f"{number:04}", self.uplink, encoded(self.uplink, self._flat(model) - base), 1.0
             )
             for number, model in enumerate(self.run.models)

@@ -32,7 +32,7 @@ from atoll.tensors.layout import Layout
 from atoll.tensors.merge import FragmentState, MergeError, mergers_of
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import Codec, MergeSettings
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 from atoll.train.data import Batch, Sources, load_batch
 from atoll.train.model import Decoder, build_model
 from atoll.train.schedule import learning_rate_at
@@ -240,7 +240,7 @@ class TensorPayload(Payload):
     def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
         """Merge the contributions, and publish the result."""
         parts = [
-            Contribution(
+            Displacement(
                 str(part.cut.id),
                 self.settings.uplink_codec,
                 contributions[name_of(part.cut)],

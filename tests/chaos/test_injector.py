@@ -14,7 +14,7 @@ import pytest
 from atoll.chaos.faults import Struck, Targets
 from atoll.chaos.injector import Injector
 from atoll.chaos.links import Links
-from atoll.chaos.plan import Fault
+from atoll.chaos.plan import PlannedFault
 from atoll.run.child import Child
 
 LIMIT_S = 20.0
@@ -40,12 +40,12 @@ def child(tmp_path: Path) -> Iterator[Child]:
 
 
 @pytest.fixture
-def injector_of(child: Child, tmp_path: Path) -> Iterator[Callable[[list[Fault]], Injector]]:
+def injector_of(child: Child, tmp_path: Path) -> Iterator[Callable[[list[PlannedFault]], Injector]]:
     """An injector for faults on this process."""
     targets = Targets({"island-0": child}, Links(1, 0), {"island-0": 0}, tmp_path, tmp_path)
     made: list[Injector] = []
 
-    def make(faults: list[Fault]) -> Injector:
+    def make(faults: list[PlannedFault]) -> Injector:
         made.append(Injector(faults, targets, lambda *_: None, FastClock()))
         return made[-1]
 
@@ -62,9 +62,9 @@ def wait_until(is_so: Callable[[], bool]) -> None:
 
 
 def test_fault_waits_for_its_target_without_a_limit(
-    child: Child, injector_of: Callable[[list[Fault]], Injector]
+    child: Child, injector_of: Callable[[list[PlannedFault]], Injector]
 ) -> None:
-    injector = injector_of([Fault(0.0, "kill", "island-0")])
+    injector = injector_of([PlannedFault(0.0, "kill", "island-0")])
     injector.begin()
     assert isinstance(injector.clock, FastClock)
     clock = injector.clock
@@ -77,9 +77,9 @@ def test_fault_waits_for_its_target_without_a_limit(
 
 
 def test_fault_that_still_waits_at_the_end_is_skipped(
-    injector_of: Callable[[list[Fault]], Injector],
+    injector_of: Callable[[list[PlannedFault]], Injector],
 ) -> None:
-    kill = Fault(0.0, "kill", "island-0")
+    kill = PlannedFault(0.0, "kill", "island-0")
     injector = injector_of([kill])
     injector.begin()
     injector.stop()
@@ -95,11 +95,11 @@ def status(merges: int, incarnation: int, step: int, *merged: str) -> dict[str, 
 
 
 def test_killed_learner_is_back_when_its_new_work_is_merged(
-    injector_of: Callable[[list[Fault]], Injector],
+    injector_of: Callable[[list[PlannedFault]], Injector],
 ) -> None:
     injector = injector_of([])
-    kill = Struck(Fault(0.0, "kill", "island-0"), 1.0, incarnation=3, lifted_s=1.0)
-    syncer = Struck(Fault(0.0, "kill_syncer"), 1.0, lifted_s=1.0)
+    kill = Struck(PlannedFault(0.0, "kill", "island-0"), 1.0, incarnation=3, lifted_s=1.0)
+    syncer = Struck(PlannedFault(0.0, "kill_syncer"), 1.0, lifted_s=1.0)
     injector.struck += [kill, syncer]
     looks = [
         {},

@@ -10,8 +10,8 @@ import pytest
 from atoll.chaos.campaign import HEAL_S, WARM_ROUNDS, run_for
 from atoll.chaos.kinds import KINDS, SYNCER
 from atoll.chaos.plan import (
-    Fault,
-    Plan,
+    FaultPlan,
+    PlannedFault,
     StormSettings,
     faults_of,
     parse_plan,
@@ -48,7 +48,7 @@ def test_every_kind_of_fault_is_in_a_plan() -> None:
 
 
 def test_run_file_as_plan_means_the_default_storm() -> None:
-    assert read_plan(STORMS / "micro-3.toml") == Plan("micro-3.toml", storm=StormSettings())
+    assert read_plan(STORMS / "micro-3.toml") == FaultPlan("micro-3.toml", storm=StormSettings())
 
 
 @pytest.mark.parametrize(
@@ -82,8 +82,8 @@ def test_a_mistake_in_a_plan_names_its_fix(plain: dict[str, object], fix: str) -
         parse_plan(plain)
 
 
-def storm(seed: int, **settings: object) -> list[Fault]:
-    plan = Plan("x", minutes=30, seed=seed, storm=StormSettings(**settings))  # type: ignore[arg-type]
+def storm(seed: int, **settings: object) -> list[PlannedFault]:
+    plan = FaultPlan("x", minutes=30, seed=seed, storm=StormSettings(**settings))  # type: ignore[arg-type]
     return faults_of(plan, LEARNERS)
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.core.leases import MOST_MARKS, NO_STREAM, Lease, LeaseBook, Piece
+from atoll.core.leases import MOST_MARKS, NO_STREAM, DataPiece, Lease, LeaseBook
 
 
 def book(items: int = 10, size: int = 4) -> LeaseBook:
@@ -164,7 +164,7 @@ def test_returned_stream_continues_after_its_merged_part() -> None:
     leases.settle(1, 150)
     leases.give_back(1)
     again = granted(leases, 3)
-    assert again.piece == Piece(0, 0, 0, "file-1:70")
+    assert again.piece == DataPiece(0, 0, 0, "file-1:70")
     assert leases.stream_repeats == 1
 
 
@@ -176,7 +176,7 @@ def test_finished_stream_starts_its_next_pass_after_the_others() -> None:
     leases.finish(first.number)
     assert granted(leases, 1).piece.stream == 1
     again = granted(leases, 1)
-    assert again.piece == Piece(1, 0, 0, "")
+    assert again.piece == DataPiece(1, 0, 0, "")
 
 
 # ---------------------------------------------------------------- after a restart

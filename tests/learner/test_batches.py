@@ -22,7 +22,7 @@ import words
 from atoll.core.lease_reader import LeaseReader
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import DataError, Learner, batches, data
-from atoll.learner.batches import Loop, Part
+from atoll.learner.batches import DataGroup, Loop
 from atoll.learner.driver import Mailbox
 from atoll.learner.join import IslandOptions
 from atoll.learner.run_terms import DataTerms
@@ -500,7 +500,7 @@ def test_remaining_learner_takes_over_the_leases_of_the_other(
 def test_workers_get_new_random_seeds_after_a_restart() -> None:
     def first(own_seed: int) -> int:
         own = data.Data(
-            Loop(Mailbox(), DataTerms(), Part(), lambda: True, lambda _there, _limit_s: None)
+            Loop(Mailbox(), DataTerms(), DataGroup(), lambda: True, lambda _there, _limit_s: None)
         )
         return int(next(own.batches(Noise(), 1, {"num_workers": 1}, (0, own_seed))))
 

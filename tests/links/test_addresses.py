@@ -132,7 +132,7 @@ def test_transfer_at_a_frozen_syncer_moves_to_the_new_address(
     thread.start()
     reached, _ = frozen.accept()
     bulk.endpoint.where.control_made(1)
-    bulk.follow()
+    bulk.reconnect()
     assert done.wait(LIMIT_S), "it hung at the frozen one"
     two[1].wait(lambda: len(two[1].asked) >= 1)
     for each in (reached, frozen):

@@ -32,6 +32,6 @@ def test_request_on_a_half_open_connection_fails_when_control_is_back() -> None:
         asking.start()
         with closing(silent.accept()[0]) as connection:
             assert connection.recv(1 << 16), "the request is under way, and nobody answers"
-            bulk.follow()
+            bulk.reconnect()
             asking.join(STALL_S / 2)
             assert not asking.is_alive() and broke

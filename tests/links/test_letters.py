@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from atoll.access.passes import issue, new_secret
-from atoll.links.letters import Asked, Letter, Place, Reply, claim_in, open_letter, seal
+from atoll.links.letters import Asked, Letter, Postbox, Reply, claim_in, open_letter, seal
 
-PLACE = Place("site-a", "5f3c91")
+PLACE = Postbox("site-a", "5f3c91")
 
 
 def test_sealed_letter_can_be_opened() -> None:

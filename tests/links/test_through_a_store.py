@@ -19,7 +19,7 @@ from atoll.blobs.folder import FolderBlobs
 from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
 from atoll.learner.follower import follow_run
 from atoll.links.endpoint import find_invite
-from atoll.links.letters import IN, TO, Asked, Letter, Place, seal
+from atoll.links.letters import IN, TO, Asked, Letter, Postbox, seal
 from atoll.links.relay import MOST_PROCESSES
 from atoll.run.status import ask_to_revoke, fetch_status
 from atoll.syncer import pages
@@ -127,7 +127,7 @@ def test_revoked_learner_ends_and_cannot_join_again(tmp_path: Path) -> None:
 def test_letters_of_strangers_are_removed_and_change_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    blobs, place = FolderBlobs(tmp_path / RUN), Place("site-a", "0")
+    blobs, place = FolderBlobs(tmp_path / RUN), Postbox("site-a", "0")
     with serving(tmp_path, settings_of(), new=True, letters=True):
         blobs.create(place.letter(1), b"rubbish")
         forged = find_invite(f"{tmp_path}/{RUN}").pass_
@@ -138,7 +138,7 @@ def test_letters_of_strangers_are_removed_and_change_nothing(
 
 
 def test_letter_of_a_guest_cannot_delete_files_of_others(tmp_path: Path) -> None:
-    blobs, place = FolderBlobs(tmp_path / RUN), Place("guest", "0")
+    blobs, place = FolderBlobs(tmp_path / RUN), Postbox("guest", "0")
     own = place.parts("x")
     log = f"{own}/../../../../../log/000000000001"
     assert blobs.create(f"{own}/0", b"") and blobs.get(log) is None, "no run has started"
@@ -165,7 +165,7 @@ def test_invalid_letters_do_not_block_other_learners(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True, letters=True):
         for name in (f"{IN}/x", f"{IN}/site-b/x"):
             blobs.create(name, b"")
-        far = Place("site-b", "0").letter(1)  # it has read more than anybody can write
+        far = Postbox("site-b", "0").letter(1)  # it has read more than anybody can write
         blobs.create(far, seal(issue(SECRET, "site-b"), far, Letter(heard=10**15)))
         with joined(tmp_path, "site-a") as learner:
             train_until(learner, 1)
@@ -175,7 +175,7 @@ def test_connections_for_letters_of_one_learner_are_limited(tmp_path: Path) -> N
     blobs = FolderBlobs(tmp_path / RUN)
     with serving(tmp_path, settings_of(), new=True, letters=True) as service:
         for token in range(MOST_PROCESSES + 5):
-            name = Place("guest", str(token)).letter(1)
+            name = Postbox("guest", str(token)).letter(1)
             blobs.create(name, seal(issue(SECRET, "guest"), name, Letter(0, link=1, frame="x")))
         until(lambda: not blobs.names(IN), "that they are read")
         links = [each for each in threading.enumerate() if each.name == "atoll-control"]
@@ -189,7 +189,7 @@ def test_slow_requests_in_letters_do_not_block_others(
     monkeypatch.setattr(pages, "LOOK_S", 1000.0)
     blobs = FolderBlobs(tmp_path / RUN)
     with serving(tmp_path, settings_of(), new=True, letters=True):
-        name = Place("guest", "0").letter(1)
+        name = Postbox("guest", "0").letter(1)
         waits = [Asked(number, "GET", f"{HISTORY}?after=1e15") for number in range(1, 20)]
         blobs.create(name, seal(issue(SECRET, "guest"), name, Letter(0, asked=tuple(waits))))
         with joined(tmp_path, "site-a") as learner:

@@ -17,8 +17,8 @@ from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.links.errors import GivenUpError, LinkBrokenError, RefusedError
 from atoll.links.over_network import BadCopyError, Downloader, Uploader, is_final, parcel_of
-from atoll.links.transfer_threads import Workers
-from atoll.tensors import Fragment, Piece
+from atoll.links.transfer_threads import TransferThreads
+from atoll.tensors import FragmentLayout, Piece
 from atoll.tensors.codecs import encode
 from atoll.tensors.published import Chain, digest_of, first_version, publish
 from atoll.tensors.settings import Codec
@@ -27,7 +27,7 @@ from learner.scripted_syncer import Rule, ScriptedSyncer
 
 NUMEL = (9 << 20) // 4  # three parts, the last one short
 PARAMETERS = Piece("weight", "vector", False, 0, 1, 0, NUMEL - 99)
-WHOLE = Fragment((PARAMETERS, Piece("mean", "vector", True, 0, 1, NUMEL - 99, 99)))
+WHOLE = FragmentLayout((PARAMETERS, Piece("mean", "vector", True, 0, 1, NUMEL - 99, 99)))
 CUT = Cut(CutId("ann", 3, 7), 1, 0, 0, 100, 4, 1, 4)
 PLACE = "contributions/ann.3.7/1"
 
@@ -36,7 +36,7 @@ PLACE = "contributions/ann.3.7/1"
 class Rig:
     syncer: ScriptedSyncer
     endpoint: Endpoint
-    workers: Workers
+    workers: TransferThreads
     own: BulkConnection
 
     def up(self) -> Uploader:
@@ -51,7 +51,7 @@ def rig(new_syncer: Callable[..., ScriptedSyncer]) -> Iterator[Rig]:
     syncer = new_syncer()
     endpoint = endpoint_of(syncer.invite)
     crashes: list[BaseException] = []
-    workers = Workers(3, lambda: BulkConnection(endpoint, RateLimit()), crashes.append)
+    workers = TransferThreads(3, lambda: BulkConnection(endpoint, RateLimit()), crashes.append)
     own = BulkConnection(endpoint, RateLimit())
     yield Rig(syncer, endpoint, workers, own)
     workers.stop()
@@ -210,7 +210,7 @@ def test_wrong_digest_asks_for_a_full_copy(rig: Rig) -> None:
 def test_response_larger_than_the_layout_is_refused_unread(rig: Rig) -> None:
     rig.syncer.chains[0] = chain_of(0)
     with pytest.raises(LinkBrokenError, match="instead of 40"):
-        rig.down().fetch(rig.own, 0, Fragment((replace(PARAMETERS, numel=10),)), None)
+        rig.down().fetch(rig.own, 0, FragmentLayout((replace(PARAMETERS, numel=10),)), None)
 
 
 def test_rate_limit_slows_uploads(monkeypatch: pytest.MonkeyPatch) -> None:

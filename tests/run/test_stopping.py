@@ -130,7 +130,7 @@ def test_syncer_that_reads_a_large_state_gets_more_time(
     program = local.folder.root / "slow.py"
     program.write_text(SLOW)
     slow = [sys.executable, str(program), str(local.folder.state), go]
-    monkeypatch.setattr(patient, "_syncer_command", lambda: slow)
+    patient.syncer.command = slow
     try:
         patient.start()
     finally:
@@ -156,7 +156,7 @@ def test_syncer_without_any_sign_of_life_is_given_up(
 ) -> None:
     monkeypatch.setattr(module, "START_S", 0.3)
     silent = [sys.executable, "-c", "import sys; sys.stdin.read()"]
-    monkeypatch.setattr(local, "_syncer_command", lambda: silent)
+    local.syncer.command = silent
     with pytest.raises(LaunchError, match="the syncer didn't start"):
         local.start()
     local.stop()

@@ -12,7 +12,7 @@ from atoll.blobs.errors import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.run_log.entries import Decided, Stopped
 from atoll.run_log.errors import Fenced, RunExists, RunNotFound
-from atoll.run_log.reader import Position, Recovered, Trimmed, read_run
+from atoll.run_log.reader import Cursor, Recovered, Trimmed, read_run
 from atoll.run_log.retention import Retention, remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.run_log.writer import Writer, begin_run, take_over
@@ -152,7 +152,7 @@ def test_entry_is_retried_after_the_store_was_unreachable() -> None:
 
 def test_position_reads_one_entry_after_the_other() -> None:
     store = Scheduler(0, Faults()).store
-    writer, at = begin_run(store, "reef", {}), Position(store)
+    writer, at = begin_run(store, "reef", {}), Cursor(store)
     assert at.read() is not None and at.read() is None
     writer.append([Decided(1, "number", ())])
     entry = at.read()

@@ -9,7 +9,7 @@ import torch
 
 from atoll.blobs.folder import FolderBlobs
 from atoll.core.effects import Merge
-from atoll.run_log.entries import LaidOut, Merged
+from atoll.run_log.entries import LaidOut, NewVersion
 from atoll.run_log.errors import LogDamaged
 from atoll.run_log.names import ALL, STEP, VersionName, steps_to
 from atoll.run_log.reader import read_run
@@ -21,7 +21,7 @@ from atoll.tensors.codecs import encode
 from atoll.tensors.merge import FragmentMerger, FragmentState
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import MergeSettings, OuterSettings
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 
 LAYOUT = Layout.from_specs([TensorSpec("t", (64, 32), "matrix")], 1)
 SETTINGS = MergeSettings("mean", OuterSettings(0.7, 0.9, ramp_merges=0), "int4")
@@ -45,7 +45,7 @@ class Run:
     def merge(self) -> None:
         noise = torch.randn(2048, generator=self.dice) / 100
         payload = encode("bf16", self.drift + noise)
-        result = self.merger.merge(self.state, [Contribution("a", "bf16", payload, 1.0)])
+        result = self.merger.merge(self.state, [Displacement("a", "bf16", payload, 1.0)])
         self.state = result.state
         self._keep(result.increment)
 
@@ -56,7 +56,7 @@ class Run:
             VersionName(0, version, 1, self.writer.number, self.state.published.digest, form)
         )
         self.blobs.create(name, byte_view(body))
-        self.writer.append([Merged(Merge(0, version), self.state.published.digest, name)])
+        self.writer.append([NewVersion(Merge(0, version), self.state.published.digest, name)])
         self.recent = [*self.recent, name][-8:] if version else []
 
     def snapshot(self, before: tuple[Kept, ...] = ()) -> Snapshot:

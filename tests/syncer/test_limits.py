@@ -18,7 +18,7 @@ from atoll.core.ids import CutId
 from atoll.core.reasons import Reason
 from atoll.syncer import allowance
 from atoll.syncer.driver import LONGEST_LINE, MOST_LINES
-from atoll.syncer.errors import RefusedError
+from atoll.syncer.errors import Refusal
 from atoll.syncer.pages import LARGE_BODIES
 from atoll.syncer.upload_memory import UploadMemory
 from atoll.tensors.codecs import encode
@@ -73,10 +73,10 @@ def test_pass_limits_name_and_tokens(tmp_path: Path) -> None:
 def test_unfinished_uploads_of_one_learner_leave_room_for_others() -> None:
     memory = UploadMemory(1000)
     memory.open((CutId("a", 1, 1), 0), 400)
-    with pytest.raises(RefusedError, match="which is its share"):
+    with pytest.raises(Refusal, match="which is its share"):
         memory.open((CutId("a", 1, 1), 1), 400)
     memory.open((CutId("b", 1, 1), 1), 400)
-    with pytest.raises(RefusedError, match="800 of 1000 bytes for uploads are in use"):
+    with pytest.raises(Refusal, match="800 of 1000 bytes for uploads are in use"):
         memory.open((CutId("c", 1, 1), 1), 400)
     UploadMemory(1000).open((CutId("a", 1, 1), 0), 900)  # a single large one is no crime
 

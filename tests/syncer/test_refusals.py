@@ -21,7 +21,7 @@ from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.transfers import CommitBody, check_sha
-from atoll.syncer.upload_memory import Parcel
+from atoll.syncer.upload_memory import UploadBuffer
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
 from atoll.wire.errors import WireError
@@ -341,7 +341,7 @@ def test_cut_is_refused_if_a_newer_one_starts_during_its_check(
 ) -> None:
     older, newer = a_cut(client), a_cut(client)
 
-    def check(parcel: Parcel, body: CommitBody) -> None:
+    def check(parcel: UploadBuffer, body: CommitBody) -> None:
         part = bytes_of(encode("bf16", torch.ones(128)))
         with closing(Http(service.address.port)) as another:
             another.put_parts(place(newer), part)

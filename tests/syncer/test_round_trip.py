@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import words
-from atoll.tensors.published import Update, first_version, follow
+from atoll.tensors.published import Update, apply_update, first_version
 from syncer.client import Merger, begun, bytes_of, layout_of, serving, settings_of, sha, thetas
 
 
@@ -31,7 +31,7 @@ def test_whole_round_from_hello_to_the_new_version(tmp_path: Path) -> None:
             assert update.headers["etag"] == f'"{published.digest}"'
             body = (memoryview(update.body),)
             found = Update(published.version, published.digest, "increments", body)
-            held[p] = follow(held[p], found, "bf16", held[p].values.numel())
+            held[p] = apply_update(held[p], found, "bf16", held[p].values.numel())
             assert client.fetch(p).body == bytes_of(held[p].values)
             mark = published.mine
             assert (mark.learner, mark.version) == ("a", published.version)

@@ -12,10 +12,10 @@ import msgspec
 from atoll.core.effects import Send
 from atoll.core.messages import FragmentNews, News
 from atoll.tape.format import END, ENTRY, HEADER, STATE, frame, tape_files
-from atoll.tape.read import Entry, read_tape
+from atoll.tape.read import TapedEvent, read_tape
 from atoll.wire.records import kind_of, pack
 
-Change = Callable[[Entry], Entry | None]
+Change = Callable[[TapedEvent], TapedEvent | None]
 encode = msgspec.msgpack.encode
 
 
@@ -33,7 +33,7 @@ def edit(root: Path, party: str, change: Change) -> int:
     return changed
 
 
-def packed(entry: Entry) -> bytes:
+def packed(entry: TapedEvent) -> bytes:
     event, wanted = entry.event, [(kind_of(effect), effect) for effect in entry.effects]
     return frame(ENTRY, encode((entry.now_s, kind_of(event), event, wanted)))
 
@@ -42,7 +42,7 @@ def once(change: Change, skip: int = 0) -> Change:
     """Apply a change only once, after skipping the first matching entries."""
     left = [skip, 1]
 
-    def only(entry: Entry) -> Entry | None:
+    def only(entry: TapedEvent) -> TapedEvent | None:
         again = change(entry) if left[1] else entry
         if again == entry:
             return entry
@@ -58,7 +58,7 @@ def once(change: Change, skip: int = 0) -> Change:
 def on_effect(kind: type, change: Callable[[Any], Any]) -> Change:
     """Change each effect of a kind."""
 
-    def changed(entry: Entry) -> Entry:
+    def changed(entry: TapedEvent) -> TapedEvent:
         effects = [change(each) if isinstance(each, kind) else each for each in entry.effects]
         return replace(entry, effects=effects)
 
@@ -79,7 +79,7 @@ def on_news_sent(change: Callable[[FragmentNews], FragmentNews]) -> Change:
 def on_event(kind: type, change: Callable[[Any], Any]) -> Change:
     """Change each event of a kind."""
 
-    def changed(entry: Entry) -> Entry:
+    def changed(entry: TapedEvent) -> TapedEvent:
         if isinstance(entry.event, kind):
             return replace(entry, event=change(entry.event))
         return entry

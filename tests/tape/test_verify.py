@@ -17,7 +17,7 @@ from atoll.core.reasons import Reason
 from atoll.tape import record
 from atoll.tape.checks import Checks
 from atoll.tape.format import tape_files
-from atoll.tape.read import Entry
+from atoll.tape.read import TapedEvent
 from atoll.tape.verify import ALL_RULES, LEDGER, REPLAY, VerifyReport, verify
 from simulator import world
 from simulator.syncer_node import SyncerNode
@@ -75,7 +75,7 @@ def other_code(forget: fx.Forget) -> fx.Forget:
     return replace(forget, reason=Reason("late")) if forget.reason.code == "merged" else forget
 
 
-def no_second_merge(entry: Entry) -> Entry | None:
+def no_second_merge(entry: TapedEvent) -> TapedEvent | None:
     event = entry.event
     gone = isinstance(event, ev.Merged) and (event.fragment, event.version) == (2, 2)
     return None if gone else entry

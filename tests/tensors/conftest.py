@@ -6,20 +6,20 @@ from collections.abc import Callable
 
 import pytest
 
-from atoll.tensors import Fragment, Kind, Piece
+from atoll.tensors import FragmentLayout, Kind, Piece
 
-MakeFragment = Callable[..., Fragment]
+MakeFragment = Callable[..., FragmentLayout]
 
 
 @pytest.fixture(scope="session")
 def fragment_of() -> MakeFragment:
     """Make a fragment of pieces with one row, given as (kind, number of values)."""
 
-    def make(*pieces: tuple[Kind, int], buffers: tuple[int, ...] = ()) -> Fragment:
+    def make(*pieces: tuple[Kind, int], buffers: tuple[int, ...] = ()) -> FragmentLayout:
         made: list[Piece] = []
         for index, (kind, numel) in enumerate(pieces):
             offset = made[-1].stop if made else 0
             made.append(Piece(f"t{index}", kind, index in buffers, 0, 1, offset, numel))
-        return Fragment(tuple(made))
+        return FragmentLayout(tuple(made))
 
     return make

@@ -10,19 +10,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from atoll.tensors import Fragment
+from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.merge import average
 from atoll.tensors.settings import CODECS, Codec
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 
-MakeFragment = Callable[..., Fragment]
+MakeFragment = Callable[..., FragmentLayout]
 BF16_TOLERANCE = 2**-8
 """The allowed error relative to the largest value: that of bf16, plus rounding in fp32."""
 
 
 def run(
-    fragment: Fragment,
+    fragment: FragmentLayout,
     vectors: list[Tensor],
     weights: list[float],
     *,
@@ -30,7 +30,7 @@ def run(
     scales: list[float] | None = None,
 ) -> Tensor:
     given = [
-        Contribution(str(index), codec, encode(codec, vector), weight, scale)
+        Displacement(str(index), codec, encode(codec, vector), weight, scale)
         for index, (vector, weight, scale) in enumerate(
             zip(vectors, weights, scales or [1.0] * len(vectors), strict=True)
         )
@@ -74,7 +74,7 @@ def test_the_mean_is_weighted(
 
 
 @pytest.fixture
-def large(fragment_of: MakeFragment) -> Fragment:
+def large(fragment_of: MakeFragment) -> FragmentLayout:
     """A fragment with more than one chunk, and an incomplete last block."""
     return fragment_of(("matrix", 200_001), ("vector", 300), ("embedding", 79_999))
 
@@ -87,13 +87,13 @@ def one_thread_after() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_agrees_with_the_reference_over_several_chunks(large: Fragment, codec: Codec) -> None:
+def test_agrees_with_the_reference_over_several_chunks(large: FragmentLayout, codec: Codec) -> None:
     vectors, weights = randoms(4, large.numel, seed=7), [1.0, 3.0, 2.0, 5.0]
     decoded = [decode(codec, encode(codec, vector), large.numel) for vector in vectors]
     assert_close(run(large, vectors, weights, codec=codec), reference(decoded, weights))
 
 
-def test_threads_do_not_change_bits(large: Fragment, one_thread_after: None) -> None:
+def test_threads_do_not_change_bits(large: FragmentLayout, one_thread_after: None) -> None:
     vectors, means = randoms(3, large.numel), []
     for num_threads in (1, 2, 3):
         torch.set_num_threads(num_threads)

@@ -9,41 +9,43 @@ import pytest
 import torch
 from torch import Tensor
 
-from atoll.tensors import Fragment
+from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import encode, is_finite
 from atoll.tensors.merge import FragmentMerger, FragmentState, MergeError
-from atoll.tensors.published import Update, follow
+from atoll.tensors.published import Update, apply_update
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import CODECS, Codec, MergeSettings, OuterSettings
 from atoll.tensors.sizes import encoded_bytes
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 
-MakeFragment = Callable[..., Fragment]
+MakeFragment = Callable[..., FragmentLayout]
 PLAIN = OuterSettings(0.7, 0.0, 0)
 
 
 @pytest.fixture
-def fragment(fragment_of: MakeFragment) -> Fragment:
+def fragment(fragment_of: MakeFragment) -> FragmentLayout:
     return fragment_of(
         ("matrix", 9_001), ("vector", 20), ("embedding", 500), ("vector", 6), buffers=(3,)
     )
 
 
 def contribution(
-    name: str, fragment: Fragment, codec: Codec = "bf16", seed: int = 0, size: float = 1e-3
-) -> Contribution:
+    name: str, fragment: FragmentLayout, codec: Codec = "bf16", seed: int = 0, size: float = 1e-3
+) -> Displacement:
     generator = torch.Generator().manual_seed(seed)
     values = size * torch.randn(fragment.numel, generator=generator)
     payload = encode(codec, values, fragment.num_exact)
-    return Contribution(name, codec, payload, weight=1.0 + seed)
+    return Displacement(name, codec, payload, weight=1.0 + seed)
 
 
-def contributions(fragment: Fragment, codec: Codec = "bf16", num: int = 3) -> list[Contribution]:
+def contributions(
+    fragment: FragmentLayout, codec: Codec = "bf16", num: int = 3
+) -> list[Displacement]:
     return [contribution(f"learner-{i}", fragment, codec, seed=i) for i in range(num)]
 
 
 def merger_of(
-    fragment: Fragment, outer: OuterSettings | None = None, downlink: Codec = "bf16"
+    fragment: FragmentLayout, outer: OuterSettings | None = None, downlink: Codec = "bf16"
 ) -> FragmentMerger:
     outer = outer or OuterSettings(ramp_merges=0)
     return FragmentMerger(fragment, MergeSettings("isotropic", outer, downlink))
@@ -64,7 +66,9 @@ def assert_same(mine: FragmentState, theirs: FragmentState) -> None:
 
 
 @pytest.mark.parametrize("downlink", CODECS)
-def test_replay_of_the_log_gives_identical_versions(fragment: Fragment, downlink: Codec) -> None:
+def test_replay_of_the_log_gives_identical_versions(
+    fragment: FragmentLayout, downlink: Codec
+) -> None:
     merger = merger_of(fragment, downlink=downlink)
     state, log, updates = start(merger), [], []
     for round_number in range(4):
@@ -78,12 +82,12 @@ def test_replay_of_the_log_gives_identical_versions(fragment: Fragment, downlink
     for logged, each_update in zip(log, updates, strict=True):
         restarted, _ = merger.replay(restarted, logged)
         assert restarted.published.digest == each_update.digest
-        follower = follow(follower, each_update, downlink, fragment.numel, fragment.num_exact)
+        follower = apply_update(follower, each_update, downlink, fragment.numel, fragment.num_exact)
     assert_same(restarted, state)
     assert torch.equal(follower.values, state.published.values)
 
 
-def test_order_of_arrival_does_not_change_bits(fragment: Fragment) -> None:
+def test_order_of_arrival_does_not_change_bits(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
     state, arrived = start(merger), contributions(fragment)
     one, other = merger.merge(state, arrived), merger.merge(state, arrived[::-1])
@@ -92,7 +96,7 @@ def test_order_of_arrival_does_not_change_bits(fragment: Fragment) -> None:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_merges_follow_the_formula_with_every_codec(fragment: Fragment, codec: Codec) -> None:
+def test_merges_follow_the_formula_with_every_codec(fragment: FragmentLayout, codec: Codec) -> None:
     merger = merger_of(fragment, PLAIN)
     state = start(merger)
     result = merger.merge(state, contributions(fragment, codec, num=1))
@@ -114,7 +118,7 @@ def test_variances_are_merged_exactly_and_never_become_negative(
         handed_in = torch.cat((torch.full((100,), 1e-3), found))
         payload = encode(codec, handed_in, fragment.num_exact)
         assert len(payload) == encoded_bytes(codec, fragment.numel, fragment.num_exact)
-        result = merger.merge(state, [Contribution("a", codec, payload, 1.0)])
+        result = merger.merge(state, [Displacement("a", codec, payload, 1.0)])
         state = result.state
         published = state.published.values[100:]
         assert ((published - found).abs() <= (found - before).abs() / 100).all()
@@ -133,7 +137,7 @@ def test_merged_buffer_stays_between_the_values_of_the_learners(
     found = []
     for _ in range(4):
         each = [
-            Contribution(name, "fp32", torch.cat((torch.zeros(9), torch.tensor([variance]))), 1.0)
+            Displacement(name, "fp32", torch.cat((torch.zeros(9), torch.tensor([variance]))), 1.0)
             for name, variance in (("fast", 0.01), ("slow", 0.02))
         ]
         state = merger.merge(state, [replace(part, scale=0.9) for part in each]).state
@@ -145,14 +149,14 @@ def test_merged_buffer_stays_between_the_values_of_the_learners(
 def test_guest_cannot_ruin_a_buffer(fragment_of: MakeFragment, lie: float) -> None:
     merger = merger_of(fragment_of(("vector", 9), ("vector", 1), buffers=(1,)))
     both = [
-        Contribution(name, "fp32", torch.tensor([0.0] * 9 + [variance]), 1.0, is_guest=name == "x")
+        Displacement(name, "fp32", torch.tensor([0.0] * 9 + [variance]), 1.0, is_guest=name == "x")
         for name, variance in (("a", 0.5), ("x", lie))
     ]
     state = merger.merge(merger.initial(torch.ones(10)), both).state
     assert 0.5 <= state.published.values[-1] <= 1.0
 
 
-def test_codecs_may_be_mixed(fragment: Fragment) -> None:
+def test_codecs_may_be_mixed(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
     mixed = [contribution(f"l{i}", fragment, codec, 1) for i, codec in enumerate(CODECS)]
     same = [contribution(f"l{i}", fragment, "fp32", 1) for i in range(4)]
@@ -163,7 +167,7 @@ def test_codecs_may_be_mixed(fragment: Fragment) -> None:
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("times", [200.0, 1e30])
 def test_work_far_stronger_than_the_others_is_left_out(
-    fragment: Fragment, codec: Codec, times: float
+    fragment: FragmentLayout, codec: Codec, times: float
 ) -> None:
     merger = merger_of(fragment)
     arrived = contributions(fragment, codec)
@@ -177,7 +181,7 @@ def test_work_far_stronger_than_the_others_is_left_out(
     assert fresh.merge(start(fresh), [broken]).strays == (), "nothing says yet what is usual"
 
 
-def test_single_broken_learner_does_not_ruin_the_model(fragment: Fragment) -> None:
+def test_single_broken_learner_does_not_ruin_the_model(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
     state = start(merger)
     for _ in range(5):
@@ -192,7 +196,7 @@ def test_single_broken_learner_does_not_ruin_the_model(fragment: Fragment) -> No
     assert (state.theta - before).norm() < 50 * usual
 
 
-def test_strong_work_after_a_long_absence_is_accepted(fragment: Fragment) -> None:
+def test_strong_work_after_a_long_absence_is_accepted(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
     state = merger.merge(start(merger), contributions(fragment)).state
     far = contribution("a", fragment, "fp32", 1, size=0.2)
@@ -201,7 +205,7 @@ def test_strong_work_after_a_long_absence_is_accepted(fragment: Fragment) -> Non
 
 
 def test_learner_that_hardly_trains_does_not_exclude_the_others(
-    fragment: Fragment,
+    fragment: FragmentLayout,
 ) -> None:
     merger = merger_of(fragment)
     still, moving = contributions(fragment, "fp32", num=2)
@@ -217,7 +221,7 @@ def test_learner_that_hardly_trains_does_not_exclude_the_others(
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("where", [slice(4), slice(-4, None)], ids=["parameters", "buffers"])
 def test_a_contribution_that_is_not_finite_changes_nothing(
-    fragment: Fragment, codec: Codec, where: slice
+    fragment: FragmentLayout, codec: Codec, where: slice
 ) -> None:
     merger = merger_of(fragment)
     state, arrived = start(merger), contributions(fragment)
@@ -236,7 +240,7 @@ def test_a_contribution_that_is_not_finite_changes_nothing(
 def test_merge_with_an_infinite_result_is_refused(fragment_of: MakeFragment) -> None:
     merger = merger_of(fragment_of(("vector", 4)), PLAIN)
     state = merger.initial(torch.full((4,), 3e38))
-    huge = Contribution("a", "bf16", encode("bf16", torch.full((4,), 3e38)), 1.0)
+    huge = Displacement("a", "bf16", encode("bf16", torch.full((4,), 3e38)), 1.0)
     with pytest.raises(MergeError, match="aren't finite"):
         merger.merge(state, [huge])
     with pytest.raises(MergeError, match="work has infinite"):
@@ -245,20 +249,20 @@ def test_merge_with_an_infinite_result_is_refused(fragment_of: MakeFragment) -> 
         merger.replay(state, bytearray(7))
 
 
-def test_version_zero_is_checked(fragment: Fragment) -> None:
+def test_version_zero_is_checked(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
     with pytest.raises(ValueError, match="infinite"):
         merger.initial(torch.full((fragment.numel,), float("nan")))
 
 
-def test_merge_accepts_payloads_as_received(fragment: Fragment) -> None:
+def test_merge_accepts_payloads_as_received(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
     arrived = contributions(fragment)
     raw = [replace(each, payload=bytearray(_tensor(each).tolist())) for each in arrived]
     assert_same(merger.merge(start(merger), raw).state, merger.merge(start(merger), arrived).state)
 
 
-def _tensor(each: Contribution) -> Tensor:
+def _tensor(each: Displacement) -> Tensor:
     assert isinstance(each.payload, Tensor)
     return each.payload
 

@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from atoll.tensors import Fragment, Layout, Piece
+from atoll.tensors import FragmentLayout, Layout, Piece
 from atoll.tensors.merge import average, isotropic
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 
-MakeFragment = Callable[..., Fragment]
+MakeFragment = Callable[..., FragmentLayout]
 
 
 def displacement(num_rows: int, num_columns: int, seed: int = 0) -> Tensor:
@@ -94,10 +94,10 @@ def test_isotropic_changes_each_piece_of_a_matrix_separately() -> None:
         Piece(f"t{number}", kind, number == 3, 10, 58, number * 1536, 1536)  # type: ignore[arg-type]
         for number, kind in enumerate(kinds)
     ]
-    fragment = Fragment(tuple(pieces))
+    fragment = FragmentLayout(tuple(pieces))
     values = matrix.float().reshape(-1).repeat(4)
     found = average(
-        fragment, torch.zeros_like(values), [Contribution("a", "fp32", values, 1.0)], "isotropic"
+        fragment, torch.zeros_like(values), [Displacement("a", "fp32", values, 1.0)], "isotropic"
     )
     changed, same = isotropic(matrix), matrix
     for part, expected in zip(found.view(4, 48, 32), (changed, same, changed, same), strict=True):
@@ -110,7 +110,7 @@ def test_isotropic_changes_each_expert_separately() -> None:
     tensors = {"experts": torch.stack(experts).float(), "kernel": torch.randn(48, 16, 3)}
     fragment = Layout.from_tensors(tensors, 1).fragments[0]
     values = torch.cat([each.reshape(-1) for each in tensors.values()])
-    found = average(fragment, values, [Contribution("a", "fp32", values, 1.0)], "isotropic")
+    found = average(fragment, values, [Displacement("a", "fp32", values, 1.0)], "isotropic")
     for part, expert in zip(found[: 6 * 1536].view(6, 48, 32), experts, strict=True):
         assert torch.equal(part, isotropic(expert))
     kernel = tensors["kernel"].view(48, 48).bfloat16()
@@ -119,5 +119,5 @@ def test_isotropic_changes_each_expert_separately() -> None:
 
 def test_isotropic_keeps_nan_values(fragment_of: MakeFragment) -> None:
     values = torch.tensor([1.0, float("nan"), 2.0])
-    given = [Contribution("a", "fp32", values, 1.0)]
+    given = [Displacement("a", "fp32", values, 1.0)]
     assert average(fragment_of(("matrix", 3)), values, given, "isotropic").isnan().any()

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from atoll.tensors import Fragment
+from atoll.tensors import FragmentLayout
 from atoll.tensors.merge import FragmentMerger, outer_step
 from atoll.tensors.settings import MergeSettings, OuterSettings
-from atoll.tensors.trust import Contribution
+from atoll.tensors.trust import Displacement
 
-MakeFragment = Callable[..., Fragment]
+MakeFragment = Callable[..., FragmentLayout]
 NUMEL = (1 << 18) + 33
 RAMP = OuterSettings(lr=0.4, momentum=0.8, ramp_merges=4)
 
@@ -101,7 +101,7 @@ def test_recovery_uses_the_learning_rate_of_each_version(fragment_of: MakeFragme
     states, log = [state], []
     for _ in range(6):
         body = torch.randn(64, generator=generator).bfloat16()
-        merged = merger.merge(states[-1], [Contribution("a", "bf16", body, 1.0)])
+        merged = merger.merge(states[-1], [Displacement("a", "bf16", body, 1.0)])
         states.append(merged.state)
         log.append(merged.delta)
     recovered = states[2]

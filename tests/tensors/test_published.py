@@ -15,9 +15,9 @@ from atoll.tensors.published import (
     Chain,
     DigestMismatchError,
     Published,
+    apply_update,
     digest_of,
     first_version,
-    follow,
     publish,
 )
 from atoll.tensors.raw_bytes import byte_view
@@ -59,12 +59,14 @@ def test_every_holder_has_the_same_bytes(codec: Codec) -> None:
     each = chain.published
     for theta in path[1:]:
         chain.append(*publish(chain.published, theta, codec))
-        each = follow(each, chain.update_from(each.version), codec, NUMEL)
+        each = apply_update(each, chain.update_from(each.version), codec, NUMEL)
         assert_same_bytes(each, chain.published)
         history.append(each)
     for since in [*range(13), None]:
         base = None if since is None else history[since]
-        assert_same_bytes(follow(base, chain.update_from(since), codec, NUMEL), chain.published)
+        assert_same_bytes(
+            apply_update(base, chain.update_from(since), codec, NUMEL), chain.published
+        )
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -120,25 +122,25 @@ def test_a_wrong_base_or_a_flipped_bit_is_a_digest_mismatch() -> None:
     wrong = history[1].values.clone()
     wrong[17] += 1e-3
     with pytest.raises(DigestMismatchError, match="fetch a full copy"):
-        follow(replace(history[1], values=wrong), update, "int8", NUMEL)
+        apply_update(replace(history[1], values=wrong), update, "int8", NUMEL)
     flipped = bytearray(update.body[0])
     flipped[-200] ^= 1 << 6
     spoiled = replace(update, body=(memoryview(flipped), update.body[1]))
     with pytest.raises(DigestMismatchError):
-        follow(history[1], spoiled, "int8", NUMEL)
+        apply_update(history[1], spoiled, "int8", NUMEL)
     older = replace(chain.update_from(None), body=(byte_view(history[2].values),))
     with pytest.raises(DigestMismatchError):
-        follow(None, older, "int8", NUMEL)
+        apply_update(None, older, "int8", NUMEL)
     another = replace(history[2], version=3)
     with pytest.raises(DigestMismatchError):
-        follow(another, chain.update_from(3), "int8", NUMEL)
+        apply_update(another, chain.update_from(3), "int8", NUMEL)
 
 
 def test_update_does_not_change_the_base() -> None:
     chain, history = chain_of("int4", 2)
     before = history[0].values.clone()
     assert chain.update_from(0).form == "increments"
-    follow(history[0], chain.update_from(0), "int4", NUMEL)
+    apply_update(history[0], chain.update_from(0), "int4", NUMEL)
     assert torch.equal(history[0].values, before)
     assert digest_of(history[1].values) == history[1].digest
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
 from atoll.tensors.settings import OuterSettings
-from atoll.tensors.trust import Contribution, Strengths, believed
+from atoll.tensors.trust import Displacement, Strengths, believed
 
 FRAGMENTS = Layout.from_specs([TensorSpec("t", (256, 64), "matrix")], 4).fragments
 KNOWN = (torch.ones(4096), torch.zeros(4096))
@@ -28,8 +28,8 @@ def work(number: int, strength: float = 1.0, agreement: float = 0.5) -> Tensor:
     return strength * (agreement * common + (1 - agreement**2) ** 0.5 * own) / 64
 
 
-def given_by(**displacements: Tensor) -> list[Contribution]:
-    return [Contribution(n, "fp32", encode("fp32", v), 1.0) for n, v in displacements.items()]
+def given_by(**displacements: Tensor) -> list[Displacement]:
+    return [Displacement(n, "fp32", encode("fp32", v), 1.0) for n, v in displacements.items()]
 
 
 def honest(num: int) -> dict[str, Tensor]:
@@ -37,8 +37,8 @@ def honest(num: int) -> dict[str, Tensor]:
 
 
 def judged(
-    made: list[Contribution], fragment: int = 0, lately: Strengths | None = None
-) -> tuple[list[Contribution], tuple[str, ...]]:
+    made: list[Displacement], fragment: int = 0, lately: Strengths | None = None
+) -> tuple[list[Displacement], tuple[str, ...]]:
     return believed(FRAGMENTS[fragment], KNOWN, made, OUTER, lately or Strengths())
 
 
@@ -127,4 +127,16 @@ def test_guest_that_agrees_on_purpose_is_limited(num_honest: int, strength: floa
     liar = replace(liar, rounds=1000.0)
     assert judged([*others, liar])[0][-1].scale == 1.0
     *kept, guest = judged([*others, replace(liar, is_guest=True)])[0]
-    assert kept == others and guest.scale * strength < 2.2
+    assert kept == others and guest.scale * strength < 1.7
+
+
+@pytest.mark.parametrize("is_guest", [True, False])
+def test_guest_that_never_agrees_is_left_out_until_it_does(is_guest: bool) -> None:
+    lately = Strengths()
+
+    def is_left_out(agreement: float) -> bool:
+        *others, x = given_by(**honest(4), x=work(99, agreement=agreement))
+        return judged([*others, replace(x, is_guest=is_guest)], lately=lately)[1] == ("x",)
+
+    assert [is_left_out(0.0) for _ in range(8)] == [False] * 7 + [is_guest]
+    assert not [is_left_out(0.5) for _ in range(4)][-1]

@@ -21,7 +21,7 @@ from atoll.chaos.injector import Injector, versions_in
 from atoll.chaos.kinds import KINDS
 from atoll.chaos.links import Links
 from atoll.chaos.orders import make_obey
-from atoll.chaos.plan import Fault
+from atoll.chaos.plan import PlannedFault
 from atoll.core.settings import SettingsError
 from atoll.run import report
 from atoll.run.folder import LOOPBACK, RunFolder, refuse_taken
@@ -68,7 +68,7 @@ class Campaign:
 
     root: Path
     run_file: RunFile
-    faults: list[Fault]
+    faults: list[PlannedFault]
     minutes: float
     on_look: Callable[[Campaign], None] = lambda _: None
     """Called several times a second, for example to measure more."""

@@ -16,7 +16,7 @@ from atoll.blobs.folder import TEMPORARY, FolderBlobs
 from atoll.chaos.kinds import KINDS
 from atoll.chaos.links import WHOLE, Links
 from atoll.chaos.orders import DISK_FULL, clock_order, lie_order
-from atoll.chaos.plan import Fault
+from atoll.chaos.plan import PlannedFault
 from atoll.chaos.proxy import Shape
 from atoll.run.child import Child
 from atoll.run.starter import Process
@@ -44,7 +44,7 @@ NEVER_S = -1.0
 class Struck:
     """A fault that was caused. Times are in seconds since the run's processes were started."""
 
-    fault: Fault
+    fault: PlannedFault
     done_s: float
     incarnation: int = 0
     """The learner's life at that time."""
@@ -87,7 +87,7 @@ class Targets:
     """The folder for orders to the processes, which simulate some faults (`chaos/orders.py`)."""
     _frozen: dict[str, Process] = field(default_factory=dict)
 
-    def begin(self, fault: Fault) -> str | None:
+    def begin(self, fault: PlannedFault) -> str | None:
         """Cause a fault. Returns a note for people, or None if the target isn't running."""
         process = self.processes[fault.who].process
         if process is None or process.poll() is not None:
@@ -116,7 +116,7 @@ class Targets:
                 return tear_snapshot(self.run_dir)
         return ""
 
-    def lift(self, fault: Fault) -> None:
+    def lift(self, fault: PlannedFault) -> None:
         """End a fault."""
         if fault.kind in SHAPES:
             self.links.shape([self.ways[fault.who]])

@@ -15,7 +15,7 @@ from typing import Any
 
 from atoll.chaos.faults import Struck, Targets
 from atoll.chaos.kinds import SYNCER
-from atoll.chaos.plan import Fault
+from atoll.chaos.plan import PlannedFault
 from atoll.run.report import KILL
 
 PATIENCE_S = 90.0
@@ -33,14 +33,14 @@ def versions_in(status: dict[str, Any]) -> list[int]:
 class Injector:
     """Call `begin` when all learners train, `look` with each new status, and finally `stop`."""
 
-    faults: list[Fault]
+    faults: list[PlannedFault]
     targets: Targets
     say: Callable[[str, str], None]
     """Reports who was hit, and what happened."""
     clock: Callable[[], float]
     struck: list[Struck] = field(default_factory=list)
     """All faults that were caused."""
-    left_out: list[Fault] = field(default_factory=list)
+    left_out: list[PlannedFault] = field(default_factory=list)
     """Faults that were still waiting when the run was stopped."""
     error: BaseException | None = None
     begun_s: float = 0.0
@@ -122,7 +122,7 @@ class Injector:
             time.sleep(TICK_S)
         self.left_out = waiting
 
-    def _try(self, fault: Fault, late_s: float) -> bool:
+    def _try(self, fault: PlannedFault, late_s: float) -> bool:
         """Cause a fault if its target is ready. Returns whether it was."""
         last = self._last.get(fault.who)
         if last is not None and not last.is_lifted:

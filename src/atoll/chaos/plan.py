@@ -34,7 +34,7 @@ from atoll.syncer.settings import from_table
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class PlannedFault:
     """A planned fault. `at_s` counts from when all learners train. `for_s` = 0: an instant."""
 
     at_s: float
@@ -95,14 +95,14 @@ class StormSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class FaultPlan:
     """Faults at certain times, a storm, or both. They may happen for `minutes`."""
 
     run: str
     minutes: float = 10.0
     seed: int = 0
     storm: StormSettings | None = None
-    fault: tuple[Fault, ...] = ()
+    fault: tuple[PlannedFault, ...] = ()
 
     def __post_init__(self) -> None:
         if not 0 < self.minutes < float("inf"):
@@ -117,28 +117,28 @@ class Plan:
             raise SettingsError("the plan has no fault: add a [storm] or a [[fault]]")
 
 
-def read_plan(path: Path) -> Plan:
+def read_plan(path: Path) -> FaultPlan:
     """Read a plan. For a run file, the plan is the usual storm on that run."""
     plain = read_toml(path)
     if isinstance(plain.get("run"), Mapping):
-        return Plan(path.name, storm=StormSettings())
+        return FaultPlan(path.name, storm=StormSettings())
     try:
         return parse_plan(plain)
     except SettingsError as error:
         raise SettingsError(f"{path}: {error}") from error
 
 
-def parse_plan(plain: Mapping[str, Any]) -> Plan:
+def parse_plan(plain: Mapping[str, Any]) -> FaultPlan:
     """Make a plan from the content of its file."""
     if "run" not in plain:
         raise SettingsError('run is missing: name the run file, as in run = "laptop.toml"')
-    return from_table(Plan, plain)
+    return from_table(FaultPlan, plain)
 
 
 # ---------------------------------------------------------------- the faults of a storm
 
 
-def faults_of(plan: Plan, learners: Sequence[str]) -> list[Fault]:
+def faults_of(plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
     """All faults of a plan, in order of time."""
     for fault in plan.fault:
         if fault.who not in (SYNCER, *learners):
@@ -167,7 +167,7 @@ def _check_spares(storm: StormSettings, learners: Sequence[str]) -> None:
         )
 
 
-def draw(storm: StormSettings, plan: Plan, learners: Sequence[str]) -> list[Fault]:
+def draw(storm: StormSettings, plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
     """The faults of a storm. All of them end before the plan does."""
     dice, length_s = random.Random(plan.seed), 60 * plan.minutes
     num_faults = max(1, round(storm.faults_per_hour * plan.minutes / 60))
@@ -183,7 +183,7 @@ def draw(storm: StormSettings, plan: Plan, learners: Sequence[str]) -> list[Faul
         who = _target(kind, {n: s for n, s in free_s.items() if n not in spares}, at_s, dice)
         at_s = min(max(at_s, free_s[who]), length_s - for_s)
         free_s[who] = at_s + for_s + storm.rest_s
-        faults.append(Fault(round(at_s, 1), kind.name, who, for_s))
+        faults.append(PlannedFault(round(at_s, 1), kind.name, who, for_s))
     return faults
 
 

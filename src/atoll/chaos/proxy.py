@@ -84,7 +84,7 @@ class Direction:
         return wait_s
 
 
-class Link:
+class ProxiedLink:
     """A learner's link to the syncer at `port`."""
 
     def __init__(self, port: int, number: int) -> None:
@@ -156,7 +156,7 @@ def _break(end: asyncio.StreamWriter) -> None:
 async def main() -> None:
     """Run the proxy until standard input ends."""
     port, num_links = int(sys.argv[1]), int(sys.argv[2])
-    links = [Link(port, number) for number in range(num_links)]
+    links = [ProxiedLink(port, number) for number in range(num_links)]
     servers = [await asyncio.start_server(each.connect, "127.0.0.1", 0) for each in links]
     print(json.dumps([each.sockets[0].getsockname()[1] for each in servers]), flush=True)
     frozen: list[int] = []

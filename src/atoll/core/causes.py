@@ -21,7 +21,8 @@ CAUSES = {
     DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
     "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
     STRAY: "the work of {who} doesn't fit that of the others, so almost none of it is merged. "
-    "Check the GPU, learning rate and data there",
+    "Check the GPU, learning rate and data there. A guest with unusual data needs an invite with "
+    "`--role trusted`",
     MISCOUNTED: "nothing is merged from {who}",
     ANOTHER_MODEL: "can't join: {who}",
     UNSENT: "nothing is merged from {who}, because large packets get lost on the way. That is "

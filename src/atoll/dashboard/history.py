@@ -50,7 +50,7 @@ def is_spoilt(loss: float, best: float) -> bool:
     return 0 < JUMP * best < loss
 
 
-class Figures(NamedTuple):
+class Sample(NamedTuple):
     """The run at one moment. Most figures only grow, so the difference of two gives a rate."""
 
     at: float
@@ -86,7 +86,7 @@ class Event(NamedTuple):
     text: str
 
 
-class Change(NamedTuple):
+class Activity(NamedTuple):
     """From `at` on, a learner does something else."""
 
     at: float
@@ -118,9 +118,9 @@ class Past(msgspec.Struct):
     """When each learner's work was last merged."""
     carried: dict[str, tuple[int, int]] = {}
     """Bytes received from and sent to each learner."""
-    figures: list[Figures] = []
+    figures: list[Sample] = []
     events: list[Event] = []
-    changes: list[Change] = []
+    changes: list[Activity] = []
     lost: dict[str, Lost] = {}
 
 
@@ -227,14 +227,14 @@ class History:
         known_at = self.past.at
         if is_restarted:
             silent_at = round(known_at + 0.001, 3)
-            self.past.changes += [Change(silent_at, name, GONE) for name in self._doing]
+            self.past.changes += [Activity(silent_at, name, GONE) for name in self._doing]
         before = self.past.status.get("learners", {})
         for name in sorted({*self._doing, *learners}):
             each, was = learners.get(name), self._doing.get(name, GONE)
             doing = GONE if each is None else doing_of(each)
             if doing != was or is_restarted:
                 self._doing[name] = doing
-                self.past.changes.append(Change(now, name, doing))
+                self.past.changes.append(Activity(now, name, doing))
             if each is None:
                 del self._doing[name]
                 self.past.lost.pop(name, None)
@@ -274,8 +274,8 @@ class History:
 
     # ------------------------------------------------------------ figures
 
-    def _figures(self, now: float, status: dict[str, Any]) -> Figures:
-        last = self.past.figures[-1] if self.past.figures else Figures(now)
+    def _figures(self, now: float, status: dict[str, Any]) -> Sample:
+        last = self.past.figures[-1] if self.past.figures else Sample(now)
         learners = status["learners"].values()
         live = [each for each in learners if each["state"] in (LIVE, FINISHED) and each["step"]]
         figures: dict[str, list[float]] = {}
@@ -289,7 +289,7 @@ class History:
         risen = [max(0, to - since) for since, to in zip(before, totals, strict=True)]
         self._token_s = merged_token_s(self.past.status, status) or self._token_s
         asked_s = len(learners) * min(LONGEST_GAP_S, now - last.at) if status["trained"] else 0.0
-        return Figures(
+        return Sample(
             now,
             status["trained"],
             status["merged"],
@@ -383,7 +383,7 @@ def at_the_end(learners: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]
     }
 
 
-def thinned(figures: list[Figures]) -> list[Figures]:
+def thinned(figures: list[Sample]) -> list[Sample]:
     """Keep the recent figures, and up to half of the older ones, at even distances."""
     old, recent = figures[:-RECENT_FIGURES], figures[-RECENT_FIGURES:]
     apart_s = (old[-1].at - old[0].at) * 2 / (MOST_FIGURES - RECENT_FIGURES)

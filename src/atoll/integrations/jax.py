@@ -81,7 +81,7 @@ class JaxLearner:
 
         self._select = jax.jit(select, static_argnums=1)
         self._put = jax.jit(lambda params, new: _from_run(to_run, params, to_run(params) | new))
-        learner.follow_copies(self._refresh)
+        learner.refresh_with(self._refresh)
 
     def step(
         self, params: Params, *, tokens: int, loss: jax.Array | float | None = None

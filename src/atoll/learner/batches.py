@@ -36,7 +36,7 @@ log = logging.getLogger("atoll.learner")
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class DataGroup:
     """Which of the learner's items this process reads. All draw the same ones, and each takes its
     part. Processes in one group, such as tensor-parallel peers, train on the same items.
     """
@@ -53,7 +53,7 @@ class Loop:
 
     mailbox: Mailbox
     terms: DataTerms
-    part: Part
+    part: DataGroup
     is_on: Callable[[], bool]
     """Whether the loop should continue."""
     wait: Callable[[Callable[[], bool], float], None]

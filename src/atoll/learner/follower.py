@@ -21,7 +21,7 @@ from atoll.links.bulk_connection import RateLimit
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.links.errors import LinkBrokenError, LinkError, RefusedError
 from atoll.links.over_network import BadCopyError, NetworkWay
-from atoll.links.transfer_threads import Workers
+from atoll.links.transfer_threads import TransferThreads
 from atoll.run_log.versions import Following
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
@@ -88,7 +88,7 @@ class _OfSyncer(Follower):
         super().__init__(layout)
         self._crashes: list[BaseException] = []
         way = NetworkWay(endpoint)
-        self._workers = Workers(
+        self._workers = TransferThreads(
             NUM_CONNECTIONS, lambda: way.connect(RateLimit()), self._crashes.append
         )
         self._own = way.connect(RateLimit())

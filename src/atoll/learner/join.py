@@ -30,7 +30,7 @@ from torch import Tensor, nn
 from atoll.access.errors import AccessError
 from atoll.access.invite import Invite
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.learner.batches import Part
+from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
 from atoll.learner.errors import JoinError, shortly
@@ -137,7 +137,7 @@ def join(
     _replace_earlier(its_own)
     processes, access = _processes(ranks, ours, run, (name, options))
     mailbox = processes.mailbox
-    part = _part(ranks, options.same_data) if ranks.size > 1 else Part()
+    part = _part(ranks, options.same_data) if ranks.size > 1 else DataGroup()
     who = Membership(name, run.name, run.terms, options.leave_s, part)
     checkpoint = None
     if options.checkpoint is not None:
@@ -454,13 +454,13 @@ def _replace_earlier(its_own: set[object]) -> None:
                 earlier.close(why="this process joins again")
 
 
-def _part(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> Part:
+def _part(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> DataGroup:
     """Which part of the data this process trains on. Of those with the same data, one counts it."""
     peers = (
         [ranks.rank] if same_data is None else torch.distributed.get_process_group_ranks(same_data)
     )
     groups = sorted(set(ranks.exchange(min(peers))))
-    return Part(groups.index(min(peers)), len(groups), min(peers) == ranks.rank)
+    return DataGroup(groups.index(min(peers)), len(groups), min(peers) == ranks.rank)
 
 
 def _seed_the_process(who: Membership, incarnation: int) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from torch import Tensor
 
 from atoll.core import events as ev
-from atoll.learner.driver import Crossed, LearnerDriver, Report
+from atoll.learner.driver import Crossed, LearnerDriver, StepReport
 from atoll.learner.model_access import CarriedOut, InstallJob, ModelAccess, Received
 
 NAP_S = 0.5
@@ -49,7 +49,7 @@ class OneProcess:
         """Whether the loop has to end, given whether this process was told to leave."""
         return was_told
 
-    def cross(self, report: Report) -> None:
+    def cross(self, report: StepReport) -> None:
         """Between two steps: copy and install."""
         mailbox, done = self.mailbox, NOTHING_DONE
         if mailbox.jobs:
@@ -57,7 +57,7 @@ class OneProcess:
             mailbox.jobs.extendleft(reversed(done.left))
         mailbox.inbox.put(Crossed(report, done))
 
-    def wait(self, report: Report, is_there: Callable[[], bool], limit_s: float) -> None:
+    def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
         """Wait until this is true, the run is over, or the time is."""
         until_s = time.monotonic() + limit_s
         while not is_there() and self.mailbox.over is None and time.monotonic() < until_s:
@@ -73,10 +73,10 @@ class OneProcess:
         while not (mailbox.joined or mailbox.over or mailbox.cause):
             if (left_s := self.driver.moved_s() + limit_s - time.monotonic()) <= 0:
                 break
-            self._cross_on_news(Report(), left_s)
+            self._cross_on_news(StepReport(), left_s)
         return mailbox.why_not_joined()
 
-    def take_last(self, report: Report) -> None:
+    def take_last(self, report: StepReport) -> None:
         """The run has ended: install the final model."""
         newest = self.driver.newest.items()
         self._model.carry_out(
@@ -87,7 +87,7 @@ class OneProcess:
         """The values of each fragment's installed version."""
         return {at: held.values for at, held in self._model.held.items()}
 
-    def leave(self, report: Report, leave: ev.LeaveAsked) -> None:
+    def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the last work. Don't wait long if the syncer can't be reached."""
         mailbox, limit_s = self.mailbox, leave.limit_s
         if limit_s <= 0:
@@ -116,7 +116,7 @@ class OneProcess:
         """Stop the threads."""
         self.driver.join(limit_s)
 
-    def _cross_on_news(self, report: Report, left_s: float) -> None:
+    def _cross_on_news(self, report: StepReport, left_s: float) -> None:
         self.mailbox.wake.wait(min(left_s, NAP_S))
         self.mailbox.wake.clear()
         if self.mailbox.jobs:

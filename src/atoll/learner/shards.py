@@ -20,7 +20,7 @@ from typing import Any, Self
 
 from atoll.core import events as ev
 from atoll.core.messages import Granted
-from atoll.learner.batches import Loop, Part
+from atoll.learner.batches import DataGroup, Loop
 from atoll.learner.errors import DataError
 
 FIRST_LEASE_S = 30.0
@@ -45,7 +45,7 @@ class Shard:
     With several processes, all read the same stream, and each takes every n-th item.
     """
 
-    def __init__(self, granted: Granted, incarnation: int, is_repeat: bool, part: Part):
+    def __init__(self, granted: Granted, incarnation: int, is_repeat: bool, part: DataGroup):
         self.index = granted.stream
         self.turn = granted.turn
         self.position = "" if is_repeat else granted.position

@@ -32,7 +32,7 @@ from atoll.core import events as ev
 from atoll.core.ids import CutId
 from atoll.core.messages import Granted
 from atoll.core.reasons import Reason
-from atoll.learner.driver import Crossed, Figures, LearnerDriver, Mailbox, Report
+from atoll.learner.driver import Crossed, LearnerDriver, Mailbox, RunProgress, StepReport
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.model_access import (
     CarriedOut,
@@ -126,7 +126,7 @@ class Together:
         """Only the rows count, so that all loops end after the same step."""
         return self.leaves_within_s < math.inf
 
-    def cross(self, report: Report, *, is_closing: bool = False, enough: bool = False) -> None:
+    def cross(self, report: StepReport, *, is_closing: bool = False, enough: bool = False) -> None:
         """Do the jobs that all processes had at the last boundary, and send this one's row.
 
         This only waits for processes that haven't reached the last boundary.
@@ -144,12 +144,12 @@ class Together:
             tell = self.driver.tell
             for item in self._told:  # from the last step, because its tokens are known now
                 tell(item)
-            tell(Crossed(replace(report, tokens=self.tokens), done))
+            tell(Crossed(report._replace(tokens=self.tokens), done))
         self._told = [self.mailbox.inbox.get() for _ in range(self.mailbox.inbox.qsize())]
         self.ranks.tell(self._row(report, is_closing, enough))
 
     def cross_until(
-        self, report: Report, is_enough: Callable[[], bool], *, is_closing: bool
+        self, report: StepReport, is_enough: Callable[[], bool], *, is_closing: bool
     ) -> None:
         """Cross boundaries without steps, until the first process says that it is enough."""
         while True:
@@ -159,7 +159,7 @@ class Together:
                 return
             time.sleep(PAUSE_S)
 
-    def wait(self, report: Report, is_there: Callable[[], bool], limit_s: float) -> None:
+    def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
         """Cross boundaries without steps until this is true, for all at the same one."""
         self.cross(report)
         until_s = self.now_s + limit_s
@@ -177,10 +177,10 @@ class Together:
             is_late = time.monotonic() > self.driver.moved_s() + limit_s
             return theirs.joined or has_ended or is_late
 
-        self.cross_until(Report(), is_enough, is_closing=False)
+        self.cross_until(StepReport(), is_enough, is_closing=False)
         return self.mailbox.why_not_joined()
 
-    def leave(self, report: Report, leave: ev.LeaveAsked) -> None:
+    def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the last work, when the loops of all processes have ended."""
         until_s, limit_s = math.inf, leave.limit_s
 
@@ -196,10 +196,10 @@ class Together:
             return is_over or mailbox.cause is not None or time.monotonic() > until_s
 
         self.ranks.patience_s = max(limit_s, LEAST_PATIENCE_S)
-        report = replace(report, leaves_within_s=min(limit_s, report.leaves_within_s))
+        report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
         self.cross_until(report, is_enough, is_closing=True)
 
-    def take_last(self, report: Report) -> None:
+    def take_last(self, report: StepReport) -> None:
         """Install the final model in every process."""
         if self.driver is not None:
             for fragment, published in self.driver.newest.items():
@@ -246,7 +246,7 @@ class Together:
         self.leaves_within_s = min(row.leaves_within_s for row in rows)
         self.now_s = first.now_s
         mailbox.joined, mailbox.incarnation = first.joined, first.incarnation
-        mailbox.figures = Figures(first.merged, first.budget, first.settled, first.in_steps)
+        mailbox.figures = RunProgress(first.merged, first.budget, first.settled, first.in_steps)
         code, _, sentence = first.text.partition(" ")
         if first.end == GOES_ON:
             mailbox.trouble = sentence
@@ -260,7 +260,7 @@ class Together:
         if self._apart and self._num_trained >= self._apart_until:
             raise LearnerOverError(self._apart)
 
-    def _row(self, report: Report, is_closing: bool, enough: bool) -> Row:
+    def _row(self, report: StepReport, is_closing: bool, enough: bool) -> Row:
         num_ready = sum(1 for _ in takewhile(Ready.is_there, list(self.courier.ready)))
         able = self._num_done + num_ready
         row = Row(able, self._num_trained, report.tokens, report.leaves_within_s, is_closing)

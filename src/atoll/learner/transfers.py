@@ -25,8 +25,8 @@ from atoll.links.bulk_connection import RateLimit, Uplink
 from atoll.links.errors import GivenUpError, LinkError, RefusedError
 from atoll.links.over_network import BadCopyError, is_final, parcel_of
 from atoll.links.over_store import Way
-from atoll.links.transfer_threads import Connection, Workers
-from atoll.tensors import Fragment
+from atoll.links.transfer_threads import Connection, TransferThreads
+from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.published import Published, digest_of
 from atoll.tensors.settings import Codec
@@ -50,7 +50,7 @@ class KeptCut:
     tried: bool = False
     lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def accepted(self, codec: Codec, whole: Fragment, scale: float) -> Tensor:
+    def accepted(self, codec: Codec, whole: FragmentLayout, scale: float) -> Tensor:
         """The cut's work as others decode it, multiplied by the scale of the `InstallOrder`."""
         assert self.payload is not None, "a merged cut was encoded"
         decoded = decode(codec, self.payload, whole.numel, num_exact=whole.num_exact)
@@ -82,7 +82,7 @@ class Transfers:
         self._stopped = threading.Event()
         self._uplink = Uplink()
         pace = self.pace = RateLimit(max_up_mbit_s)
-        self.workers = Workers(NUM_CONNECTIONS, lambda: way.connect(pace), tell)
+        self.workers = TransferThreads(NUM_CONNECTIONS, lambda: way.connect(pace), tell)
         self._up = way.uploads(self.workers, pace)
         self._down = way.downloads(self.workers, terms.codecs.downlink)
 

@@ -102,9 +102,9 @@ class BulkConnection:
     def abort(self) -> None:
         """From another thread: interrupt the current request, and refuse all later ones."""
         self._aborted = True
-        self.follow()
+        self.reconnect()
 
-    def follow(self) -> None:
+    def reconnect(self) -> None:
         """From another thread, after the control connection reconnected: interrupt the current
         request, so that it is sent again on a new connection. The old one may be half-open, and
         would only fail after `stall_s`.

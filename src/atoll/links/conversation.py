@@ -20,7 +20,7 @@ from atoll.core import events as ev
 from atoll.links.bulk_connection import Answer, Request, refusal_in
 from atoll.links.endpoint import Endpoint
 from atoll.links.errors import GivenUpError, LinkBrokenError
-from atoll.links.letters import NOBODY, Asked, Letter, Place, Reply, open_letter, seal
+from atoll.links.letters import NOBODY, Asked, Letter, Postbox, Reply, open_letter, seal
 
 GAP_S = 1.0
 """Pause between letters that only have a new status, because each letter costs a little."""
@@ -33,7 +33,7 @@ class Conversation:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
-        self.place = Place(endpoint.learner or NOBODY, secrets.token_hex(8))
+        self.place = Postbox(endpoint.learner or NOBODY, secrets.token_hex(8))
         self._changed = threading.Condition(threading.RLock())
         self.tell: Callable[[object], None] = lambda _: None
         """Gets everything that the control connection receives, as from `ControlLink`."""

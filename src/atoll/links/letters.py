@@ -76,7 +76,7 @@ class Reply(msgspec.Struct, frozen=True):
     answered: tuple[Answered, ...] = ()
 
 
-class Place(NamedTuple):
+class Postbox(NamedTuple):
     """The names of one process's letters in the store."""
 
     learner: str

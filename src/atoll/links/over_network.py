@@ -23,9 +23,9 @@ from atoll.links.bulk_connection import Answer, BulkConnection, RateLimit, Reque
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Endpoint
 from atoll.links.errors import GivenUpError, LinkBrokenError, LinkError, RefusedError
-from atoll.links.transfer_threads import Connection, Workers
-from atoll.tensors import Fragment
-from atoll.tensors.published import DigestMismatchError, Published, Update, follow
+from atoll.links.transfer_threads import Connection, TransferThreads
+from atoll.tensors import FragmentLayout
+from atoll.tensors.published import DigestMismatchError, Published, Update, apply_update
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
@@ -72,11 +72,11 @@ class NetworkWay:
         """The control link, not connected yet."""
         return ControlLink(self.endpoint, tell)
 
-    def uploads(self, workers: Workers, pace: RateLimit) -> Uploader:
+    def uploads(self, workers: TransferThreads, pace: RateLimit) -> Uploader:
         """Makes the uploader. `pace` isn't needed, because `connect` has given it to `workers`."""
         return Uploader(workers)
 
-    def downloads(self, workers: Workers, codec: Codec) -> Downloader:
+    def downloads(self, workers: TransferThreads, codec: Codec) -> Downloader:
         """Makes the downloader."""
         return Downloader(workers, codec)
 
@@ -122,7 +122,7 @@ def commit_of(endpoint: Endpoint, parcel: Parcel) -> Request:
 class Uploader:
     """Sends parcels through the connections of a few threads."""
 
-    workers: Workers
+    workers: TransferThreads
 
     def send(
         self, own: Connection, parcel: Parcel, wanted: Callable[[], bool], again: bool
@@ -180,7 +180,7 @@ def is_final(error: LinkError) -> bool:
 class Downloader:
     """Fetches versions through the connections of a few threads. Reuses its buffers."""
 
-    def __init__(self, workers: Workers, codec: Codec):
+    def __init__(self, workers: TransferThreads, codec: Codec):
         self.workers = workers
         self.codec = codec
         self._buffers: deque[bytearray] = deque()
@@ -189,7 +189,7 @@ class Downloader:
         self,
         own: Connection,
         fragment: int,
-        whole: Fragment,
+        whole: FragmentLayout,
         base: Published | None,
         announced: Announced | None = None,
     ) -> Published:
@@ -207,7 +207,7 @@ class Downloader:
         return self._fetch(own, fragment, whole, base)
 
     def _fetch(
-        self, own: Connection, fragment: int, whole: Fragment, base: Published | None
+        self, own: Connection, fragment: int, whole: FragmentLayout, base: Published | None
     ) -> Published:
         path = own.endpoint.path(FRAGMENT.format(fragment=fragment))
         if base is not None:
@@ -220,14 +220,14 @@ class Downloader:
             first = _ask_again(own, Request("GET", path, headers=span), view)
             update = self._update(first, view, whole, base)
             self._other_parts(own, path, update, view)
-            return follow(base, update, self.codec, whole.numel, whole.num_exact)
+            return apply_update(base, update, self.codec, whole.numel, whole.num_exact)
         except DigestMismatchError as error:
             raise BadCopyError(str(error)) from error
         finally:
             self._buffers.append(buffer)
 
     def _update(
-        self, first: Answer, view: memoryview, whole: Fragment, base: Published | None
+        self, first: Answer, view: memoryview, whole: FragmentLayout, base: Published | None
     ) -> Update:
         """What the download consists of, according to the first answer. Raises BadCopyError if the
         layout and the codec give another size.

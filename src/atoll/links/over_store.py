@@ -18,10 +18,10 @@ from atoll.links.endpoint import Endpoint
 from atoll.links.errors import GivenUpError, LinkBrokenError
 from atoll.links.letters import LONGEST_BYTES
 from atoll.links.over_network import Announced, BadCopyError, NetworkWay, Parcel, commit_of
-from atoll.links.transfer_threads import Connection, Workers
+from atoll.links.transfer_threads import Connection, TransferThreads
 from atoll.run_log.names import ALL, VERSIONS, read_name, steps_to
-from atoll.tensors import Fragment
-from atoll.tensors.published import DigestMismatchError, Published, Update, follow
+from atoll.tensors import FragmentLayout
+from atoll.tensors.published import DigestMismatchError, Published, Update, apply_update
 from atoll.tensors.settings import Codec
 
 
@@ -44,7 +44,7 @@ class StoreConnection:
         another syncer takes over.
         """
 
-    abort = follow = close
+    abort = reconnect = close
 
 
 class StoreWay:
@@ -63,11 +63,11 @@ class StoreWay:
         self._talk.tell = tell
         return self._talk
 
-    def uploads(self, workers: Workers, pace: RateLimit) -> StoreUploader:
+    def uploads(self, workers: TransferThreads, pace: RateLimit) -> StoreUploader:
         """Makes the uploader."""
         return StoreUploader(workers, self._talk, pace)
 
-    def downloads(self, workers: Workers, codec: Codec) -> StoreDownloader:
+    def downloads(self, workers: TransferThreads, codec: Codec) -> StoreDownloader:
         """Makes the downloader."""
         return StoreDownloader(workers, self._talk, codec)
 
@@ -80,7 +80,7 @@ class StoreWay:
 class StoreUploader:
     """Writes parcels to the store, and tells the syncer their names."""
 
-    workers: Workers
+    workers: TransferThreads
     talk: Conversation
     pace: RateLimit
 
@@ -112,7 +112,7 @@ class StoreUploader:
 class StoreDownloader:
     """Reads versions from the run's log."""
 
-    workers: Workers
+    workers: TransferThreads
     talk: Conversation
     codec: Codec
 
@@ -120,7 +120,7 @@ class StoreDownloader:
         self,
         own: Connection,
         fragment: int,
-        whole: Fragment,
+        whole: FragmentLayout,
         base: Published | None,
         announced: Announced,
     ) -> Published:
@@ -148,10 +148,10 @@ class StoreDownloader:
         try:
             if files and (first := read_name(files[0])).form == ALL:
                 update = Update(first.version, first.digest, "full", (bodies.pop(0),))
-                base = follow(None, update, "fp32", whole.numel)
+                base = apply_update(None, update, "fp32", whole.numel)
             steps = tuple(bodies[index] for index in sorted(bodies))
             update = Update(version, digest, "increments", steps)
-            return follow(base, update, self.codec, whole.numel, whole.num_exact)
+            return apply_update(base, update, self.codec, whole.numel, whole.num_exact)
         except (DigestMismatchError, ValueError, RuntimeError) as error:
             raise BadCopyError(str(error)) from error
 

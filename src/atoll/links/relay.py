@@ -37,7 +37,7 @@ from atoll.links.letters import (
     Answered,
     Asked,
     Letter,
-    Place,
+    Postbox,
     Reply,
     claim_in,
     open_letter,
@@ -74,7 +74,7 @@ class Relay:
         self.changed = threading.Condition()
         self._pool = ThreadPoolExecutor(NUM_THREADS, "atoll-relay")
         self._run, self._secret, self._address = run, secret, address
-        self._callers: dict[Place, _Caller] = {}
+        self._callers: dict[Postbox, _Caller] = {}
         self._unowned: set[str] = set()
         self._stopping = threading.Event()
         self._threads = [
@@ -118,19 +118,19 @@ class Relay:
 
     def _collect(self) -> bool:
         """Read the newest letter of each process, and delete all letters."""
-        newest: dict[Place, str] = {}
+        newest: dict[Postbox, str] = {}
         letters = []
         for name in self.store.names(IN):
             _, *where, _ = name.split("/")
             if len(where) == 2:  # otherwise it is a part, or not a letter at all
-                newest[Place(*where)] = name
+                newest[Postbox(*where)] = name
                 letters.append(name)
         for place, name in newest.items():
             self._take(place, name)
         self.store.delete(letters)
         return bool(letters)
 
-    def _take(self, place: Place, name: str) -> None:
+    def _take(self, place: Postbox, name: str) -> None:
         body = self.store.get(name, most_bytes=LONGEST_BYTES) or b""
         pass_ = claimed(claim_in(body), self._secret)
         letter = None if pass_ is None else open_letter(pass_, name, body, Letter)
@@ -191,7 +191,7 @@ class Relay:
 class _Caller:
     """A process that sends letters. Has the connections to the syncer that are made for it."""
 
-    def __init__(self, relay: Relay, place: Place, endpoint: Endpoint) -> None:
+    def __init__(self, relay: Relay, place: Postbox, endpoint: Endpoint) -> None:
         self.seen_s = time.monotonic()
         self._relay, self._place, self._endpoint = relay, place, endpoint
         self._number = self._removed = 0

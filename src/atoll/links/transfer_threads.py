@@ -40,7 +40,7 @@ class Connection(Protocol):
     def abort(self) -> None:
         """From another thread: interrupt the current request, and refuse all later ones."""
 
-    def follow(self) -> None:
+    def reconnect(self) -> None:
         """From another thread: the control connection reconnected, perhaps to another address."""
 
 
@@ -48,7 +48,7 @@ Task = Callable[[Connection], None]
 CarryPart = Callable[[Connection, int], None]
 
 
-class Workers:
+class TransferThreads:
     """The threads. They start with the first task."""
 
     def __init__(
@@ -122,10 +122,10 @@ class Workers:
         """The sockets of all threads' connections. Some may be closed."""
         return [each.sock for each in list(self._connections) if each.sock is not None]
 
-    def follow(self) -> None:
+    def reconnect(self) -> None:
         """The control connection reconnected, perhaps to another address: reconnect, too."""
         for connection in list(self._connections):
-            connection.follow()
+            connection.reconnect()
 
     def _work(self) -> None:
         connection = self._connect()

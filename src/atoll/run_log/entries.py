@@ -57,7 +57,7 @@ class Decided(msgspec.Struct, frozen=True, tag="decision"):
     fields: tuple[tuple[str, str], ...]
 
 
-class Merged(msgspec.Struct, frozen=True, tag="merge"):
+class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
     """A fragment has a new version. `merge` says whose work it contains, and `blob` is the file
     with its bytes.
     """
@@ -93,7 +93,7 @@ class Stopped(msgspec.Struct, frozen=True, tag="stopped"):
     """Whether the run is over, too."""
 
 
-Fact = Begun | LaidOut | Decided | Merged | Chosen | Revoked | Moved | Stopped
+Fact = Begun | LaidOut | Decided | NewVersion | Chosen | Revoked | Moved | Stopped
 
 
 class Entry(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ class Trimmed(Exception):
 
 
 @dataclass
-class Position:
+class Cursor:
     """The last entry that was read. `epoch` is the number of its owner."""
 
     blobs: Blobs
@@ -64,7 +64,7 @@ class Recovered:
 
     snapshot: Snapshot | None
     entries: list[Entry]
-    end: Position
+    end: Cursor
     owners: tuple[int, ...]
     """The first entry of each owner. These are never deleted."""
     notes: tuple[str, ...] = field(default=())
@@ -93,10 +93,10 @@ def read_from_older(blobs: Blobs, snapshot: Snapshot, damage: LogDamaged) -> Rec
 
 def _read(blobs: Blobs, before: int = 0) -> Recovered:
     snapshot, damage = _newest_snapshot(blobs, before)
-    end = Position(blobs)
+    end = Cursor(blobs)
     owners: tuple[int, ...] = ()
     if snapshot is not None:
-        end = Position(blobs, snapshot.entry, snapshot.digest, snapshot.epoch)
+        end = Cursor(blobs, snapshot.entry, snapshot.digest, snapshot.epoch)
         owners = snapshot.owners
     try:
         entries, owners = _read_on(end, owners)
@@ -110,7 +110,7 @@ def _read(blobs: Blobs, before: int = 0) -> Recovered:
     return Recovered(snapshot, entries, end, owners, notes)
 
 
-def _read_on(end: Position, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
+def _read_on(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
     """Read all entries after a position. Returns them, and the owners with the new ones."""
     entries: list[Entry] = []
     while True:

@@ -11,7 +11,7 @@ from atoll.blobs.interface import Blobs
 from atoll.core.effects import Merge
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import SyncerState
-from atoll.run_log.entries import Merged, Stopped
+from atoll.run_log.entries import NewVersion, Stopped
 from atoll.run_log.errors import RunNotFound
 from atoll.run_log.names import ALL, VersionName
 from atoll.run_log.reader import read_run
@@ -45,6 +45,6 @@ def roll_back(blobs: Blobs, number: int) -> int:
             reason=Reason("rollback", f"back to snapshot {number}"),
             spent=state.spent,
         )
-        facts.append(Merged(merge, old.digest, name))
+        facts.append(NewVersion(merge, old.digest, name))
     writer.append([*facts, Stopped(has_ended=False)])
     return snapshot.kept[-1].tokens

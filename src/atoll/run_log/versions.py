@@ -14,14 +14,14 @@ import torch
 from torch import Tensor
 
 from atoll.blobs.interface import Blobs
-from atoll.run_log.entries import Begun, Entry, LaidOut, Merged
+from atoll.run_log.entries import Begun, Entry, LaidOut, NewVersion
 from atoll.run_log.errors import LogDamaged, RunNotFound
 from atoll.run_log.names import ALL, read_name
 from atoll.run_log.reader import Recovered, Trimmed, read_from_older, read_run
 from atoll.run_log.snapshots import Version
 from atoll.tensors import Layout
-from atoll.tensors.pieces import Fragment
-from atoll.tensors.published import Published, Update, follow
+from atoll.tensors.pieces import FragmentLayout
+from atoll.tensors.published import Published, Update, apply_update
 from atoll.tensors.settings import Codec
 from atoll.wire.protocol import KEPT_INCREMENTS
 
@@ -44,14 +44,14 @@ class Held:
 
 
 @dataclass(frozen=True)
-class Parameters:
+class StoredModel:
     """The layout, and the newest version of each fragment. At the beginning, some are missing."""
 
     layout: Layout
     held: dict[int, Held]
 
 
-def read_parameters(blobs: Blobs, run: Recovered) -> tuple[Recovered, Parameters | None]:
+def read_parameters(blobs: Blobs, run: Recovered) -> tuple[Recovered, StoredModel | None]:
     """Read the newest version of each fragment; None if the run has no layout yet.
 
     Also returns the run. If a file of its snapshot is damaged, it was read again from an older one.
@@ -89,7 +89,7 @@ class Following:
             self._begin()
 
 
-def _read_versions(blobs: Blobs, run: Recovered) -> Parameters | None:
+def _read_versions(blobs: Blobs, run: Recovered) -> StoredModel | None:
     layout, codec = _settings_in(run)
     if layout is None:
         return None
@@ -100,12 +100,12 @@ def _read_versions(blobs: Blobs, run: Recovered) -> Parameters | None:
             for name in version.recent:
                 increment = torch.frombuffer(_body(blobs, name), dtype=torch.uint8)
                 held[fragment].increments.append((name, increment))
-    found = Parameters(layout, held)
+    found = StoredModel(layout, held)
     _apply(blobs, found, codec, _merges_in(run.entries))
     return found
 
 
-def _apply(blobs: Blobs, found: Parameters, codec: Codec, merges: Sequence[Merged]) -> None:
+def _apply(blobs: Blobs, found: StoredModel, codec: Codec, merges: Sequence[NewVersion]) -> None:
     layout, held = found.layout, found.held
     for fact in merges:
         fragment, name = fact.merge.fragment, fact.blob
@@ -133,29 +133,31 @@ def _settings_in(run: Recovered) -> tuple[Layout | None, Codec]:
     return found, numbers["merge"]["downlink_codec"]
 
 
-def _merges_in(entries: Sequence[Entry]) -> Sequence[Merged]:
-    return [fact for entry in entries for fact in entry.facts if isinstance(fact, Merged)]
+def _merges_in(entries: Sequence[Entry]) -> Sequence[NewVersion]:
+    return [fact for entry in entries for fact in entry.facts if isinstance(fact, NewVersion)]
 
 
 def read_full(blobs: Blobs, layout: Layout, fragment: int, version: Version) -> Held:
     """Read a version that has all its values in one file."""
     update = Update(version.number, version.digest, "full", (_body(blobs, version.blob),))
-    return Held(_follow(None, update, "fp32", layout.fragments[fragment], version.blob), version)
+    return Held(
+        _apply_version(None, update, "fp32", layout.fragments[fragment], version.blob), version
+    )
 
 
-def _advance(blobs: Blobs, layout: Layout, codec: Codec, held: Held, fact: Merged) -> None:
+def _advance(blobs: Blobs, layout: Layout, codec: Codec, held: Held, fact: NewVersion) -> None:
     body = _body(blobs, fact.blob)
     update = Update(fact.merge.version, fact.digest, "increments", (body,))
     whole = layout.fragments[fact.merge.fragment]
-    held.published = _follow(held.published, update, codec, whole, fact.blob)
+    held.published = _apply_version(held.published, update, codec, whole, fact.blob)
     held.increments.append((fact.blob, torch.frombuffer(body, dtype=torch.uint8)))
 
 
-def _follow(
-    base: Published | None, update: Update, codec: Codec, whole: Fragment, name: str
+def _apply_version(
+    base: Published | None, update: Update, codec: Codec, whole: FragmentLayout, name: str
 ) -> Published:
     try:
-        return follow(base, update, codec, whole.numel, whole.num_exact)
+        return apply_update(base, update, codec, whole.numel, whole.num_exact)
     except (ValueError, RuntimeError) as error:  # the size or the digest is wrong
         raise LogDamaged(name, str(error)) from error
 

@@ -23,7 +23,7 @@ from atoll.run_log.entries import (
     unseal,
 )
 from atoll.run_log.errors import Fenced, RunExists
-from atoll.run_log.reader import LOG, Position, Recovered, read_run
+from atoll.run_log.reader import LOG, Cursor, Recovered, read_run
 from atoll.run_log.snapshots import SNAPSHOTS
 
 TRIES = 30
@@ -37,7 +37,7 @@ class Writer:
     If two were written at once, and only the second succeeded, one would be missing in the log.
     """
 
-    def __init__(self, blobs: Blobs, owner: Owner, end: Position, owners: tuple[int, ...]) -> None:
+    def __init__(self, blobs: Blobs, owner: Owner, end: Cursor, owners: tuple[int, ...]) -> None:
         self.owner = owner
         self.epoch = end.epoch + 1
         self.owners = owners
@@ -66,7 +66,7 @@ class Writer:
 
 def begin_run(blobs: Blobs, run: str, numbers: dict[str, Any]) -> Writer:
     """Write the first entry of a new run."""
-    writer = Writer(blobs, this_process(), Position(blobs), owners=(1,))
+    writer = Writer(blobs, this_process(), Cursor(blobs), owners=(1,))
     try:
         writer.append([Begun(run, numbers)])
     except Fenced as error:

@@ -14,7 +14,7 @@ import asyncio
 import time
 
 from atoll.access.passes import Pass
-from atoll.syncer.errors import RefusedError
+from atoll.syncer.errors import Refusal
 
 MOST_CONNECTIONS = 32
 """For each learner of an invite. It needs seven, and as many again after its link was cut."""
@@ -61,9 +61,9 @@ class Allowance:
         self._connections: list[asyncio.Transport] = []
 
     async def admit(self, connection: asyncio.Transport | None, price_s: float) -> None:
-        """Wait until it is this request's turn. Raises RefusedError if that would take long."""
+        """Wait until it is this request's turn. Raises Refusal if that would take long."""
         if self.requests.wait_s > LONGEST_WAIT_S:
-            raise RefusedError(429, "rate", "too many requests with this invite: try again", 5)
+            raise Refusal(429, "rate", "too many requests with this invite: try again", 5)
         if connection is not None and connection not in self._connections:
             self._connections = [each for each in self._connections if not each.is_closing()]
             self._connections.append(connection)

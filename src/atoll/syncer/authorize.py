@@ -17,7 +17,7 @@ from atoll.access.passes import Pass, Role, Secret, presented
 from atoll.syncer.accept import Connections
 from atoll.syncer.allowance import CHEAP_S, DEAR_S, Allowance
 from atoll.syncer.context import Context
-from atoll.syncer.errors import RefusedError
+from atoll.syncer.errors import Refusal
 from atoll.wire.errors import WireError
 from atoll.wire.protocol import (
     CONTROL,
@@ -45,7 +45,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 Middleware = Callable[[web.Request, Handler], Awaitable[web.StreamResponse]]
 
 
-def refusal(error: RefusedError) -> web.Response:
+def refusal(error: Refusal) -> web.Response:
     """The answer for a refusal."""
     response = web.json_response(
         {"code": error.code, "sentence": error.sentence}, status=error.status
@@ -83,7 +83,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
                 connections.admit(request.protocol)
                 _check(request, pass_, context.settings.run.run)
             return await handler(request)
-        except RefusedError as error:
+        except Refusal as error:
             context.counts.refuse(error.code)
             return refusal(error)
         except web.HTTPException as error:
@@ -91,7 +91,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
                 raise
             known = {404: "unknown_path", 405: "unknown_method"}
             text = f"{request.method} {request.path}: {error.reason}"
-            return refusal(RefusedError(error.status, known.get(error.status, "http"), text))
+            return refusal(Refusal(error.status, known.get(error.status, "http"), text))
         except ConnectionError:
             return web.Response()  # nobody will read it
 
@@ -111,7 +111,7 @@ def _is_own_page(request: web.Request) -> bool:
 def _pass_of(request: web.Request, secret: Secret) -> Pass:
     found = presented(request.headers.get("Authorization", ""), secret)
     if found is None:
-        raise RefusedError(401, "unauthorized", "this needs the pass from the run's invite")
+        raise Refusal(401, "unauthorized", "this needs the pass from the run's invite")
     return found
 
 
@@ -120,20 +120,20 @@ def _check(request: web.Request, pass_: Pass, run: str) -> None:
         return
     if request.path != ROOT and not request.path.startswith(f"{ROOT}/"):
         text = f"this syncer speaks protocol {PROTOCOL} at {ROOT}: use the same version of Atoll"
-        raise RefusedError(426, "protocol", text)
+        raise Refusal(426, "protocol", text)
     try:
         check_protocol(request.headers.get(PROTOCOL_HEADER))
     except WireError as error:
-        raise RefusedError(426, error.code, error.sentence) from error
+        raise Refusal(426, error.code, error.sentence) from error
     asked = request.match_info.get("run", run)
     if asked != run:
-        raise RefusedError(404, "run", f"this is run {run!r}, not {asked[:80]!r}")
+        raise Refusal(404, "run", f"this is run {run!r}, not {asked[:80]!r}")
     only_looks = request.method == "GET" and not request.path.endswith(f"/{CONTROL}")
     needed = Role.OBSERVER if only_looks else Role.LEARNER
     if request.path.rpartition("/")[2] in FOR_OPERATORS:
         needed = Role.OPERATOR
     if not pass_.allows(needed):
-        raise RefusedError(403, "role", _MAY_NOT[needed])
+        raise Refusal(403, "role", _MAY_NOT[needed])
 
 
 _MAY_NOT = {
@@ -152,19 +152,19 @@ def learner_of(request: web.Request) -> str:
 
 
 def check_name(request: web.Request, learner: str) -> None:
-    """Raise RefusedError if the pass isn't for this learner."""
+    """Raise Refusal if the pass isn't for this learner."""
     if not request[PASS].admits(learner):
         text = f"this invite is for {request[PASS].name}, so it can't speak for {learner}"
-        raise RefusedError(403, "name", text)
+        raise Refusal(403, "name", text)
 
 
 async def read_body(request: web.Request, limit_bytes: int) -> bytes:
-    """Read a small body. Raises RefusedError if it is larger than the limit."""
+    """Read a small body. Raises Refusal if it is larger than the limit."""
     length = request.content_length
     if length is None:
-        raise RefusedError(411, "length", "the Content-Length is missing")
+        raise Refusal(411, "length", "the Content-Length is missing")
     if length > limit_bytes:
-        raise RefusedError(413, "size", f"{length} bytes are too many: the limit is {limit_bytes}")
+        raise Refusal(413, "size", f"{length} bytes are too many: the limit is {limit_bytes}")
     body = bytearray()  # it grows with what arrives: an announced length takes no memory
     async for chunk in _chunks(request, length):
         body += chunk
@@ -172,7 +172,7 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
 
 
 async def fill(request: web.Request, scratch: memoryview) -> None:
-    """Read a body into this memory. Raises RefusedError if it is incomplete."""
+    """Read a body into this memory. Raises Refusal if it is incomplete."""
     filled = 0
     async for chunk in _chunks(request, scratch.nbytes):
         scratch[filled : filled + len(chunk)] = chunk
@@ -187,11 +187,11 @@ async def _chunks(request: web.Request, size: int) -> AsyncIterator[bytes]:
             async with asyncio.timeout(STALL_S):
                 chunk = await request.content.readany()
             if not chunk:
-                raise RefusedError(400, "broken_off", f"got only {filled} of {size} bytes")
+                raise Refusal(400, "broken_off", f"got only {filled} of {size} bytes")
             filled += len(chunk)
             yield chunk
     except TimeoutError as error:
         text = f"got {filled} of {size} bytes, then nothing for {STALL_S:g} s"
-        raise RefusedError(408, "stalled", text) from error
+        raise Refusal(408, "stalled", text) from error
     except (ConnectionError, web.RequestPayloadError) as error:
-        raise RefusedError(400, "broken_off", f"got only {filled} of {size} bytes") from error
+        raise Refusal(400, "broken_off", f"got only {filled} of {size} bytes") from error

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from atoll.syncer.errors import RefusedError, starting
+from atoll.syncer.errors import Refusal, starting
 
 NEVER = float("inf")
 T = TypeVar("T")
@@ -46,7 +46,7 @@ class ControlThread:
         self.loop.close()
 
     def ask(self, function: Callable[..., T], *args: object) -> Future[T]:
-        """Run this on the control thread; from anywhere. RefusedError only goes to the caller."""
+        """Run this on the control thread; from anywhere. Refusal only goes to the caller."""
         future: Future[T] = Future()
 
         def run() -> None:
@@ -58,7 +58,7 @@ class ControlThread:
             try:
                 try:
                     future.set_result(function(*args))
-                except RefusedError as error:
+                except Refusal as error:
                     future.set_exception(error)
                 self._arm()
             except Exception as error:  # noqa: BLE001  # edge of the thread: the service ends with it

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class RefusedError(Exception):
+class Refusal(Exception):
     """Refuses a request, with an HTTP status, a code for programs, and a sentence for people.
 
     `retry_s` > 0: it may work later.
@@ -21,6 +21,6 @@ class SyncerError(ValueError):
     """The syncer can't start like this. The message has the fix."""
 
 
-def starting(sentence: str) -> RefusedError:
+def starting(sentence: str) -> Refusal:
     """A refusal for now: try again in a second."""
-    return RefusedError(503, "starting", sentence, 1)
+    return Refusal(503, "starting", sentence, 1)

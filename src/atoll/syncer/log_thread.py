@@ -24,7 +24,7 @@ from atoll.run_log.entries import Fact, Stopped
 from atoll.run_log.errors import Fenced
 from atoll.run_log.names import VersionName
 from atoll.run_log.writer import Writer
-from atoll.syncer.errors import RefusedError, starting
+from atoll.syncer.errors import Refusal, starting
 from atoll.tensors.published import Published
 
 IDLE_S = 1.0
@@ -37,7 +37,7 @@ log = logging.getLogger("atoll.syncer")
 
 
 @dataclass(frozen=True)
-class Place:
+class EntryId:
     """An entry of the log."""
 
     entry: int
@@ -67,7 +67,7 @@ class LogThread:
         self.blobs = blobs
         self.trouble = ""
         """Why the log can't be written right now, if it can't."""
-        self.on_entry: Callable[[Place], None] = lambda _: None
+        self.on_entry: Callable[[EntryId], None] = lambda _: None
         """Called on the control thread after all facts of an entry."""
         self._writer = writer
         self._ask = ask
@@ -79,9 +79,9 @@ class LogThread:
         self._thread = threading.Thread(target=self._run, name="atoll-log", daemon=True)
 
     @property
-    def place(self) -> Place:
+    def place(self) -> EntryId:
         """The last entry."""
-        return Place(self._writer.number, self._writer.digest)
+        return EntryId(self._writer.number, self._writer.digest)
 
     def start(self) -> None:
         """Begin to write."""
@@ -96,13 +96,13 @@ class LogThread:
         return waiting.done
 
     def keep(self, fact: Fact, then: Callable[[], None]) -> None:
-        """As `write`, but wait for it; for workers that answer a request. Raises RefusedError."""
+        """As `write`, but wait for it; for workers that answer a request. Raises Refusal."""
         if self.trouble:
-            raise RefusedError(507, "disk", self.trouble, 5)
+            raise Refusal(507, "disk", self.trouble, 5)
         try:
             self.write([fact], then).result(PATIENCE_S)
         except TimeoutError:
-            raise RefusedError(507, "disk", "the disk is too slow", 5) from None
+            raise Refusal(507, "disk", "the disk is too slow", 5) from None
 
     def keep_body(self, fragment: int, published: Published, form: str, body: Body) -> str:
         """Store the bytes of a version, and return their name for a fact. Raises StoreError."""
@@ -182,7 +182,7 @@ class LogThread:
 
     # ------------------------------------------------------------ on the control thread
 
-    def _tell(self, written: list[_Waiting], place: Place) -> None:
+    def _tell(self, written: list[_Waiting], place: EntryId) -> None:
         for each in written:
             try:
                 each.then()

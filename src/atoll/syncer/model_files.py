@@ -8,7 +8,7 @@ import msgspec
 
 from atoll.blobs.interface import Blobs
 from atoll.run_log import documents
-from atoll.syncer.errors import RefusedError
+from atoll.syncer.errors import Refusal
 from atoll.wire.errors import WireError
 from atoll.wire.model_files import ModelFiles, model_files_in
 
@@ -39,7 +39,7 @@ class KeptFiles:
 
     def keep(self, body: bytes) -> bool:
         """Save them, unless there are some already. Returns whether it did. Raises WireError,
-        StoreError, and RefusedError if they contradict those.
+        StoreError, and Refusal if they contradict those.
         """
         files = model_files_in(body)
         with self._lock:
@@ -48,5 +48,5 @@ class KeptFiles:
                 documents.keep(self._blobs, documents.MODEL_FILES, body)
                 return True
         if wrong := files.misfit(conventions):
-            raise RefusedError(409, "conventions", wrong)
+            raise Refusal(409, "conventions", wrong)
         return False

@@ -28,7 +28,7 @@ from atoll.dashboard.history import History
 from atoll.run_log.entries import LaidOut
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.errors import RefusedError
+from atoll.syncer.errors import Refusal
 from atoll.syncer.metrics import StatusCollector
 from atoll.syncer.model_files import (
     KeptFiles,
@@ -170,7 +170,7 @@ class Pages:
         """The run file, for the built-in trainer."""
         text = self._context.run_file
         if not text:
-            raise RefusedError(404, "no_run_file", "this syncer was started without a run file")
+            raise Refusal(404, "no_run_file", "this syncer was started without a run file")
         return web.Response(text=text, content_type="application/toml")
 
     async def stop(self, _: web.Request) -> web.Response:
@@ -193,7 +193,7 @@ class Pages:
         loss, pass_ = _number(request, "loss"), request[PASS]
         if pass_.is_guest:
             text = "a guest can't report a held-out loss: use run.invite"
-            raise RefusedError(403, "role", text)
+            raise Refusal(403, "role", text)
         best = self._history.best_held_out()
         self._history.held_out = loss
         await self._control.answer(self._driver.judged, loss, best)
@@ -205,7 +205,7 @@ class Pages:
         """The run's layout; 404 until a learner has sent it."""
         run = self._driver.run
         if run is None:
-            raise RefusedError(404, "no_layout", "no learner has sent the layout yet: PUT it")
+            raise Refusal(404, "no_layout", "no learner has sent the layout yet: PUT it")
         return web.Response(body=run.parameters.layout_json, content_type="application/json")
 
     async def put_layout(self, request: web.Request) -> web.Response:
@@ -215,7 +215,7 @@ class Pages:
             # Reading it could take a minute.
             text = "its model has far more tensors than the run's"
             await self._blame(request, text)
-            raise RefusedError(409, "layout", text)
+            raise Refusal(409, "layout", text)
         is_new = await self._take_model(request, LAYOUT_BYTES, self._take_layout)
         return web.Response(status=201 if is_new else 200)
 
@@ -228,7 +228,7 @@ class Pages:
                 return False
             wrong = layout_refusal(self._setup.settings, layout)
             if wrong:
-                raise RefusedError(409, "layout", wrong)
+                raise Refusal(409, "layout", wrong)
             log = self._context.log
             fresh = new_run(self._setup, layout, log.epoch)
             log.keep(LaidOut(layout.to_dict()), partial(self._driver.begin, fresh))
@@ -253,9 +253,9 @@ class Pages:
         try:
             is_new = await self._take_model(request, MODEL_FILES_BYTES, keep)
         except WireError as error:
-            raise RefusedError(422, error.code, error.sentence) from error
+            raise Refusal(422, error.code, error.sentence) from error
         except StoreError as error:
-            raise RefusedError(507, "disk", f"can't save them: {error}", 5) from error
+            raise Refusal(507, "disk", f"can't save them: {error}", 5) from error
         return web.Response(status=201 if is_new else 200)
 
     async def _take_model(
@@ -269,7 +269,7 @@ class Pages:
         now_s = time.monotonic()
         self._next_s = {each: at_s for each, at_s in self._next_s.items() if at_s > now_s}
         if who in self._next_s or [*self._next_s.values()].count(math.inf) >= LARGE_BODIES:
-            raise RefusedError(503, "busy", "too many large uploads at once: try again", 1)
+            raise Refusal(503, "busy", "too many large uploads at once: try again", 1)
         self._next_s[who] = math.inf
 
         def take_and_time(raw: bytes) -> bool:
@@ -282,7 +282,7 @@ class Pages:
 
         try:
             return await self._work(take_and_time, await read_body(request, limit_bytes))
-        except RefusedError as refused:
+        except Refusal as refused:
             if refused.status == 409:
                 await self._blame(request, refused.sentence)
             raise
@@ -301,7 +301,7 @@ def _number(request: web.Request, name: str) -> float:
     except ValueError:
         number = math.nan
     if not math.isfinite(number):
-        raise RefusedError(422, "malformed", f"?{name}= needs a number")
+        raise Refusal(422, "malformed", f"?{name}= needs a number")
     return number
 
 
@@ -311,10 +311,10 @@ def _layout_in(raw: bytes) -> Layout:
         plain: dict[str, Any] = msgspec.json.decode(raw)
         return Layout.from_dict(plain)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise RefusedError(422, "malformed", f"not a layout: {error}") from error
+        raise Refusal(422, "malformed", f"not a layout: {error}") from error
 
 
 def _compare(ours: Layout, theirs: Layout) -> None:
     difference = first_difference(theirs, ours, ("its model", "the run"))
     if difference is not None:
-        raise RefusedError(409, "layout", f"its model doesn't fit the run: {difference}")
+        raise Refusal(409, "layout", f"its model doesn't fit the run: {difference}")

@@ -12,7 +12,7 @@ from atoll.blobs.interface import Blobs
 from atoll.core import events as ev
 from atoll.core.settings import RunSettings
 from atoll.core.syncer import SyncerCore
-from atoll.run_log.entries import Begun, Chosen, Decided, Fact, Merged, Revoked
+from atoll.run_log.entries import Begun, Chosen, Decided, Fact, NewVersion, Revoked
 from atoll.run_log.reader import Recovered
 from atoll.run_log.snapshots import Snapshot
 from atoll.run_log.versions import Held, read_parameters
@@ -98,7 +98,7 @@ def recover(
     for fact in facts:
         if isinstance(fact, Decided):
             run.replay(ev.RecordRecovered(fact.number, fact.kind, fact.fields))
-        elif isinstance(fact, Merged):
+        elif isinstance(fact, NewVersion):
             run.replay(ev.MergeRecovered(fact.merge, fact.digest))
     return run, found.held
 

@@ -14,7 +14,7 @@ from atoll.run_log.entries import Revoked, Stopped
 from atoll.run_log.moving import moved_to
 from atoll.run_log.reader import read_run
 from atoll.run_log.writer import take_over
-from atoll.syncer.errors import RefusedError
+from atoll.syncer.errors import Refusal
 from atoll.syncer.standby import LOOK_S, SILENCE_S, WAIT, OwnerWatch
 
 
@@ -22,16 +22,16 @@ class Revocations(dict[str, int]):
     """When each name's passes were revoked, in ms. Written by the control thread."""
 
     def check(self, pass_: Pass, learner: str) -> None:
-        """Raise RefusedError if a pass isn't valid any more, or not for this learner, if any."""
+        """Raise Refusal if a pass isn't valid any more, or not for this learner, if any."""
         if 0 < pass_.ends < time.time():
             ended = time.strftime("%d %b %Y %H:%M %Z", time.localtime(pass_.ends))
-            raise RefusedError(403, "expired", f"this invite expired on {ended}; {_ANOTHER}")
+            raise Refusal(403, "expired", f"this invite expired on {ended}; {_ANOTHER}")
         if learner and not pass_.admits(learner):
             text = f"this invite is for {pass_.name}, not for {learner[:64]!r}; {_ANOTHER}"
-            raise RefusedError(403, "name", text)
+            raise Refusal(403, "name", text)
         for name in {pass_.name, learner}:
             if pass_.issued_ms <= self.get(name, -1):
-                raise RefusedError(403, "revoked", f"the invite for {name} was revoked; {_ANOTHER}")
+                raise Refusal(403, "revoked", f"the invite for {name} was revoked; {_ANOTHER}")
 
 
 _ANOTHER = "ask for a new one: `atoll invite FOLDER NAME` in the run's folder"

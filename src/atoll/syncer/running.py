@@ -25,12 +25,12 @@ from atoll.syncer.accept import IDLE_S, Connections, listen
 from atoll.syncer.authorize import guard
 from atoll.syncer.control_socket import ControlSocket
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.errors import RefusedError
+from atoll.syncer.errors import Refusal
 from atoll.syncer.health import DEGRADED, STOPPED
 from atoll.syncer.pages import Pages
 from atoll.syncer.recovery import RunSetup
 from atoll.syncer.status import status_of
-from atoll.syncer.transfers import Transfers
+from atoll.syncer.transfers import FragmentHandlers
 from atoll.wire.protocol import ROOT
 
 log = logging.getLogger("atoll.syncer")
@@ -73,6 +73,7 @@ class Running:
         self._setup = setup
         self._history = History(driver.context.log.blobs)
         driver.context.counts.cost_before = self._history.past.status.get("cost", 0.0)
+        driver.wall_times = self._history.past.status.get("wall_times", {})
         self._connections = Connections()
         self._runner: web.AppRunner | None = None
         self._said = ""
@@ -96,7 +97,7 @@ class Running:
         app = web.Application(middlewares=[checks])
         app.add_routes(ControlSocket(self.driver).routes(root))
         app.add_routes(Pages(self.driver, self._setup, self._history).routes(root))
-        app.add_routes(Transfers(self.driver).routes(root))
+        app.add_routes(FragmentHandlers(self.driver).routes(root))
         app.router.add_route("*", "/{anything:.*}", _nothing_here)
         times: dict[str, Any] = {"shutdown_timeout": GOODBYE_S, "keepalive_timeout": IDLE_S}
         # Don't decompress: bodies are read to their end even without a valid pass.
@@ -115,7 +116,7 @@ class Running:
             await asyncio.sleep(min(SWEEP_S, idle_s / 2))
             try:
                 status = await self.control.answer(status_of, self.driver)
-            except RefusedError:
+            except Refusal:
                 return  # the service is stopping
             self._history.look(status)
             self._say(status["health"])

@@ -36,7 +36,7 @@ from atoll.syncer.accept import listen
 from atoll.syncer.context import Context, Counts, make_workers
 from atoll.syncer.control_thread import ControlThread
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.errors import RefusedError, SyncerError
+from atoll.syncer.errors import Refusal, SyncerError
 from atoll.syncer.initial_file import check_initial_file
 from atoll.syncer.log_thread import LogThread
 from atoll.syncer.recovery import RunSetup, layout_refusal, new_run, recover, revocations_in
@@ -132,7 +132,7 @@ class SyncerService:
         running = self._running
         try:
             return running.control.ask(running.driver.num_learners).result() if running else 0
-        except RefusedError:
+        except Refusal:
             return 0
 
     def wait(self, timeout_s: float | None = None) -> bool:

@@ -22,7 +22,7 @@ from atoll.run_log.retention import make_room, remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot
 from atoll.run_log.versions import Held
 from atoll.syncer.context import Context
-from atoll.syncer.log_thread import Place
+from atoll.syncer.log_thread import EntryId
 from atoll.syncer.open_run import OpenRun
 from atoll.tensors.merge import FragmentState
 from atoll.tensors.raw_bytes import byte_view
@@ -80,7 +80,7 @@ class Snapshots:
         self._recent[fragment].append(blob)
         self._num_merges += 1
 
-    def reached(self, run: OpenRun, place: Place) -> None:
+    def reached(self, run: OpenRun, place: EntryId) -> None:
         """The core has the state of this entry: write a snapshot if one is due."""
         now_s, service = run.state.now_s, self._context.settings.service
         is_due = (
@@ -100,7 +100,7 @@ class Snapshots:
     def _last_spent(self) -> int:
         return 0 if self.newest is None else self.newest.kept[-1].spent
 
-    def _taken(self, run: OpenRun, place: Place) -> _Taken:
+    def _taken(self, run: OpenRun, place: EntryId) -> _Taken:
         context, parameters = self._context, run.parameters
         snapshot = Snapshot(
             entry=place.entry,

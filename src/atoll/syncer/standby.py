@@ -14,7 +14,7 @@ from atoll.blobs.errors import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.run_log.entries import Entry, Moved, Stopped
 from atoll.run_log.errors import RunNotFound
-from atoll.run_log.reader import Position, Trimmed, read_run
+from atoll.run_log.reader import Cursor, Trimmed, read_run
 
 SILENCE_S = 5.0
 """A syncer that is silent for this long counts as gone. An idle one writes every second."""
@@ -39,7 +39,7 @@ class OwnerWatch:
     blobs: Blobs
     silence_s: float = SILENCE_S
     clock: Callable[[], float] = time.monotonic
-    _at: Position | None = None
+    _at: Cursor | None = None
     _last: Entry | None = None
     _since_s: float = 0.0
 

@@ -30,10 +30,10 @@ from atoll.core.ids import Cut, CutId
 from atoll.core.reasons import Reason
 from atoll.syncer.authorize import PASS, check_name, fill, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.errors import RefusedError, starting
+from atoll.syncer.errors import Refusal, starting
 from atoll.syncer.log_thread import PATIENCE_S
 from atoll.syncer.open_run import GlobalParameters
-from atoll.syncer.upload_memory import Parcel
+from atoll.syncer.upload_memory import UploadBuffer
 from atoll.tensors.codecs import decode, is_finite
 from atoll.tensors.published import Update
 from atoll.tensors.settings import Codec
@@ -61,7 +61,7 @@ SLICE_S = 60.0
 
 
 @dataclass(frozen=True)
-class Upload:
+class UploadTarget:
     """An upload, and how far it is. Version 0 counts as cut 0 of the life that was asked for it.
 
     `is_done`: it is merged, or on disk, so the bytes aren't needed any more.
@@ -71,11 +71,11 @@ class Upload:
     fragment: int
     codec: Codec
     num_bytes: int
-    parcel: Parcel | None
+    parcel: UploadBuffer | None
     is_done: bool
 
 
-class Transfers:
+class FragmentHandlers:
     """The handlers for fragments."""
 
     def __init__(self, driver: SyncerDriver) -> None:
@@ -112,7 +112,7 @@ class Transfers:
                         self._driver.carried(learner_of(request), received=size)
                         await self._work(memory.keep, parcel, index, scratch, crc)
                         parcel.touched_s = time.monotonic()
-            except RefusedError as refused:
+            except Refusal as refused:
                 if refused.code == "memory":
                     await self._control.answer(self._driver.open_run().tell, ev.OutOfMemory())
                 raise
@@ -130,12 +130,12 @@ class Transfers:
         try:
             body = msgspec.json.decode(raw, type=CommitBody)
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-            raise RefusedError(422, "malformed", f"not a commit: {error}") from error
+            raise Refusal(422, "malformed", f"not a commit: {error}") from error
         async with self._commits.setdefault(request.path, asyncio.Lock()):
             upload = await self._upload(request)
             parcel = upload.parcel
             if parcel is None and not upload.is_done:
-                raise RefusedError(409, "missing", "all parts are missing: send them first")
+                raise Refusal(409, "missing", "all parts are missing: send them first")
             if parcel is not None and not parcel.sealed:
                 cut = cut_in(body, upload) if upload.cut.number else None
                 check_commit(body, upload, parcel)
@@ -145,17 +145,22 @@ class Transfers:
         return web.Response(status=202)
 
     async def _check_tokens(self, cut: Cut, pass_: Pass) -> None:
-        """Raise RefusedError if a cut claims more tokens than its pass allows."""
+        """Raise Refusal if a cut claims more tokens than its pass allows."""
         if 0 < pass_.tokens * cut.steps < cut.tokens:
             text = (
                 f"it claims {cut.tokens / max(1, cut.steps):,.0f} tokens per step, but its invite "
                 f"allows {pass_.tokens:,}: make one for more with `atoll invite --step-tokens`"
             )
             await self._control.answer(self._driver.blame, cut.id.learner, Reason(MISCOUNTED, text))
-            raise RefusedError(422, MISCOUNTED, text)
+            raise Refusal(422, MISCOUNTED, text)
 
     def _take(
-        self, parcel: Parcel, body: CommitBody, upload: Upload, cut: Cut | None, pass_: Pass
+        self,
+        parcel: UploadBuffer,
+        body: CommitBody,
+        upload: UploadTarget,
+        cut: Cut | None,
+        pass_: Pass,
     ) -> None:
         """On a worker: check the bytes, then pass the cut to the core, or save version 0."""
         memory = self._context.memory
@@ -164,7 +169,7 @@ class Transfers:
                 check_sha(parcel, body)
                 if cut is None:
                     self._store_initial(parcel, upload.fragment)
-            except RefusedError as refused:
+            except Refusal as refused:
                 if refused.status == 422:
                     memory.drop(parcel.place)
                 raise
@@ -177,7 +182,7 @@ class Transfers:
             memory.seal(parcel)
             self._control.ask(self._driver.arrived, cut, defect, pass_).result()
 
-    def _store_initial(self, parcel: Parcel, fragment: int) -> None:
+    def _store_initial(self, parcel: UploadBuffer, fragment: int) -> None:
         """Write version 0 of a fragment to disk. The first complete one wins. If its learner dies
         half-way, the next one sends the other fragments.
         """
@@ -189,16 +194,16 @@ class Transfers:
             try:
                 state = merger.initial(decode("fp32", parcel.body, merger.fragment.numel))
             except ValueError as error:
-                raise RefusedError(422, "non_finite", str(error)) from error
+                raise Refusal(422, "non_finite", str(error)) from error
             try:
                 states = parameters.states() | {fragment: state}
                 self._driver.keep_initial_now(fragment, states).result(PATIENCE_S)
             except (StoreError, TimeoutError) as error:
                 text = self._context.log.trouble or str(error)
-                raise RefusedError(507, "disk", text, 5) from error
+                raise Refusal(507, "disk", text, 5) from error
 
-    async def _upload(self, request: web.Request) -> Upload:
-        """The upload that the path names. Raises RefusedError if it isn't needed."""
+    async def _upload(self, request: web.Request) -> UploadTarget:
+        """The upload that the path names. Raises Refusal if it isn't needed."""
         parameters, codec = self._driver.open_run().parameters, self._context.settings.uplink
         fragment = fragment_of(request, parameters)
         if "cut" in request.match_info:
@@ -218,7 +223,7 @@ class Transfers:
             parcel = self._context.memory.find((cut, fragment))
         whole = parameters.mergers[fragment].fragment
         num_bytes = encoded_bytes(codec, whole.numel, whole.num_exact)
-        return Upload(cut, fragment, codec, num_bytes, parcel, is_done)
+        return UploadTarget(cut, fragment, codec, num_bytes, parcel, is_done)
 
     # ------------------------------------------------------------ downloads
 
@@ -236,7 +241,7 @@ class Transfers:
         match = request.headers.get("If-Match")
         if match is not None and match.strip() not in ("*", headers["ETag"]):
             text = f"the newest version is now {update.version}: start again"
-            raise RefusedError(412, "changed", text)
+            raise Refusal(412, "changed", text)
         num_bytes = sum(part.nbytes for part in update.body)
         start, stop, status = _span(request, num_bytes)
         if status == 206:
@@ -262,11 +267,11 @@ def _update(request: web.Request, parameters: GlobalParameters) -> Update:
     fragment = fragment_of(request, parameters)
     base = request.query.get("base")
     if base is not None and not _NUMBER.match(base):
-        raise RefusedError(422, "malformed", f"base {base[:40]!r} is not a version")
+        raise Refusal(422, "malformed", f"base {base[:40]!r} is not a version")
     try:
         update = parameters.update_from(fragment, None if base is None else int(base))
     except ValueError as error:
-        raise RefusedError(409, "unknown_base", str(error)) from error
+        raise Refusal(409, "unknown_base", str(error)) from error
     if update is None:
         raise starting(f"version 0 of fragment {fragment} isn't saved yet")
     return update
@@ -283,7 +288,7 @@ def _span(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
     stop = min(num_bytes, int(match[2]) + 1) if match[2] else num_bytes
     if start >= stop:
         text = f"byte {start} doesn't exist: there are {num_bytes}"
-        raise RefusedError(416, "range", text)
+        raise Refusal(416, "range", text)
     return start, stop, 206
 
 
@@ -316,7 +321,7 @@ def cut_of(request: web.Request) -> CutId:
     """The cut that the path names."""
     match = _CUT.match(request.match_info["cut"])
     if match is None:
-        raise RefusedError(404, "unknown_path", "a cut is named learner.incarnation.number")
+        raise Refusal(404, "unknown_path", "a cut is named learner.incarnation.number")
     return CutId(match[1], int(match[2]), int(match[3]))
 
 
@@ -324,9 +329,9 @@ def fragment_of(request: web.Request, parameters: GlobalParameters) -> int:
     """The fragment that the path names."""
     text = request.match_info["fragment"]
     if not _NUMBER.match(text):
-        raise RefusedError(404, "unknown_path", f"fragment {text[:40]!r} is not a number")
+        raise Refusal(404, "unknown_path", f"fragment {text[:40]!r} is not a number")
     if int(text) >= len(parameters.mergers):
-        raise RefusedError(404, "unknown_path", f"there is no fragment {int(text)}")
+        raise Refusal(404, "unknown_path", f"there is no fragment {int(text)}")
     return int(text)
 
 
@@ -335,49 +340,49 @@ def part_of(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
     text = request.match_info["part"]
     total = num_parts(num_bytes)
     if not _NUMBER.match(text) or int(text) >= total:
-        raise RefusedError(404, "unknown_path", f"part {text[:40]!r}: there are {total}")
+        raise Refusal(404, "unknown_path", f"part {text[:40]!r}: there are {total}")
     index = int(text)
     size, length = min(PART_BYTES, num_bytes - index * PART_BYTES), request.content_length
     if length is None:
-        raise RefusedError(411, "length", "the Content-Length is missing")
+        raise Refusal(411, "length", "the Content-Length is missing")
     if length != size:
-        raise RefusedError(413, "size", f"part {index} needs {size} bytes, not {length}")
+        raise Refusal(413, "size", f"part {index} needs {size} bytes, not {length}")
     crc = request.headers.get(CRC_HEADER, "")
     if not _CRC.match(crc):
-        raise RefusedError(422, "checksum", f"{CRC_HEADER} needs 8 hex digits")
+        raise Refusal(422, "checksum", f"{CRC_HEADER} needs 8 hex digits")
     return index, size, int(crc, 16)
 
 
-def cut_in(body: CommitBody, upload: Upload) -> Cut:
+def cut_in(body: CommitBody, upload: UploadTarget) -> Cut:
     """The cut in a commit. It has to be the one in the path."""
     try:
         cut = msgspec.json.decode(body.cut, type=Cut)
         check_limits(cut)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise RefusedError(422, "malformed", f"not the fields of a cut: {error}") from error
+        raise Refusal(422, "malformed", f"not the fields of a cut: {error}") from error
     if (cut.id, cut.fragment) != (upload.cut, upload.fragment):
         text = f"the path is for {upload.cut}/{upload.fragment}, the body {cut.id}/{cut.fragment}"
-        raise RefusedError(422, "malformed", text)
+        raise Refusal(422, "malformed", text)
     return cut
 
 
-def check_commit(body: CommitBody, upload: Upload, parcel: Parcel) -> None:
-    """Raise RefusedError unless a commit fits this parcel, and all parts have arrived."""
+def check_commit(body: CommitBody, upload: UploadTarget, parcel: UploadBuffer) -> None:
+    """Raise Refusal unless a commit fits this parcel, and all parts have arrived."""
     if body.codec != upload.codec:
         text = f"the codec has to be {upload.codec}, not {body.codec[:20]!r}"
-        raise RefusedError(422, "malformed", text)
+        raise Refusal(422, "malformed", text)
     if body.bytes != upload.num_bytes:
         text = f"it has to have {upload.num_bytes} bytes, not {body.bytes}"
-        raise RefusedError(413, "size", text)
+        raise Refusal(413, "size", text)
     missing = [index for index in range(num_parts(upload.num_bytes)) if index not in parcel.crcs]
     if missing:
         shown = ", ".join(str(each) for each in missing[:20])
-        raise RefusedError(409, "missing", f"{len(missing)} parts are missing: {shown}")
+        raise Refusal(409, "missing", f"{len(missing)} parts are missing: {shown}")
 
 
-def check_sha(parcel: Parcel, body: CommitBody) -> None:
+def check_sha(parcel: UploadBuffer, body: CommitBody) -> None:
     """Check the hash of the whole; on a worker."""
     found = hashlib.sha256(parcel.body).hexdigest()
     if found != body.sha256:
         text = f"its sha256 is {found[:12]}, not {body.sha256[:12]}: send it again"
-        raise RefusedError(422, "checksum", text)
+        raise Refusal(422, "checksum", text)

@@ -20,7 +20,7 @@ from zlib import crc32
 import torch
 
 from atoll.core.ids import CutId
-from atoll.syncer.errors import RefusedError
+from atoll.syncer.errors import Refusal
 from atoll.tensors.raw_bytes import byte_view
 from atoll.wire.protocol import part_at
 
@@ -29,17 +29,17 @@ MERGED = "merged"
 MOST_PARTS = 16
 """Per learner at a time. It sends six, and perhaps the same six again after a lost connection."""
 
-Place = tuple[CutId, int]
+UploadKey = tuple[CutId, int]
 """A cut, and the fragment's number."""
 
 
 @dataclass(eq=False)
-class Parcel:
+class UploadBuffer:
     """One upload. `crcs` are those of the parts that are here, `claims` also of those being copied.
     `sealed`: complete, checked and known to the core.
     """
 
-    place: Place
+    place: UploadKey
     body: memoryview
     """All bytes. Only use them with a pin."""
     touched_s: float = field(default_factory=time.monotonic)
@@ -57,8 +57,8 @@ class UploadMemory:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
         self._lock = threading.RLock()
-        self._parcels: dict[Place, Parcel] = {}
-        self._fates: OrderedDict[Place, tuple[str, str]] = OrderedDict()
+        self._parcels: dict[UploadKey, UploadBuffer] = {}
+        self._fates: OrderedDict[UploadKey, tuple[str, str]] = OrderedDict()
         self._free: dict[int, list[memoryview]] = {}
         self._free_bytes = 0
         self._num_parts = Counter[str]()
@@ -69,7 +69,7 @@ class UploadMemory:
         """Memory of this size, reused if possible. The caller has the lock."""
         if self.used_bytes + num_bytes > self.limit_bytes:
             text = f"{self.used_bytes} of {self.limit_bytes} bytes for uploads are in use"
-            raise RefusedError(503, "memory", f"{text}: try again", 1)
+            raise Refusal(503, "memory", f"{text}: try again", 1)
         self.used_bytes += num_bytes
         if kept := self._free.get(num_bytes):
             self._free_bytes -= num_bytes
@@ -89,7 +89,7 @@ class UploadMemory:
         with self._lock:
             if self._num_parts[learner] >= MOST_PARTS:
                 text = f"{learner} is already sending {MOST_PARTS} parts, the most for one learner"
-                raise RefusedError(503, "share", f"{text}: finish them first", 1)
+                raise Refusal(503, "share", f"{text}: finish them first", 1)
             buffer = self._take(num_bytes)
             self._num_parts[learner] += 1
         try:
@@ -102,14 +102,14 @@ class UploadMemory:
 
     # ------------------------------------------------------------ parcels
 
-    def find(self, place: Place) -> Parcel | None:
+    def find(self, place: UploadKey) -> UploadBuffer | None:
         """The parcel at this place."""
         with self._lock:
             return self._parcels.get(place)
 
-    def open(self, place: Place, num_bytes: int) -> Parcel:
+    def open(self, place: UploadKey, num_bytes: int) -> UploadBuffer:
         """The parcel at this place, a new one if necessary. That replaces unfinished uploads of
-        older cuts of the same learner and fragment. Raises RefusedError if there is no room.
+        older cuts of the same learner and fragment. Raises Refusal if there is no room.
         """
         cut, fragment = place
         with self._lock:
@@ -121,7 +121,7 @@ class UploadMemory:
                 if not _is_initial(place):
                     self._check_share(cut.learner, num_bytes)
                 body = _fresh(num_bytes) if _is_initial(place) else self._take(num_bytes)
-                self._parcels[place] = Parcel(place, body)
+                self._parcels[place] = UploadBuffer(place, body)
             return self._parcels[place]
 
     def _check_share(self, learner: str, num_bytes: int) -> None:
@@ -133,14 +133,14 @@ class UploadMemory:
         )
         if mine and mine + num_bytes > self.limit_bytes / 2:
             text = f"{learner} is already sending {mine} bytes, which is its share"
-            raise RefusedError(503, "share", f"{text}: finish them first", 1)
+            raise Refusal(503, "share", f"{text}: finish them first", 1)
 
     @contextmanager
-    def pinned(self, parcel: Parcel) -> Iterator[None]:
+    def pinned(self, parcel: UploadBuffer) -> Iterator[None]:
         """Keep its memory while it is read or written."""
         with self._lock:
             if parcel.dropped:
-                raise RefusedError(409, "stale", "this upload was dropped: start again")
+                raise Refusal(409, "stale", "this upload was dropped: start again")
             parcel.pins += 1
         try:
             yield
@@ -149,20 +149,20 @@ class UploadMemory:
                 parcel.pins -= 1
                 self._give_unused(parcel)
 
-    def _give_unused(self, parcel: Parcel) -> None:
+    def _give_unused(self, parcel: UploadBuffer) -> None:
         if parcel.dropped and parcel.pins == 0 and not _is_initial(parcel.place):
             self._give(parcel.body)
 
-    def keep(self, parcel: Parcel, index: int, body: memoryview, crc: int) -> None:
+    def keep(self, parcel: UploadBuffer, index: int, body: memoryview, crc: int) -> None:
         """Check a part, and copy it into the parcel; on a worker, with a pin."""
         found = crc32(body)
         if found != crc:
             text = f"the crc32 of part {index} is {found:08x}, not {crc:08x}: send it again"
-            raise RefusedError(422, "checksum", text)
+            raise Refusal(422, "checksum", text)
         with self._lock:
             kept = parcel.claims.get(index)
             if kept is not None and kept != found:
-                raise RefusedError(409, "conflict", f"part {index} came before with other bytes")
+                raise Refusal(409, "conflict", f"part {index} came before with other bytes")
             if kept is not None or parcel.dropped:
                 return
             # Claim it before copying. If the same part comes twice at once, the second is ignored.
@@ -170,21 +170,21 @@ class UploadMemory:
         part_at(parcel.body, index)[:] = body
         parcel.crcs[index] = found
 
-    def seal(self, parcel: Parcel) -> None:
-        """Mark it as complete and checked. Raises RefusedError if a newer one has replaced it."""
+    def seal(self, parcel: UploadBuffer) -> None:
+        """Mark it as complete and checked. Raises Refusal if a newer one has replaced it."""
         with self._lock:
             if parcel.dropped:
-                raise RefusedError(409, "replaced", "a newer cut has replaced it")
+                raise Refusal(409, "replaced", "a newer cut has replaced it")
             parcel.sealed = True
 
-    def sealed(self, place: Place) -> memoryview:
+    def sealed(self, place: UploadKey) -> memoryview:
         """The bytes of a contribution for its merge. They stay until it is dropped."""
         with self._lock:
             parcel = self._parcels[place]
             assert parcel.sealed, "only what is complete is merged"
             return parcel.body
 
-    def drop(self, place: Place, code: str = "", sentence: str = "") -> None:
+    def drop(self, place: UploadKey, code: str = "", sentence: str = "") -> None:
         """Free this memory. Remember for a while what became of the upload."""
         with self._lock:
             parcel = self._parcels.pop(place, None)
@@ -196,12 +196,12 @@ class UploadMemory:
                 while len(self._fates) > FATES_KEPT:
                     self._fates.popitem(last=False)
 
-    def fate(self, place: Place) -> tuple[str, str]:
+    def fate(self, place: UploadKey) -> tuple[str, str]:
         """What became of a dropped parcel; an empty code if that is unknown."""
         with self._lock:
             return self._fates.get(place, ("", ""))
 
-    def forget_idle(self, before_s: float) -> list[Place]:
+    def forget_idle(self, before_s: float) -> list[UploadKey]:
         """Drop uploads that have stopped. Returns which."""
         with self._lock:
             idle = [
@@ -230,7 +230,7 @@ def _fresh(num_bytes: int) -> memoryview:
     return byte_view(torch.empty(num_bytes, dtype=torch.uint8))
 
 
-def _is_initial(place: Place) -> bool:
+def _is_initial(place: UploadKey) -> bool:
     """Cuts are numbered from 1."""
     return place[0].number == 0
 

@@ -44,7 +44,7 @@ class OtherVersionError(TapeError):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class TapedEvent:
     """An event of a core, with its time and its effects."""
 
     now_s: float
@@ -72,14 +72,14 @@ class Tape:
         """Whose tape this is."""
         return self.header.party
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self) -> Iterator[TapedEvent]:
         """Read the entries one by one. Raises TapeError at a bad one."""
         payloads = (payload for kind, payload in _frames(self.path) if kind == ENTRY)
         for number, payload in enumerate(islice(payloads, self.num_entries)):
             try:
                 now_s, kind, event, packed = _entry.decode(payload)
                 effects = [unpack(each, data) for each, data in packed]
-                entry = Entry(now_s, unpack(kind, event), effects)
+                entry = TapedEvent(now_s, unpack(kind, event), effects)
             except (RecordError, msgspec.MsgspecError) as error:
                 raise TapeError(f"{self.path}, entry {number}: {error}") from error
             yield entry
@@ -97,7 +97,7 @@ class Tapes:
     torn: list[str]
     damage: list[str]
 
-    def of_syncer(self) -> Iterator[tuple[float, Entry]]:
+    def of_syncer(self) -> Iterator[tuple[float, TapedEvent]]:
         """All entries of the syncer, each with its time on the machine's monotonic clock."""
         for tape in self.tapes:
             if tape.header.role == "syncer":

@@ -17,7 +17,7 @@ from atoll.core.learner import LearnerCore
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer import SyncerCore
 from atoll.tape.checks import RULES, Checks, check_learner
-from atoll.tape.read import Entry, Tape, TapeError, read_tapes
+from atoll.tape.read import Tape, TapedEvent, TapeError, read_tapes
 
 WHOLE = "tapes_are_whole"
 LEDGER = "ledger_has_no_gap_or_overlap"
@@ -114,7 +114,7 @@ CORE_FAILS = (AssertionError, ValueError, LookupError, ArithmeticError, TypeErro
 """What a core may raise if an event doesn't fit its state."""
 
 
-def played(tape: Tape, differs: Callable[[str], None]) -> Iterator[tuple[Entry, Core | None]]:
+def played(tape: Tape, differs: Callable[[str], None]) -> Iterator[tuple[TapedEvent, Core | None]]:
     """Replay a tape: each entry with the core after it. If a decision differs, call `differs`. From
     then on the core is None, because its state is wrong.
     """
@@ -144,7 +144,7 @@ def core_of(tape: Tape) -> Core:
     return SyncerCore.restore(header.settings, header.run, state)
 
 
-def _difference(core: Core, entry: Entry) -> str:
+def _difference(core: Core, entry: TapedEvent) -> str:
     """How a replayed decision differs from the recorded one. Empty if it doesn't."""
     try:
         effects: list[Effect] = core.handle(entry.now_s, entry.event)

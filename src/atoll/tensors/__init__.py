@@ -5,10 +5,10 @@ Merging starts in `merge.FragmentMerger`.
 """
 
 from atoll.tensors.layout import Layout, first_difference
-from atoll.tensors.pieces import Fragment, Kind, Piece, Strategy, TensorSpec
+from atoll.tensors.pieces import FragmentLayout, Kind, Piece, Strategy, TensorSpec
 
 __all__ = [
-    "Fragment",
+    "FragmentLayout",
     "Kind",
     "Layout",
     "Piece",

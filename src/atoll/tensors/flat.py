@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from atoll.tensors.layout import Layout
-from atoll.tensors.pieces import Fragment, Piece
+from atoll.tensors.pieces import FragmentLayout, Piece
 
 
 @torch.no_grad()
@@ -40,7 +40,7 @@ def scatter_(
         target.copy_(flat[piece.offset : piece.stop].view(target.shape))
 
 
-def _check(fragment: Fragment, flat: Tensor) -> None:
+def _check(fragment: FragmentLayout, flat: Tensor) -> None:
     if flat.shape != (fragment.numel,) or flat.dtype != torch.float32:
         raise ValueError(
             f"the fragment has {fragment.numel} fp32 values, not {flat.dtype} "

@@ -18,7 +18,7 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, cast, get_args
 
 from atoll.tensors.partition import partition
-from atoll.tensors.pieces import Fragment, Piece, Strategy, TensorSpec
+from atoll.tensors.pieces import FragmentLayout, Piece, Strategy, TensorSpec
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -32,7 +32,7 @@ class Layout:
     """Which tensors are merged, and how they are split. Equal for everybody in a run."""
 
     tensors: tuple[TensorSpec, ...]
-    fragments: tuple[Fragment, ...]
+    fragments: tuple[FragmentLayout, ...]
     strategy: Strategy
     frozen_digests: Mapping[str, str] = field(default_factory=dict)
     """sha256 of each frozen tensor, by canonical name. They aren't merged."""
@@ -115,7 +115,7 @@ class Layout:
         try:
             layout = cls(
                 tuple(TensorSpec(**{**t, "shape": tuple(t["shape"])}) for t in plain["tensors"]),
-                tuple(Fragment(tuple(Piece(**p) for p in f)) for f in plain["fragments"]),
+                tuple(FragmentLayout(tuple(Piece(**p) for p in f)) for f in plain["fragments"]),
                 cast(Strategy, plain["strategy"]),
                 dict(plain["frozen"]),
             )

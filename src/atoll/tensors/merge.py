@@ -26,10 +26,10 @@ from atoll.tensors.codecs import (
     sections,
     split,
 )
-from atoll.tensors.pieces import Fragment
+from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.published import Published, first_version, publish
 from atoll.tensors.settings import MergeSettings, OuterSettings, Rule
-from atoll.tensors.trust import Contribution, Strengths, believed
+from atoll.tensors.trust import Displacement, Strengths, believed
 
 CHEAP = 128
 """How many directions are changed one by one: in small matrices all of them."""
@@ -77,7 +77,7 @@ class FragmentMerger:
     """Merges one fragment. All it remembers is how strong the work of each learner was."""
 
     def __init__(
-        self, fragment: Fragment, settings: MergeSettings, lately: Strengths | None = None
+        self, fragment: FragmentLayout, settings: MergeSettings, lately: Strengths | None = None
     ) -> None:
         self.fragment = fragment
         self.settings = settings
@@ -112,7 +112,7 @@ class FragmentMerger:
         momentum[fragment.first_buffer :] = 0.0
         return FragmentState(published.values, momentum, published)
 
-    def merge(self, state: FragmentState, contributions: Sequence[Contribution]) -> MergeResult:
+    def merge(self, state: FragmentState, contributions: Sequence[Displacement]) -> MergeResult:
         """The next version. Raises MergeError if it isn't finite."""
         ordered = sorted(contributions, key=lambda each: each.name)
         outer = self.settings.outer.at(state.version + 1)
@@ -136,14 +136,16 @@ class FragmentMerger:
         return FragmentState(theta, momentum, published), increment
 
 
-def mergers_of(fragments: Sequence[Fragment], settings: MergeSettings) -> list[FragmentMerger]:
+def mergers_of(
+    fragments: Sequence[FragmentLayout], settings: MergeSettings
+) -> list[FragmentMerger]:
     """One for each fragment of a run."""
     lately = Strengths()
     return [FragmentMerger(each, settings, lately) for each in fragments]
 
 
 def average(
-    fragment: Fragment, theta: Tensor, contributions: Sequence[Contribution], rule: Rule
+    fragment: FragmentLayout, theta: Tensor, contributions: Sequence[Displacement], rule: Rule
 ) -> Tensor:
     """The weighted mean of what the learners changed, in bf16.
 
@@ -168,7 +170,7 @@ def average(
 
 
 @torch.no_grad()
-def _mean(fragment: Fragment, theta: Tensor, contributions: Sequence[Contribution]) -> Tensor:
+def _mean(fragment: FragmentLayout, theta: Tensor, contributions: Sequence[Displacement]) -> Tensor:
     """The mean, calculated in chunks that stay in the cache."""
     total = fsum(each.weight for each in contributions)
     numel, num_exact = fragment.numel, fragment.num_exact
@@ -246,7 +248,11 @@ def isotropic(matrix: Tensor, num_leading: int = 0) -> Tensor:
 
 @torch.no_grad()
 def outer_step(
-    settings: OuterSettings, fragment: Fragment, theta: Tensor, momentum: Tensor, delta: Tensor
+    settings: OuterSettings,
+    fragment: FragmentLayout,
+    theta: Tensor,
+    momentum: Tensor,
+    delta: Tensor,
 ) -> tuple[Tensor, Tensor]:
     """Theta and momentum after the average `delta` (D), with Nesterov momentum.
 

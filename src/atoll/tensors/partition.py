@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import assert_never
 
-from atoll.tensors.pieces import Fragment, Piece, Strategy, TensorSpec
+from atoll.tensors.pieces import FragmentLayout, Piece, Strategy, TensorSpec
 
 MAX_REFINEMENT = 8
 """For a better balance, tensors may be split at most this much finer than N/P."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Part:
+class Rows:
     """Rows of one tensor that still need a fragment."""
 
     tensor_index: int
@@ -34,12 +34,12 @@ class Part:
     numel: int
 
 
-Bins = list[list[Part]]
+Bins = list[list[Rows]]
 
 
 def partition(
     tensors: Sequence[TensorSpec], num_fragments: int, strategy: Strategy
-) -> tuple[Fragment, ...]:
+) -> tuple[FragmentLayout, ...]:
     """Put every row into exactly one fragment. None is empty."""
     if not tensors:
         raise ValueError("there is nothing to merge: no tensor is trained")
@@ -69,7 +69,7 @@ def partition(
             piece = Piece(spec.name, spec.kind, spec.is_buffer, *rows, offset, part.numel, columns)
             pieces.append(piece)
             offset += part.numel
-        fragments.append(Fragment(tuple(pieces)))
+        fragments.append(FragmentLayout(tuple(pieces)))
     return tuple(fragments)
 
 
@@ -116,8 +116,8 @@ def _shares_for_embeddings(tensors: Sequence[TensorSpec], num_fragments: int) ->
 def _pack(
     tensors: Sequence[TensorSpec], num_fragments: int, embedding_bins: int, limit_numel: float
 ) -> Bins:
-    embeddings: list[Part] = []
-    others: list[Part] = []
+    embeddings: list[Rows] = []
+    others: list[Rows] = []
     for index, spec in enumerate(tensors):
         is_apart = embedding_bins > 0 and spec.kind == "embedding"
         (embeddings if is_apart else others).extend(_split(index, spec, limit_numel))
@@ -125,17 +125,17 @@ def _pack(
     return apart + _largest_first(others, num_fragments - embedding_bins)
 
 
-def _split(index: int, spec: TensorSpec, limit_numel: float) -> list[Part]:
+def _split(index: int, spec: TensorSpec, limit_numel: float) -> list[Rows]:
     """Split into nearly equal row ranges, each below the limit or a single row."""
     num_parts = min(spec.num_rows, -int(-spec.numel // limit_numel))
     bounds = [i * spec.num_rows // num_parts for i in range(num_parts + 1)]
     return [
-        Part(index, start, stop, (stop - start) * spec.row_numel)
+        Rows(index, start, stop, (stop - start) * spec.row_numel)
         for start, stop in pairwise(bounds)
     ]
 
 
-def _largest_first(parts: Sequence[Part], num_bins: int) -> Bins:
+def _largest_first(parts: Sequence[Rows], num_bins: int) -> Bins:
     """Put the largest part into the smallest bin, again and again. The largest bin gets at most 4/3
     of the best possible size.
     """
@@ -152,9 +152,9 @@ def _largest_first(parts: Sequence[Part], num_bins: int) -> Bins:
 
 
 def _by_layer(tensors: Sequence[TensorSpec], num_fragments: int, strategy: Strategy) -> Bins:
-    layers: dict[str, list[Part]] = {}
+    layers: dict[str, list[Rows]] = {}
     for index, spec in enumerate(tensors):
-        whole = Part(index, 0, spec.num_rows, spec.numel)
+        whole = Rows(index, 0, spec.num_rows, spec.numel)
         layers.setdefault(layer_of(spec.name), []).append(whole)
     if num_fragments > len(layers):
         raise ValueError(

@@ -61,7 +61,7 @@ class Piece:
 
 
 @dataclass(frozen=True, slots=True)
-class Fragment:
+class FragmentLayout:
     """What is merged at a time: pieces in the order of the model, as one flat fp32 vector."""
 
     pieces: tuple[Piece, ...]

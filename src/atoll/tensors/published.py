@@ -73,7 +73,7 @@ def publish(
     return Published(published.version + 1, values, digest_of(values)), increment
 
 
-def follow(
+def apply_update(
     base: Published | None, update: Update, codec: Codec, numel: int, num_exact: int = 0
 ) -> Published:
     """Apply an update to the version `base`, and return the new one.

@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor, Partial
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
 from atoll.tensors.layout import Layout
-from atoll.tensors.pieces import Fragment, Piece
+from atoll.tensors.pieces import FragmentLayout, Piece
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def local_layout(layout: Layout, boxes: Boxes) -> Layout:
     return replace(layout, tensors=specs, fragments=fragments)
 
 
-def _local_fragment(fragment: Fragment, boxes: Boxes) -> Fragment:
+def _local_fragment(fragment: FragmentLayout, boxes: Boxes) -> FragmentLayout:
     pieces: list[Piece] = []
     offset = 0
     for piece, box, first, stop in _held(fragment, boxes):
@@ -63,10 +63,10 @@ def _local_fragment(fragment: Fragment, boxes: Boxes) -> Fragment:
         part = replace(piece, row_start=first - begin, row_stop=stop - begin, offset=offset)
         pieces.append(replace(part, numel=numel))
         offset += numel
-    return Fragment(tuple(pieces))
+    return FragmentLayout(tuple(pieces))
 
 
-def _held(fragment: Fragment, boxes: Boxes) -> Iterator[tuple[Piece, Box, int, int]]:
+def _held(fragment: FragmentLayout, boxes: Boxes) -> Iterator[tuple[Piece, Box, int, int]]:
     """The pieces of which a process has something, with its box, and the first and last row."""
     for piece in fragment.pieces:
         box, first, stop = boxes[piece.name], piece.row_start, piece.row_stop

@@ -17,9 +17,13 @@ in similar directions. So there are seven rules:
 * A learner that claims many more tokens than others has to agree with them at least half as well as
   they do, because more tokens mean less chance. Otherwise its work weighs the same as theirs.
 
-That is enough against accidents. But a liar can agree with the others on purpose, and add something
-of its own. So agreeing earns a guest (`core/guests.py`) at most twice the strength of a trusted
-learner, or of the majority. This limit also holds with only two learners.
+That is enough against accidents. Guests (`core/guests.py`) may lie on purpose, so they have two
+more rules:
+
+* A liar can agree with the others, and add something of its own. So a guest's work may be only a
+  little stronger than that of a trusted learner, or of the majority. This holds with two learners.
+* A guest that hasn't agreed with the others for many merges is left out. That would hit the Greek
+  site too, whose work looks just like noise. The status then says to invite it as trusted.
 
 So a learner that sends nonsense, or lies, only changes the model by about its share.
 """
@@ -36,7 +40,7 @@ from torch import Tensor
 
 from atoll.core.guests import most
 from atoll.tensors.codecs import Payload, chunk_bounds, decode_range, sections, split, strength
-from atoll.tensors.pieces import Fragment
+from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.settings import Codec, OuterSettings
 
 IDLE = 0.01
@@ -50,8 +54,10 @@ AGAINST = 0.75
 The highest value of an honest learner was 0.63, once."""
 ROOM = 20.0
 """Work that agrees completely with the others may be so much stronger."""
-GUEST_ROOM = 2.0
+GUEST_ROOM = 1.5
 """The same for a guest. It needs some room, because late work has the steps of two rounds."""
+RECENT, LEAST_AGREEMENT = 8, 1 / 3
+"""Over this many merges, a guest needs this share of the usual agreement."""
 BOLD = 4
 """Work with more than so many times the usual weight has to agree with the others."""
 NOISE = 0.1
@@ -64,7 +70,7 @@ LOOKS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Contribution:
+class Displacement:
     """A displacement, still encoded, and how it counts. `name` is that of its cut."""
 
     name: str
@@ -86,19 +92,27 @@ class Strengths:
     """How strong the work in the last merge of each fragment was. A run has one for all of them."""
 
     def __init__(self) -> None:
-        self._merges: dict[Fragment, tuple[float, dict[str, float]]] = {}
+        self._merges: dict[FragmentLayout, tuple[float, dict[str, float]]] = {}
+        self._agreements: dict[str, list[tuple[float, float]]] = {}
 
-    def keep(self, fragment: Fragment, usual: float, sizes: dict[str, float]) -> None:
+    def is_unrelated(self, guest: str, agreement: float, expected: float) -> bool:
+        """Note a guest's agreement, and say whether it was too low in its recent merges."""
+        recent = [*self._agreements.get(guest, ()), (agreement, expected)][-RECENT:]
+        self._agreements[guest] = recent
+        own, usual = (fsum(each) / RECENT for each in zip(*recent, strict=True))
+        return len(recent) == RECENT and usual > NOISE and own < LEAST_AGREEMENT * usual
+
+    def keep(self, fragment: FragmentLayout, usual: float, sizes: dict[str, float]) -> None:
         """Remember the usual strength in a merge, and how much of each learner's counted."""
         self._merges = {**self._merges, fragment: (usual, sizes)}  # others may read it meanwhile
 
-    def typical(self, fragment: Fragment) -> float:
+    def typical(self, fragment: FragmentLayout) -> float:
         """The usual strength in the whole model, for a fragment of this size."""
         whole = fsum(usual**2 for usual, _ in self._merges.values())
         numel = sum(each.numel for each in self._merges)
         return (whole / numel * fragment.numel) ** 0.5 if numel else 0.0
 
-    def spared(self, learner: str, fragment: Fragment) -> float:
+    def spared(self, learner: str, fragment: FragmentLayout) -> float:
         """How much less than usual a learner changed the other fragments, as a sum of squares."""
         others = [merge for each, merge in self._merges.items() if each != fragment]
         spared = fsum(usual**2 - sizes.get(learner, usual) ** 2 for usual, sizes in others)
@@ -106,12 +120,12 @@ class Strengths:
 
 
 def believed(
-    fragment: Fragment,
+    fragment: FragmentLayout,
     known: tuple[Tensor, Tensor],
-    contributions: Sequence[Contribution],
+    contributions: Sequence[Displacement],
     outer: OuterSettings,
     lately: Strengths,
-) -> tuple[list[Contribution], tuple[str, ...]]:
+) -> tuple[list[Displacement], tuple[str, ...]]:
     """The contributions to merge, and the names of those that broke a rule. `known` has the
     parameters, and the outer optimizer's momentum.
     """
@@ -138,12 +152,17 @@ def believed(
     if not (usual or typical):
         lately.keep(fragment, usual, counted)
         return kept, strays
-    found: list[Contribution] = []
+    found: list[Displacement] = []
     can_compare = len(kept) >= FEWEST
     agreements = _agreements(fragment, kept, strengths, usual) if can_compare else [0.0] * len(kept)
     usual_agreement = median_low(agreements)
     do_agree = usual_agreement > NOISE
     for each, size, agreement in zip(kept, strengths, agreements, strict=True):
+        # Less data means more noise, so a slow guest isn't expected to agree as well.
+        expected = usual_agreement * min(1.0, each.weight / usual_weight) ** 0.5
+        if each.is_guest and can_compare and lately.is_unrelated(each.learner, agreement, expected):
+            strays += (each.name,)
+            continue
         if do_agree and agreement < -AGAINST * usual_agreement:  # against all others: left out
             strays += (each.name,)
             continue
@@ -158,11 +177,14 @@ def believed(
         counted[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
     lately.keep(fragment, usual, counted)
-    return found, strays
+    return found or [replace(kept[0], scale=0.0)], strays
 
 
 def _agreements(
-    fragment: Fragment, contributions: Sequence[Contribution], strengths: list[float], usual: float
+    fragment: FragmentLayout,
+    contributions: Sequence[Displacement],
+    strengths: list[float],
+    usual: float,
 ) -> list[float]:
     """The cosine between each contribution and the sum of the others, after those that are too
     strong were scaled down.
@@ -190,9 +212,9 @@ def _agreements(
 
 
 def _strays(
-    fragment: Fragment,
+    fragment: FragmentLayout,
     known: tuple[Tensor, Tensor],
-    contributions: Sequence[Contribution],
+    contributions: Sequence[Displacement],
     typical: float,
 ) -> tuple[str, ...]:
     """Contributions that are much stronger than the others, than earlier merges, and than the
@@ -212,6 +234,6 @@ def _strays(
     return tuple(name for name, size in found.items() if size > limit)
 
 
-def _strength(fragment: Fragment, each: Contribution) -> float:
+def _strength(fragment: FragmentLayout, each: Displacement) -> float:
     """The strength without buffers, which may change by any factor."""
     return strength(*sections(each.codec, each.payload, fragment.numel, fragment.num_exact)[0])
