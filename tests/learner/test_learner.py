@@ -27,6 +27,7 @@ from atoll.core.settings import ProtocolSettings
 from atoll.learner import DriverDiedError, JoinError, Learner, LearnerOverError
 from atoll.learner.errors import OptimizerError
 from atoll.learner.join import IslandOptions
+from atoll.learner.learner import FROZEN_STEPS
 from atoll.learner.transfers import FetchedVersion
 from atoll.links.bulk_connection import Uplink
 from atoll.links.packets import Counted
@@ -710,8 +711,8 @@ def test_layers_unfrozen_after_joining_cause_one_warning(
         learner.step(tokens=1)
         assert "2.weight" not in caplog.text
         model.requires_grad_(True)
-        learner.step(tokens=1)
-        learner.step(tokens=1)
+        for _ in range(2 * FROZEN_STEPS):
+            learner.step(tokens=1)
     assert caplog.text.count("such as 2.weight and 2.bias") == 1
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import time
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -31,6 +33,7 @@ from syncer.client import (
     until,
 )
 from syncer.processes import doomed, running
+from words import Leave
 
 
 def continue_as(client: Client, port: int) -> words.Welcome:
@@ -190,3 +193,17 @@ def test_run_cannot_continue_with_other_merge_settings(tmp_path: Path) -> None:
     )
     with pytest.raises(SyncerError, match="started with"):
         SyncerService(other, SyncerOptions(tmp_path, SECRET)).start()
+
+
+def test_status_remembers_since_when_a_site_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        client = begun(service.address.port)
+        client.say(Leave("a", client.incarnation, "it crashed", is_done=False))
+        before = until(lambda: client.http.status()["degraded"], "that it is missing")
+        client.close()
+    now = time.time
+    monkeypatch.setattr(time, "time", lambda: now() + 3600)
+    with serving(tmp_path, settings_of()) as service, closing(Http(service.address.port)) as http:
+        assert "since" in before and http.status()["degraded"] == before

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import CancelledError
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,18 @@ from atoll.run_log.rollback import roll_back
 from atoll.run_log.snapshots import read_snapshot, snapshot_name
 from atoll.run_log.versions import read_full, read_parameters
 from atoll.syncer.service import SyncerOptions, SyncerService
-from syncer.client import RUN, SECRET, Client, Merger, begun, serving, settings_of, until
+from syncer.client import (
+    RUN,
+    SECRET,
+    Client,
+    Http,
+    Merger,
+    begun,
+    place,
+    serving,
+    settings_of,
+    until,
+)
 
 
 def values(root: Path, number: int = 0) -> list[torch.Tensor]:
@@ -74,6 +85,20 @@ def test_rollback_makes_an_older_model_the_next_version(tmp_path: Path, budget: 
         assert min(each["version"] for each in status["fragments"]) > 2, "versions only rise"
         merger.round()
         merger.client.leave()
+
+
+def test_work_on_the_abandoned_model_is_not_merged_after_a_rollback(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        client = begun(service.address.port)
+        published = Merger(client).round()
+        client.close()
+    snapshot = read_run(blobs_of(tmp_path, RUN)).snapshot
+    assert snapshot is not None
+    roll_back(blobs_of(tmp_path, RUN), snapshot.entry)
+    with serving(tmp_path, settings_of()) as service, closing(Http(service.address.port)) as http:
+        cut = client.cut(None, published.fragment, published.version, client.tokens)
+        assert http.ask("GET", f"{place(cut)}/parts").status == 409
+        assert http.status()["missing"] == ["a"], "until it has joined again"
 
 
 def test_rollback_stops_a_running_syncer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

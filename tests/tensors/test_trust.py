@@ -130,6 +130,17 @@ def test_guest_that_agrees_on_purpose_is_limited(num_honest: int, strength: floa
     assert kept == others and guest.scale * strength < 1.7
 
 
+def test_guest_cannot_hide_its_strength_in_the_codec() -> None:
+    """The scales of int4 only show the largest value of a block, and here all are that large."""
+    plain = work(0)
+    dense = work(1).sign() * plain.abs().max()
+    made = [
+        Displacement(n, "int4", encode("int4", v), 1.0, is_guest=n == "x")
+        for n, v in (("a", plain), ("x", dense))
+    ]
+    assert judged(made)[0][1].scale * dense.norm() < 1.6 * plain.norm()
+
+
 @pytest.mark.parametrize("is_guest", [True, False])
 def test_guest_that_never_agrees_is_left_out_until_it_does(is_guest: bool) -> None:
     lately = Strengths()

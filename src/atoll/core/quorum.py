@@ -166,7 +166,9 @@ def new_round(
         tau = fewest_steps(settings, step_s if needed_s else 0.0, needed_s + sync_s)
     limit_s = settings.first_round_s
     if live and all(member.arrive_s > 0 for member in live):
-        # Usually a round closes long before this: it is for learners that hang.
+        # Usually a round closes long before this: it is for learners that hang. The slowest one
+        # gets twice its usual time, because links vary, and a step, because a call may just miss a
+        # boundary. The step time is only a claim, so it counts for `first_round_s` at most.
         needs_s = [2 * each.arrive_s + min(each.pace_s, limit_s) for each in live]
         limit_s = max(settings.min_round_s, *needs_s)
     grace = grace_s(settings, tau, step_s, quorum_s + sync_s)

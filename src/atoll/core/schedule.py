@@ -75,6 +75,7 @@ class Schedule:
     @staticmethod
     def of(settings: ProtocolSettings) -> Schedule:
         """A schedule before the first call."""
+        # Below zero, in the order of the first calls. An offset can be H itself, hence 2 H.
         order = [settings.first_offset_steps(each) - 2 * settings.H for each in range(settings.P)]
         return Schedule([0] * settings.P, order, [settings.period_steps(0)] * settings.P)
 

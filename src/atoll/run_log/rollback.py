@@ -1,6 +1,6 @@
 """Goes back to an older model: its values become the next version of each fragment.
 
-So version numbers still only rise. Learners download the next version as always, but it has old
+So version numbers still only rise. Learners drop their unmerged work, and download the old
 values. Later work doesn't count towards the budget any more. To write the log entry, this takes
 over the run. So a running syncer stops.
 """

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
+from atoll.core.events import NEVER
 from atoll.syncer.errors import Refusal, starting
 
-NEVER = float("inf")
 T = TypeVar("T")
 
 

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import fsum
+from math import fsum, hypot
 from statistics import median_high, median_low
 
 import torch
@@ -141,7 +141,8 @@ def believed(
         return [replace(lone, scale=usual / _strength(fragment, lone))], strays
     # Next to nothing: doesn't count. It is reported only if it claims many tokens.
     usual_weight = median_low([each.weight for each in kept])
-    sizes = [(each, _strength(fragment, each)) for each in kept]
+    measure = _exact_strength if any(each.is_guest for each in kept) else _strength
+    sizes = [(each, measure(fragment, each)) for each in kept]
     counted = {each.learner: size for each, size in sizes}
     backed = most(counted, {each.learner for each in kept if each.is_guest})
     least = IDLE * min(backed, median_high(counted.values()))  # of two, the stronger one
@@ -232,6 +233,13 @@ def _strays(
         return ()  # the first merge: there is nothing to compare with
     limit = STRAY * max(usual, before, room)
     return tuple(name for name, size in found.items() if size > limit)
+
+
+def _exact_strength(fragment: FragmentLayout, each: Displacement) -> float:
+    """Slower than `_strength`, whose estimate a liar can fool by a factor of three."""
+    part = split(*sections(each.codec, each.payload, fragment.numel, fragment.num_exact)[0])
+    chunks = (decode_range(each.codec, part, *at) for at in chunk_bounds(fragment.first_buffer))
+    return hypot(*(float(torch.linalg.vector_norm(chunk)) for chunk in chunks))
 
 
 def _strength(fragment: FragmentLayout, each: Displacement) -> float:
