@@ -1,15 +1,15 @@
 # The four commands: make demo, make test, make check, make bench. Each sets up .venv when needed.
 #
 #   PYTHON=python3.12                     another Python (3.11 or newer)
-#   TORCH=cpu | default | torch==2.12.1   another torch than the one setup would take
-#   VENV_FLAGS=--system-site-packages     reuse what this machine's Python has, its torch above all
-#   PYTEST_FLAGS="-k quorum -x"           handed to pytest
+#   TORCH=cpu | default | torch==2.12.1   override the torch build that setup picks
+#   VENV_FLAGS=--system-site-packages     reuse this machine's Python packages, especially torch
+#   PYTEST_FLAGS="-k quorum -x"           passed to pytest
 
 PYTHON ?= python3
 TORCH ?= auto
 VENV_FLAGS ?=
 PYTEST_FLAGS ?=
-# Tests mostly wait for processes that start, so there is one more worker than two cores have.
+# Tests mostly wait for processes to start, so use three workers on two cores.
 WORKERS ?= 3
 
 VENV := .venv
@@ -43,7 +43,7 @@ $(STAMP): pyproject.toml constraints.txt scripts/setup_venv.py
 	@$(PYTHON) scripts/setup_venv.py --venv $(VENV) --torch '$(TORCH)' \
 		--venv-flags='$(VENV_FLAGS)' --stamp $@
 
-# A choice made on the command line that differs from the one in place is carried out.
+# Run setup again if TORCH or VENV_FLAGS is given and differs from the last setup.
 ifneq ($(filter-out file undefined,$(origin TORCH) $(origin VENV_FLAGS)),)
 ifneq ($(strip $(shell cat $(STAMP) 2>/dev/null)),$(strip $(TORCH) $(VENV_FLAGS)))
 $(STAMP): FORCE
@@ -51,7 +51,7 @@ endif
 endif
 FORCE:
 
-# What the heavy tests need besides: other libraries' loops, data sets and charts.
+# Extra packages for the heavy tests: training frameworks, data sets and charts.
 $(EXTRAS_STAMP): $(STAMP)
 	@$(PYTHON) scripts/setup_venv.py --venv $(VENV) --torch '$(TORCH)' \
 		--venv-flags='$(VENV_FLAGS)' --extras $(EXTRAS) --stamp $@
@@ -88,7 +88,7 @@ check: $(STAMP)
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q tests/test_structure.py
 
-# In an environment of its own: nobody needs its fifteen packages to work on Atoll.
+# pip-audit gets its own environment: nobody needs its fifteen packages to work on Atoll.
 AUDIT := $(VENV)/audit/bin
 audit: $(STAMP)
 	@test -x $(AUDIT)/pip-audit || \

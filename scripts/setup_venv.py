@@ -6,9 +6,9 @@ is written last, after a test that the environment works.
 It also chooses the build of torch, because these differ by gigabytes:
 
 * If a suitable version is installed, it stays.
-* With an NVIDIA GPU, it takes pip's default. * Without one, it takes a CPU build: from the current
-  package index, or else from PyTorch's index. If neither has one, it takes pip's default, and says
-  how large that is.
+* With an NVIDIA GPU, it takes pip's default.
+* Without one, it takes a CPU build: from the current package index, or else from PyTorch's index.
+  If neither has one, it takes pip's default, and says how large that is.
 
 To choose yourself, use `TORCH=cpu`, `TORCH=default` or `TORCH=torch==2.12.1`. This script only uses
 the standard library, because it runs before anything is installed.
@@ -88,7 +88,7 @@ def choose_torch(wanted: str, machine: Machine) -> TorchChoice:
         return TorchChoice(default, f"pip's default because of TORCH=default, {default_size()}")
     is_cpu_build = machine.installed.endswith("+cpu")
     if version_fits(machine.installed) and (wanted == "auto" or is_cpu_build):
-        return TorchChoice((), f"{machine.installed} is installed already")
+        return TorchChoice((), f"{machine.installed} is already installed")
     if wanted == "auto" and machine.has_accelerator:
         return TorchChoice(default, f"pip's default, because there is a GPU, {default_size()}")
     if not machine.is_linux:
@@ -97,7 +97,9 @@ def choose_torch(wanted: str, machine: Machine) -> TorchChoice:
         )
     cpu_build = f"torch=={machine.pinned}+cpu"
     if machine.index_has_cpu_build():
-        return TorchChoice((cpu_build,), "the CPU build of the current package index, about 0.2 GB")
+        return TorchChoice(
+            (cpu_build,), "the CPU build from the current package index, about 0.2 GB"
+        )
     if machine.cpu_index_answers():
         reason = f"the CPU build from {CPU_INDEX}, about 0.2 GB"
         return TorchChoice((cpu_build, "--index-url", CPU_INDEX), reason)
@@ -258,7 +260,10 @@ def set_up(environment: Environment, wanted: str, extras: str, package: Path | N
     pins.write_text(pins_for(constraints, torch_version, site_names), encoding="utf-8")
     size = "about 0.8 GB; minutes" if "hf" in extras else "about 0.1 GB besides torch; a minute"
     what = [str(package)] if package else ["--editable", f".[{extras}]"]
-    say(f"installing {package.name if package else f'Atoll with [{extras}]'} and its needs, {size}")
+    say(
+        f"installing {package.name if package else f'Atoll with [{extras}]'} "
+        f"and its dependencies, {size}"
+    )
     pinned_quietly = ["-qq", "--constraint", str(pins)]
     # Install the build tool first. Otherwise pip downloads another one.
     environment.pip(*pinned_quietly, "--no-deps", BUILD_TOOL)

@@ -51,7 +51,7 @@ def test_an_invite_that_others_can_read_is_refused_with_the_fix(tmp_path: Path, 
 def test_nothing_is_overwritten(tmp_path: Path) -> None:
     path, first = tmp_path / "run.invite", invite()
     write_invite(path, first)
-    with pytest.raises(AccessError, match="exists already"):
+    with pytest.raises(AccessError, match="already exists"):
         write_invite(path, invite())
     assert read_invite(path) == first
 

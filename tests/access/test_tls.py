@@ -130,7 +130,7 @@ def test_keys_are_private_on_disk_and_in_a_repr(tmp_path: Path) -> None:
     write_credentials(made, certificate, key)
     assert key.stat().st_mode & 0o777 == 0o600
     assert "PRIVATE" not in repr(made)
-    with pytest.raises(AccessError, match="exists already"):
+    with pytest.raises(AccessError, match="already exists"):
         write_credentials(made, certificate, key)
     key.chmod(0o644)
     with pytest.raises(AccessError, match=r"chmod 600 .*server\.key"):

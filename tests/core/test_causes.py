@@ -72,12 +72,12 @@ def test_healthy_or_new_run_is_not_degraded() -> None:
 
 def test_site_that_joins_after_all_is_not_reported() -> None:
     state = state_of(LIVE, LIVE, merged=fragments(("a", "b"), ("b",)))
-    blamed = {"b": Reason(ANOTHER_MODEL, "its model doesn't fit the run")}
+    blamed = {"b": Reason(ANOTHER_MODEL, "its model doesn't match the run")}
 
     def said() -> str:
         return str(causes_of(state, H, blamed, state.now_s, str)["degraded"])
 
-    assert said().startswith("can't join: b (its model doesn't fit")
+    assert said().startswith("can't join: b (its model doesn't match")
     state.roster.members["b"].connected = True
     assert said() == ""
 

@@ -475,7 +475,7 @@ def test_cut_with_far_too_many_tokens_is_dropped_with_the_reason() -> None:
     syncer.arrive("b", end_token=10**9)
     (dropped,) = said(syncer.out, words.Dropped)
     assert dropped.code == "miscounted"
-    assert "125,000,000 tokens per step, but 100 are usual" in dropped.sentence
+    assert "125,000,000 tokens per step, but 100 is typical" in dropped.sentence
     assert "not the total so far" in dropped.sentence
     syncer.arrive("a")
     syncer.close()

@@ -200,7 +200,7 @@ def test_site_whose_pretrained_model_was_replaced_says_so(
         invite = invite_to(RUN, (Address("127.0.0.1", service.address.port),), "", SECRET)
         for name, model in {"new": new, "same": same, "pretrained": pretrained}.items():
             atoll.join(model, invite=invite, name=name).close(0.0)
-    said = [each.message for each in caplog.records if "other weights" in each.message]
+    said = [each.message for each in caplog.records if "weights were replaced" in each.message]
     assert [each.split(":")[0] for each in said] == ["pretrained"]
 
 

@@ -126,7 +126,7 @@ def test_stopped_run_can_be_taken_over_without_waiting() -> None:
 def test_run_can_only_start_once() -> None:
     store = Scheduler(0, Faults()).store
     begin_run(store, "reef", {})
-    with pytest.raises(RunExists, match="'reef' exists already"):
+    with pytest.raises(RunExists, match="'reef' already exists"):
         begin_run(store, "reef", {})
 
 

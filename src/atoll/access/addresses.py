@@ -51,7 +51,7 @@ def as_ip_or_name(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | 
     except ValueError:
         if not _NAME.match(host):
             raise AccessError(
-                f"{host!r} isn't an IP address or a host name: write it without port and http://"
+                f"{host!r} isn't an IP address or a host name: write it without a port or http://"
             ) from None
         return host
 
@@ -68,6 +68,6 @@ def refuse_plain_listener(host: str) -> None:
     """Raise AccessError if others can reach this host. A syncer without TLS can't listen there."""
     if not is_loopback(host):
         raise AccessError(
-            f"won't listen at {host} without TLS: prepare the run with `atoll init "
+            f"won't listen on {host} without TLS: prepare the run with `atoll init "
             "--address HOST`, or use 127.0.0.1"
         )

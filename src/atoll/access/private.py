@@ -23,7 +23,7 @@ def write_private(path: Path, data: bytes) -> None:
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, OWNER_ONLY)
     except FileExistsError:
-        raise AccessError(f"{path} exists already: remove it, or use another file") from None
+        raise AccessError(f"{path} already exists: remove it, or use another file") from None
     except OSError as error:
         raise AccessError(f"can't write {path}: {error.strerror}") from error
     with os.fdopen(fd, "wb") as file:

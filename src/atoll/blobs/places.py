@@ -51,7 +51,7 @@ def copy_folder(folder: Path, address: str) -> None:
     for path in sorted(each for each in folder.rglob("*") if each.is_file()):
         name = path.relative_to(folder).as_posix()
         if not blobs.create(name, path.read_bytes()):
-            raise StoreError(f"{address}/{name} exists already: use another place")
+            raise StoreError(f"{address}/{name} already exists: use another location")
 
 
 NUM_WRITERS = 16

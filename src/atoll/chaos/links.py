@@ -92,7 +92,7 @@ class Links:
                 self._process.stdin.write(json.dumps(order) + "\n")
                 self._process.stdin.flush()
             except OSError as error:
-                raise LinksError(f"the process with the links has died: {error}") from error
+                raise LinksError(f"the link proxy process has died: {error}") from error
             self._line()
 
     def _line(self) -> str:
@@ -100,5 +100,5 @@ class Links:
         ready = wait([self._process.stdout.fileno()], ANSWER_S)
         line = self._process.stdout.readline() if ready else ""
         if not line:
-            raise LinksError("the process with the links doesn't answer: see its output above")
+            raise LinksError("the link proxy process doesn't answer: see its output above")
         return line

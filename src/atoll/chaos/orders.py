@@ -33,7 +33,7 @@ class DiskOnOrders(Disk):
             return
         view = memoryview(data).cast("B")
         super().write(fd, view[: len(view) // 2])
-        raise OSError(errno.ENOSPC, "no space left on device (by order)")
+        raise OSError(errno.ENOSPC, "no space left on device (injected fault)")
 
     def free_bytes(self, path: Path) -> int:
         """The free space; 0 with an order."""

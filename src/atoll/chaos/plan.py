@@ -53,9 +53,9 @@ class PlannedFault:
         if kind.aim == "learner" and self.who == SYNCER:
             raise SettingsError(f"fault '{self.kind}' needs who, such as who = 'island-0'")
         if self.for_s and not kind.lasts:
-            raise SettingsError(f"fault '{self.kind}' doesn't last: remove for_s")
+            raise SettingsError(f"fault '{self.kind}' has no duration: remove for_s")
         if kind.lasts and not self.for_s:
-            raise SettingsError(f"fault '{self.kind}' needs for_s, the seconds that it lasts")
+            raise SettingsError(f"fault '{self.kind}' needs for_s, its duration in seconds")
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,8 +162,8 @@ def _check_spares(storm: StormSettings, learners: Sequence[str]) -> None:
             )
     if storm.shares.get("kill") and set(learners) <= set(storm.spares):
         raise SettingsError(
-            "storm.spares has all learners, so none can be killed: remove one, or set kill = 0 in "
-            "[storm.mix]"
+            "storm.spares lists every learner, so none can be killed: remove one, or set kill = 0 "
+            "in [storm.mix]"
         )
 
 

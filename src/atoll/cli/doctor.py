@@ -1,7 +1,6 @@
 """`atoll doctor`: check whether this machine is ready for a run.
 
-It changes nothing here. In a bucket that is to be checked, it writes a few small files and deletes
-them again.
+It changes nothing here. To check a bucket, it writes a few small files there and deletes them.
 """
 
 from __future__ import annotations
@@ -99,7 +98,7 @@ def examine_place(place: str) -> Finding:
         return Finding("place", "fail", str(error))
     took = ", ".join(f"{what} {1000 * median(each):.0f} ms" for what, each in times.items())
     note = (
-        "it works. Turn off versioning in this bucket, which can't be seen from here: otherwise "
+        "it works. Turn off versioning in this bucket (Atoll can't check that): otherwise "
         "you keep paying for deleted files"
     )
     return Finding("place", "ok", f"{address}: {took}", note)

@@ -36,14 +36,12 @@ def init(
     preset: Annotated[
         str,
         typer.Option(
-            help="Built-in model: tiny, micro or small. `own`: your script brings the model."
+            help="Built-in model: tiny, micro or small. `own`: your script provides the model."
         ),
     ] = "tiny",
     tokens: Annotated[
         int,
-        typer.Option(
-            min=0, help="End after this many merged tokens; 0: as many as suit the preset."
-        ),
+        typer.Option(min=0, help="End after this many merged tokens; 0: the preset's default."),
     ] = 0,
     steps: Annotated[
         int,

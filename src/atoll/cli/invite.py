@@ -44,11 +44,11 @@ def invite(
     days: Annotated[float, typer.Option(help="Days until it expires; 0: never.")] = 0,
     step_tokens: Annotated[
         int,
-        typer.Option(metavar="N", help="Tokens per step that it may claim; 0: like the others."),
+        typer.Option(metavar="N", help="Tokens per step that it may claim; 0: same as the others."),
     ] = 0,
     learners: Annotated[
         int,
-        typer.Option(metavar="N", help="With a pattern: limit for learners at a time; 0: none."),
+        typer.Option(metavar="N", help="With a pattern: maximum learners at once; 0: no limit."),
     ] = LEARNERS,
     out: Annotated[
         Path | None, typer.Option(help="File to write. Default: NAME.invite in the run's folder.")
@@ -70,7 +70,7 @@ def invite(
     file = out or folder.invite_made_for(name)
     if out is None and file.exists():
         raise SettingsError(
-            f"{file} exists already: use it, write another one with --out FILE, or cancel it "
+            f"{file} already exists: use it, write another one with --out FILE, or cancel it "
             f"first with `atoll revoke {run} '{name}'`"
         )
     write_invite(file, new_invite)

@@ -60,7 +60,7 @@ def learner(
     ] = None,
     max_up_mbit_s: Annotated[
         float,
-        typer.Option(metavar="MBIT", min=0.0, help="Limit for what this learner sends; 0: none."),
+        typer.Option(metavar="MBIT", min=0.0, help="Upload speed limit; 0: no limit."),
     ] = 0.0,
     proxy: Annotated[str, typer.Option(metavar="URL", help="Use the proxy http://HOST:PORT.")] = "",
     tapes: Annotated[
@@ -71,7 +71,7 @@ def learner(
     ] = False,
     leave_s: Annotated[
         float,
-        typer.Option(metavar="S", help="Seconds from SIGTERM to the exit, to send the last work."),
+        typer.Option(metavar="S", help="Seconds allowed after SIGTERM to send the last work."),
     ] = LEAVE_S,
     max_alone: Annotated[
         float,

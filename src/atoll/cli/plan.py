@@ -28,7 +28,7 @@ def plan(
     ] = 0.0,
     step_tokens: Annotated[str, typer.Option(help="Tokens per step and site.")] = "1M",
     up_mbit_s: Annotated[float, typer.Option(help="Upload speed of a site; 0: no limit.")] = 1000,
-    down_mbit_s: Annotated[float, typer.Option(help="Download speed; 0: as for uploads.")] = 0.0,
+    down_mbit_s: Annotated[float, typer.Option(help="Download speed; 0: same as upload.")] = 0.0,
     latency_ms: Annotated[
         float, typer.Option(help="One-way delay from a site to the syncer.")
     ] = 40,
@@ -142,7 +142,7 @@ def _show(plan: Plan) -> None:
     memory_bytes = max(ServiceSettings().memory_bytes, 2 * plan.waiting_bytes)
     print(RUN_FILE.format(plan=plan, M=len(ask.sites), memory_bytes=memory_bytes))
     if plan.instead_of:
-        print(f"The next better settings would be {plan.instead_of}.\n")
+        print(f"The next step up would be {plan.instead_of}.\n")
     cost = {name: plan.hours * price for name, price in plan.hourly().items()}
     fullest = max(ask.sites, key=plan.fullness)
     worst = min(ask.sites, key=plan.goodput_of)
@@ -165,7 +165,7 @@ def _show(plan: Plan) -> None:
             _rates(plan.up_bytes_s, plan.down_bytes_s),
             f"up / down; fills {plan.fullness(fullest):.0%} of the link of {fullest.name}",
         ),
-        "traffic of the syncer": (
+        "syncer traffic": (
             _rates(len(ask.sites) * plan.down_bytes_s, len(ask.sites) * plan.up_bytes_s),
             "up / down, for all learners",
         ),

@@ -23,7 +23,7 @@ from atoll.syncer.status import kept_status
 def syncer(
     run_file: Annotated[Path, typer.Argument(help="The run's folder, or its run file.")],
     directory: Annotated[
-        Path | None, typer.Option("--dir", help="The run's folder. Default: that of the run file.")
+        Path | None, typer.Option("--dir", help="The run's folder. Default: the run file's folder.")
     ] = None,
     host: Annotated[
         str, typer.Option(help="Address to listen on. Default: as in the run file.")
@@ -94,7 +94,7 @@ def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
     if RunFolder(directory).invite.exists():
         return RunFolder(directory)
     if RunFolder(run_file.parent).invite.exists():
-        raise SettingsError(f"{directory} has no run, but {run_file.parent} has: remove --dir")
+        raise SettingsError(f"{directory} has no run, but {run_file.parent} does: remove --dir")
     raise SettingsError(
         f"{directory} has no run: prepare one with `atoll init FOLDER`, and use the run file there"
     )
@@ -154,4 +154,4 @@ def _begin(folder: RunFolder, run: RunFile, host: str, is_standby: bool) -> None
         raise SettingsError(str(error)) from error
     folder.begin(replace(run, syncer=replace(run.syncer, service=service)))
     if not is_standby:
-        print(f"run {run.name!r} starts; its invite is {folder.invite}", file=sys.stderr)
+        print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)

@@ -27,9 +27,9 @@ STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
 def watch(
     run: Watched,
     once: Annotated[
-        bool, typer.Option("--once", help="Look once. Exit code 1 if the syncer doesn't answer.")
+        bool, typer.Option("--once", help="Check once. Exit code 1 if the syncer doesn't answer.")
     ] = False,
-    every_s: Annotated[float, typer.Option("--every", help="Seconds between two updates.")] = 1.0,
+    every_s: Annotated[float, typer.Option("--every", help="Seconds between updates.")] = 1.0,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print a line of JSON per update.")
     ] = False,

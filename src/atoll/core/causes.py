@@ -20,7 +20,7 @@ UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another
 CAUSES = {
     DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
     "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
-    STRAY: "the work of {who} doesn't fit that of the others, so almost none of it is merged. "
+    STRAY: "the work of {who} disagrees with the others' work, so almost none of it is merged. "
     "Check the GPU, learning rate and data there. A guest with unusual data needs an invite with "
     "`--role trusted`",
     MISCOUNTED: "nothing is merged from {who}",
@@ -76,7 +76,7 @@ def causes_of(
     """
     members = state.roster.everybody()
     here = [each.name for each in members if each.connected]
-    # Somebody may have mended the model there, so that the site could join after all.
+    # Somebody may have fixed the model there, so that the site could join after all.
     blamed = {w: why for w, why in blamed.items() if why.code != ANOTHER_MODEL or w not in here}
     away = {each.name: Missing(each.since_s, LOST_LINK) for each in members if each.state == AWAY}
     missed = {name: m for name, m in away.items() if now_s >= m.since_s + RECONNECTS_S}

@@ -16,7 +16,7 @@ that is in it, here (2 + 1) / (2 + 1 + 2) = 3/5 (`covered`).
 **After a long outage** of the syncer, the learners are far from the last version. The outer step is
 longer than the work that it merges: with lr = 2.4 and momentum 0.8, it is 2.4 * (1 + 0.8) = 4.3
 times as long. That is good for a few steps of work, but would ruin the model after thousands. So
-the work of many rounds is scaled down, to a quarter at the least. The model then ends up near the
+the work of many rounds is scaled down, but never below a quarter. The model then ends up near the
 mean of the learners' parameters.
 
 **Under `drop`** work that misses a round is lost, so nothing can count twice. Work of more than H
@@ -132,8 +132,8 @@ def doubt(cut: Cut, member: Member, usual: tuple[float, float], now_s: float) ->
     usual_tokens, usual_s = usual
     if credible_tokens(cut.tokens, cut.steps, usual_tokens) < cut.tokens:
         text = (
-            f"it claims {cut.tokens / cut.steps:,.0f} tokens per step, but {usual_tokens:,.0f} are "
-            "usual in this run: pass step() the tokens of this step, not the total so far"
+            f"it claims {cut.tokens / cut.steps:,.0f} tokens per step, but {usual_tokens:,.0f} is "
+            "typical in this run: pass step() the tokens of this step, not the total so far"
         )
         return Reason(MISCOUNTED, text)
     there_s = now_s - member.began_s

@@ -3,7 +3,7 @@
 An example: learner b asks to take part, and gets life 7.
 
     `record`          numbers the record, 12, and keeps it in `pending`
-    `Persisted(12)`   it is on disk. Only now life 7 begins (`apply`), and b hears of it
+    `Persisted(12)`   it is on disk. Only now does life 7 begin (`apply`), and b is told
 
 If the syncer is killed in between, b has heard nothing and asks again. If it is killed later, the
 record is read from disk (`recovered`), and life 7 continues. In both cases the same code applies

@@ -4,7 +4,7 @@ Batches are prefetched, so loading runs ahead of training. An example with a lea
 to 99 and batches of 16:
 
     drawn  64   four batches are loaded
-    given  32   the loop has got two of them
+    given  32   the loop has received two of them
     told   16   and has finished a step on the first (`acknowledge`)
 
 If the loop stops here, another learner trains on 16 to 99. If the learner had reported 64 instead,

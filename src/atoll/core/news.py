@@ -1,26 +1,26 @@
 """What the syncer tells a learner: everything that changed since the last news it heard.
 
-The syncer doesn't keep lists of lost messages. It numbers its news, and marks each change with the
-number of the first news that have it (`changed`). A learner reports the last number that it heard,
-and gets everything with a higher mark. An example with two fragments and learner b, which has heard
-news 7:
+The syncer doesn't keep lists of lost messages. It numbers its `News` messages, and marks each
+change with the number of the first message that includes it (`changed`). A learner reports the last
+number that it heard, and gets everything with a higher mark. An example with two fragments and
+learner b, which has heard message 7:
 
-    what happens                     news for b   contain
+    what happens                        message   contains
     version 4 of fragment 0 is out            8   version 4 of fragment 0
     fragment 1 is called                      9   version 4 of fragment 0, the call of fragment 1
     b reports: heard 9
     version 6 of fragment 1 is out           10   version 6 of fragment 1
 
-News 9 repeat version 4, because b hadn't reported in between. So b misses nothing if news 8 get
-lost. If news 9 get lost too, b reports "heard 7" for longer than `beat_s`, and gets them again. A
-restarted syncer has a new epoch, of which nobody has heard anything, so everybody gets everything.
-All of that is `news_for`, a pure function of the state.
+Message 9 repeats version 4, because b hadn't reported in between. So b misses nothing if message 8
+is lost. If message 9 is lost too, b reports "heard 7" for longer than `beat_s`, and the syncer
+resends it. A restarted syncer has a new epoch, in which nobody has heard anything yet, so everybody
+gets everything. All of that is `news_for`, a pure function of the state.
 
-**A change without a mark would never be told.** So fragments are marked in one place only
+**A change without a mark would never be sent.** So fragments are marked in one place only
 (`Rounds.tell_of`). Simulations and tests compare what a learner knows with what it should
 (`check_heard`).
 
-Some things are short, and repeated each time: how far the run is, and the fates of the cuts that
+Some things are short, and repeated each time: the run's progress, and the fates of the cuts that
 the learner mentioned last.
 
 Each learner only hears about its own merged cuts. So traffic grows with the number of learners, not

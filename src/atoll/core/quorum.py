@@ -9,19 +9,19 @@ if its work is worth more than that.
 
 1. All live learners that were called have sent their cuts. Those whose work is in none of the last
    versions don't count. Otherwise a learner that never sends anything would delay every round.
-2. The quorum is there, and `grace_s` has passed since. The quorum is K learners, with half of the
+2. `grace_s` has passed since the quorum was reached. The quorum is K learners, with half of the
    tokens that live learners should have. K is 1 by default, so without the second condition one
    fast learner would close every round alone.
 3. K learners are in, without half of the tokens, and `longest_grace_s` has passed. Such a round is
    *thin*. The status counts these.
-4. The deadline has passed. With K learners the round is merged. With fewer it is given up, and its
+4. The deadline has passed. With K learners the round is merged. With fewer it is abandoned, and its
    cuts wait for the next one. Without a deadline, a learner that hangs could stop the fragment.
 
 Only cuts for this round count here. Late cuts of earlier rounds are merged with them, but can't
 close a round: otherwise the learners in time for this round would be late in turn.
 
 **An example**: a, b and c make one step per second, H = 24, K = 1. The cuts of a and b usually take
-2 s to arrive, that of c takes 4 s, and each up to half a step more. Merged learners lose what they
+2 s to arrive, c's takes 4 s, and each up to half a step more. Merged learners lose what they
 train while the round is open. A late one gets 0.4 of its work merged.
 
     close after 2.5 s, without c     2 x 21.5 + 0.4 x 24 = 52.6 merged steps
@@ -32,7 +32,7 @@ finds the best moment. With `tau = "auto"`, tau is the fewest steps that leave t
 merge and the download: 4.5 + 0.5 + 1 s makes 6. `grace_s` is 0.8 of what remains of these 6 s after
 the usual times for quorum, merge and download: 0.8 x (6 - 2 - 1.5) = 2 s, enough for c.
 
-The syncer measures itself how long cuts take to arrive. It limits what learners report about their
+The syncer itself measures how long cuts take to arrive. It limits what learners report about their
 speed: one that claims an hour per step must not hold up the others.
 """
 

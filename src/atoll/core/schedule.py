@@ -13,7 +13,7 @@ look-ahead of 1 (the first calls go out a step early):
     fragment    1   2   3   0   1   2   3   0   1
 
 Calls are always at least H / P steps apart. Say that nothing could be merged for an hour. Then all
-fragments are due at once. Without that distance every learner would send its whole model in one
+fragments are due at once. Without that spacing every learner would send its whole model in one
 burst, now and in every later period. Instead the fragment with the oldest call comes first, and the
 others follow one by one.
 
@@ -23,7 +23,7 @@ can join at any time and start at 0.
 
 **A learner that was away** may come back with 1,000 unreported steps. They would make everything
 due at once, although the others have just merged. So for calls that it missed, its steps count from
-its first report after the return (`missed`).
+its first report after it returns (`missed`).
 
 Reports are by far the most frequent event, and most of them make nothing due. So `num_due` and
 `num_apart` are kept up to date instead of being counted each time.

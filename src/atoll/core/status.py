@@ -1,4 +1,4 @@
-"""The status of a run for people: figures, and what it is waiting for."""
+"""A run's human-readable status: figures, and what it is waiting for."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ def join(
 
 
 class JaxLearner:
-    """What `join` returns. `learner` is the `Learner` of PyTorch loops, for everything else."""
+    """What `join` returns. For everything else, use `learner`, the underlying `Learner`."""
 
     def __init__(
         self,

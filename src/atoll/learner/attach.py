@@ -1,9 +1,9 @@
 """`attach`: turns a training loop into a learner, without changes inside the loop.
 
-Hooks of torch tell when the optimizer has made a step. So gradient accumulation, and steps that a
+A torch hook detects each optimizer step. So gradient accumulation, and steps that a
 GradScaler skips, need no special care. Another hook counts the tokens that go through the model.
-Those of a skipped step count with the next one. The loop doesn't check whether the run is over, so
-the optimizer's hook ends it with an exception, `TrainingOver`.
+Tokens from a skipped step count towards the next one. The loop doesn't check whether the run is
+over, so the optimizer's hook ends it with an exception, `TrainingOver`.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def attach(
 
 def checked(invite: str | Path | Invite) -> str | Path | Invite:
     """Check an invite early, because a Trainer joins only after it has loaded the model and the
-    data. A missing file is no error yet: with several processes, only one needs it.
+    data. A missing file isn't an error yet: with several processes, only one needs it.
     """
     if not isinstance(invite, Invite) and Path(invite).exists():
         read_invite(Path(invite))

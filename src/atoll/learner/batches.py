@@ -200,7 +200,7 @@ class Batches:
             why = self._loop.mailbox.trouble or "the syncer has none left"
             log.warning("no shared data left for now (%s): repeating some", why)
         elif self._short and not num_own:
-            log.info("got new shared data; %d items were repeated so far", self.repeats)
+            log.info("got new shared data; %d items repeated so far", self.repeats)
         self._short = num_own > 0
 
 
@@ -239,7 +239,7 @@ def loader_for(
     is_map_style = hasattr(data, "__getitem__") and hasattr(data, "__len__")
     if isinstance(data, IterableDataset) or not is_map_style:
         raise DataError(
-            f"{type(data).__name__} has no length or no items by index, so it can't be shared: use "
+            f"{type(data).__name__} has no length or can't be indexed, so it can't be shared: use "
             "a map-style data set, or learner.shards for streams"
         )
     if batch_size < 1:

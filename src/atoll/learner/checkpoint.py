@@ -93,7 +93,7 @@ def restore(
     """
     states = [state for each in optimizers for state in each.state.values()]
     has_state = any(not isinstance(s, dict) or float(s.get("step", 1)) > 0 for s in states)
-    if kept := agreed("the optimizer keeps the state that it has" if has_state else ""):
+    if kept := agreed("the optimizer keeps its current state" if has_state else ""):
         return Restored("kept", kept)
     if not is_under_way:
         return Restored("first", "the optimizer starts fresh, like the run")
@@ -273,7 +273,7 @@ class Checkpoint:
                 kept = optimizer.state_dict()["state"]
             except LookupError as error:  # a library's own kind of optimizer
                 kind = type(optimizer).__name__
-                raise _Unfit(f"{kind}.state_dict() isn't like those of torch: {error}") from error
+                raise _Unfit(f"{kind}.state_dict() isn't in torch's format: {error}") from error
             for index, state in kept.items():
                 if not isinstance(state, dict):
                     raise _Unfit(f"{type(optimizer).__name__} has no parameter for {index!r}")

@@ -27,7 +27,7 @@ class JoinError(LinkError):
 
 
 def shortly(function: Callable[P, T]) -> Callable[P, T]:
-    """Raise JoinError without the calls inside Atoll: its message says what users need."""
+    """Raise JoinError without Atoll's own stack frames: the message is all that users need."""
 
     @wraps(function)
     def call(*args: P.args, **options: P.kwargs) -> T:

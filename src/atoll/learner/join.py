@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
 OTHER_WEIGHTS = (
-    "%s: the run began with other weights than those of this pretrained model, and replaced them. "
+    "%s: this model's pretrained weights were replaced, because the run began with different ones. "
     "To fine-tune this model, load it at every site, and start a new run"
 )
 log = logging.getLogger("atoll.learner")
@@ -72,7 +72,7 @@ class IslandOptions:
     proxy: str = ""
     """Address of an HTTP proxy: `http://host:port`."""
     max_up_mbit_s: float = 0.0
-    """Limit for what this learner sends; 0: none."""
+    """Upload speed limit; 0: no limit."""
     join_s: float = 300.0
     """How long `join` may wait without any progress: for the syncer, and then for the model."""
     leave_s: float = 30.0
@@ -205,7 +205,7 @@ def fetch_run_file(invite: str | Path | Invite, options: IslandOptions = IslandO
 
 
 def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str = "") -> Endpoint:
-    """The way to the syncer, for a learner of this name. Raises JoinError."""
+    """The route to the syncer for the learner with this name. Raises JoinError."""
     try:
         found = invite if isinstance(invite, Invite) else find_invite(invite, options.join_s)
         return replace(endpoint_of(found, proxy=options.proxy), learner=name)
@@ -252,7 +252,7 @@ class _Ours:
 def several(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None,
 ) -> Sequence[torch.optim.Optimizer]:
-    """The optimizers as a sequence, without the wrappers of libraries."""
+    """The optimizers as a sequence, without library wrappers."""
     if optimizer is None:
         return ()
     found = []
@@ -449,9 +449,9 @@ def _replace_earlier(its_own: set[object]) -> None:
     """
     for earlier, theirs in list(_joined.items()):
         if not earlier.is_closed and not its_own.isdisjoint(theirs):
-            log.info("%s joins again in this process: closing the earlier learner", earlier.name)
+            log.info("%s is rejoining in this process: closing the earlier learner", earlier.name)
             with suppress(LinkError):  # it is over in any case
-                earlier.close(why="this process joins again")
+                earlier.close(why="this process is rejoining")
 
 
 def _part(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> DataGroup:

@@ -93,7 +93,7 @@ class FirstContact:
             return mine
         if difference := first_difference(mine.beside(theirs), theirs):
             raise LinkError(
-                f"this model doesn't fit the run: {difference}. Use the model that the run "
+                f"this model doesn't match the run: {difference}. Use the model that the run "
                 "started with, or start a new run with `atoll init FOLDER --preset own`"
             )
         return theirs

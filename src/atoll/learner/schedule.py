@@ -43,9 +43,9 @@ def lr_lambda(fn: Callable[[float], float]) -> Callable[[int], float]:
 
 
 def lr_by_progress(scheduler: Any, num_steps: float) -> None:
-    """Make an existing scheduler, made for `num_steps` steps, follow the run's progress.
+    """Make an existing scheduler, built for `num_steps` steps, follow the run's progress.
 
-    It has to be a `LambdaLR`, as most libraries make. Any other stays as it is, with a warning.
+    It has to be a `LambdaLR`, which most libraries use. Any other is left as is, with a warning.
     """
     scheduler = getattr(scheduler, "scheduler", scheduler)  # accelerate wraps it
     if not isinstance(scheduler, LambdaLR) or not 0 < num_steps < math.inf:

@@ -146,7 +146,7 @@ class Shards:
         leased = self._loop.terms.num_streams
         if num_streams != leased or not leased:
             raise DataError(
-                f"shards({num_streams}) doesn't fit the run, which shares {leased} streams: set "
+                f"shards({num_streams}) doesn't match the run, which shares {leased} streams: set "
                 "num_streams in [run] to the same number"
             )
         return self
@@ -193,7 +193,7 @@ class Shards:
         if last is None:
             self._loop.wait(self._has_lease, FIRST_LEASE_S)
             if not self._has_lease():
-                why = self._loop.mailbox.trouble or "other learners have all streams"
+                why = self._loop.mailbox.trouble or "other learners hold all the streams"
                 raise DataError(
                     f"got no stream within {FIRST_LEASE_S:g} s ({why}): a run needs at least as "
                     f"many streams as learners, and this one has {self._loop.terms.num_streams}"

@@ -287,7 +287,9 @@ class _Caller:
                 self._relay.store.delete(asked.parts)
         except (LinkError, StoreError) as error:
             log.info(
-                "a request of %s failed, its next letter repeats it: %s", self._place.learner, error
+                "a request from %s failed; its next message will retry it: %s",
+                self._place.learner,
+                error,
             )
             with self._relay.changed:
                 self._asked.discard(asked.number)

@@ -250,7 +250,7 @@ class RunFolder:
         ]
         if changes:
             raise SettingsError(
-                f"the run in {self.root} has other settings than the run file: "
+                f"the run in {self.root} has different settings from the run file: "
                 f"{'; '.join(map(str, changes))}. You can't change them now: change them "
                 "back, or start a new run in another folder"
             )
@@ -355,7 +355,7 @@ def refuse_taken(path: Path, option: str) -> None:
     if path.is_dir() and not any(path.iterdir()):
         return
     if path.exists() or path.is_symlink():
-        raise SettingsError(f"{path} exists already: use another folder with {option}")
+        raise SettingsError(f"{path} already exists: use another folder with {option}")
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""`follow`: gets the merged model again and again during a run, for example to evaluate it.
+"""`follow`: repeatedly loads the merged model during a run, for example to evaluate it.
 
 It connects as an observer. The syncer exits a few seconds after its learners. So while the caller
 evaluates a version, a thread watches for the end of the run, and downloads the last version in
@@ -125,7 +125,7 @@ class FollowedRun:
         if look.silent_s > LONGEST_SILENCE_S:
             raise LinkError(
                 f"the syncer of run {invite.run!r} hasn't answered for {look.silent_s:.0f} s "
-                f"({look.why}): start it again, and then this"
+                f"({look.why}): restart the syncer, then this script"
             )
         if look.why and not look.silent_s:
             text = "the syncer doesn't answer; waiting up to %.0f s for run %r: %s"
@@ -139,7 +139,7 @@ class FollowedRun:
 
 
 def follow(model: nn.Module, *, invite: str | Path | Invite) -> FollowedRun:
-    """Get the merged model again and again during a run, to evaluate it or to generate with it.
+    """Repeatedly load the merged model during a run, to evaluate it or to generate with it.
 
     `model` needs the same architecture as the learners' model. Its weights are overwritten.
     `invite` is the invite's file or the run's folder::

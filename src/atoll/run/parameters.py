@@ -165,7 +165,7 @@ def _kept_in(folder: RunFolder, name: str) -> tuple[Kept, ...]:
 def _settings(folder: RunFolder) -> SyncerSettings:
     if not folder.run_file.exists():
         raise NotPublishedError(
-            f"{folder.root} has no run that has started: start its syncer, or use another folder"
+            f"{folder.root} has no started run: start its syncer, or use another folder"
         )
     invite_at(folder.root)  # raises if another version of Atoll made this run
     return read_run_file(folder.run_file).syncer

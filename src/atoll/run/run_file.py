@@ -94,7 +94,7 @@ def read_toml(path: Path) -> dict[str, Any]:
     except UnicodeDecodeError as error:
         raise SettingsError(f"{path} isn't a run file: `atoll init` writes one") from error
     except tomllib.TOMLDecodeError as error:
-        raise SettingsError(f'{path}: {error}. Texts need quotes, as in rule = "mean"') from error
+        raise SettingsError(f'{path}: {error}. Strings need quotes, as in rule = "mean"') from error
     except OSError as error:
         raise SettingsError(f"can't read the run file {path}: {error.strerror}") from error
 
@@ -219,7 +219,7 @@ def _value(value: object) -> str:
         return str(value)
     if isinstance(value, list | tuple):
         return "[" + ", ".join(_value(each) for each in value) + "]"
-    raise TypeError(f"TOML can't have a {type(value).__name__}")
+    raise TypeError(f"TOML can't represent a {type(value).__name__}")
 
 
 # ---------------------------------------------------------------- comparing run files

@@ -53,7 +53,7 @@ def run_file_text(
 
 TEXT = """\
 # Settings of the run '{run}'. Lines with a # in front show the defaults. docs/settings.md explains
-# all others, and run.toml shows them once the run has started. Don't edit that one.
+# all others, and run.toml shows them once the run has started. Don't edit run.toml.
 #
 # The syncer reads this file and passes it on to the learners. Once the run has started, you can
 # only raise the budget, and change K, on_quorum_loss and [service] (except host, port and standby).
@@ -71,9 +71,9 @@ run = "{run}"
 {budget}
 
 [protocol]
-# Learners that you expect. It can be more or fewer.
+# How many learners you expect. More or fewer may join.
 M = {learners}
-# Learners that a merge needs: a number, or "all".
+# How many learners a merge needs: a number, or "all".
 K = 1
 # Steps between two merges of a fragment.
 # H = {H}
@@ -112,6 +112,6 @@ kind = "stdlib"
 learning_rate = {rate}
 
 [local]
-# Learners that `atoll train` starts on this machine.
+# How many learners `atoll train` starts on this machine.
 learners = {learners}
 """

@@ -34,7 +34,7 @@ def move_run(source: Blobs, target: Blobs, place: str, say: Callable[[int, int],
     """
     if moved_to(read_run(source)) != place:
         if target.names(LOG):
-            raise RunExists(f"{place} already contains a run: use another place")
+            raise RunExists(f"{place} already contains a run: use another location")
         take_from_syncer(source).append([Moved(place)])
     folders = (VERSIONS, SNAPSHOTS, "doc", LOG)  # the log last: without it, no syncer starts there
     names = [name for folder in folders for name in source.names(folder)]

@@ -70,7 +70,7 @@ def begin_run(blobs: Blobs, run: str, numbers: dict[str, Any]) -> Writer:
     try:
         writer.append([Begun(run, numbers)])
     except Fenced as error:
-        raise RunExists(f"run {run!r} exists already: {error}") from error
+        raise RunExists(f"run {run!r} already exists: {error}") from error
     return writer
 
 

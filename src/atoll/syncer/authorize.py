@@ -164,7 +164,7 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     if length is None:
         raise Refusal(411, "length", "the Content-Length is missing")
     if length > limit_bytes:
-        raise Refusal(413, "size", f"{length} bytes are too many: the limit is {limit_bytes}")
+        raise Refusal(413, "size", f"{length} bytes is too large: the limit is {limit_bytes}")
     body = bytearray()  # it grows with what arrives: an announced length takes no memory
     async for chunk in _chunks(request, length):
         body += chunk

@@ -157,7 +157,7 @@ class _Process:
         try:
             listen(service.host, service.port).close()
         except OSError as error:
-            text = "A standby needs its own address, next to the syncer's in the invite"
+            text = "A standby needs its own address, listed in the invite with the syncer's"
             raise SyncerError(f"{error}. {text}") from error
 
     def _say(self, turn: Turn) -> None:

@@ -262,7 +262,7 @@ class Pages:
         self, request: web.Request, limit_bytes: int, take: Callable[[bytes], bool]
     ) -> bool:
         """Read a large body, and `take` it on a worker. Nobody may send two at once, or keep the
-        syncer busy with them. If a learner's model doesn't fit the run, the status says so.
+        syncer busy with them. If a learner's model doesn't match the run, the status says so.
         """
         name, pass_, took_s = learner_of(request), request[PASS], 0.0
         who = (request.path, name if pass_.name == ANYBODY else pass_.name)
@@ -317,4 +317,4 @@ def _layout_in(raw: bytes) -> Layout:
 def _compare(ours: Layout, theirs: Layout) -> None:
     difference = first_difference(theirs, ours, ("its model", "the run"))
     if difference is not None:
-        raise Refusal(409, "layout", f"its model doesn't fit the run: {difference}")
+        raise Refusal(409, "layout", f"its model doesn't match the run: {difference}")

@@ -166,7 +166,7 @@ class SyncerSettings:
         what = {
             "new": "the model is new",
             "trained": "the model was trained before",
-            "adapter": "an adapter is trained",
+            "adapter": "an adapter is being trained",
             "unknown": "the model may be new or trained; if it is new, "
             '[merge] rule = "isotropic" suits it better',
         }[start]

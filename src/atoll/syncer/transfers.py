@@ -149,7 +149,8 @@ class FragmentHandlers:
         if 0 < pass_.tokens * cut.steps < cut.tokens:
             text = (
                 f"it claims {cut.tokens / max(1, cut.steps):,.0f} tokens per step, but its invite "
-                f"allows {pass_.tokens:,}: make one for more with `atoll invite --step-tokens`"
+                f"allows {pass_.tokens:,}: make one with a higher limit using "
+                "`atoll invite --step-tokens`"
             )
             await self._control.answer(self._driver.blame, cut.id.learner, Reason(MISCOUNTED, text))
             raise Refusal(422, MISCOUNTED, text)
@@ -372,7 +373,7 @@ def check_commit(body: CommitBody, upload: UploadTarget, parcel: UploadBuffer) -
         text = f"the codec has to be {upload.codec}, not {body.codec[:20]!r}"
         raise Refusal(422, "malformed", text)
     if body.bytes != upload.num_bytes:
-        text = f"it has to have {upload.num_bytes} bytes, not {body.bytes}"
+        text = f"it must be {upload.num_bytes} bytes, not {body.bytes}"
         raise Refusal(413, "size", text)
     missing = [index for index in range(num_parts(upload.num_bytes)) if index not in parcel.crcs]
     if missing:

@@ -88,7 +88,7 @@ class UploadMemory:
         """Memory for one part, taken before the part arrives."""
         with self._lock:
             if self._num_parts[learner] >= MOST_PARTS:
-                text = f"{learner} is already sending {MOST_PARTS} parts, the most for one learner"
+                text = f"{learner} is already sending {MOST_PARTS} parts, the limit per learner"
                 raise Refusal(503, "share", f"{text}: finish them first", 1)
             buffer = self._take(num_bytes)
             self._num_parts[learner] += 1
@@ -162,7 +162,9 @@ class UploadMemory:
         with self._lock:
             kept = parcel.claims.get(index)
             if kept is not None and kept != found:
-                raise Refusal(409, "conflict", f"part {index} came before with other bytes")
+                raise Refusal(
+                    409, "conflict", f"part {index} was already received with different bytes"
+                )
             if kept is not None or parcel.dropped:
                 return
             # Claim it before copying. If the same part comes twice at once, the second is ignored.

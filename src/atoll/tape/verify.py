@@ -24,7 +24,7 @@ LEDGER = "ledger_has_no_gap_or_overlap"
 REPLAY = "same_events_same_decisions"
 ALL_RULES = {
     WHOLE: "Every frame has its checksum, and no file is missing.",
-    REPLAY: "When replayed, the cores decide the same.",
+    REPLAY: "When replayed, the cores make the same decisions.",
     LEDGER: "What a learner trained is merged, dropped, on its way or not sent yet.",
     **RULES,
 }
@@ -140,7 +140,7 @@ def core_of(tape: Tape) -> Core:
     if header.role == "learner":
         return LearnerCore.restore(header.settings, header.layout, state)
     if header.run is None:
-        raise TapeError(f"{tape.path} has no settings of the run")
+        raise TapeError(f"{tape.path} has no run settings")
     return SyncerCore.restore(header.settings, header.run, state)
 
 
@@ -154,5 +154,5 @@ def _difference(core: Core, entry: TapedEvent) -> str:
         return ""
     for place, (was, now) in enumerate(zip(entry.effects, effects, strict=False)):
         if was != now:
-            return f"effect {place} was {was}, but replayed it is {now}"
-    return f"it had {len(entry.effects)} effects, but replayed it has {len(effects)}"
+            return f"effect {place} was {was}, but on replay it is {now}"
+    return f"it had {len(entry.effects)} effects, but on replay it has {len(effects)}"

@@ -121,7 +121,7 @@ class Layout:
             )
             layout.check()
         except (KeyError, TypeError, ValueError) as error:
-            raise ValueError(f"not a layout, or one of another version: {error!r}") from error
+            raise ValueError(f"not a layout, or one from another version: {error!r}") from error
         return layout
 
     def check(self) -> None:
@@ -134,7 +134,10 @@ class Layout:
         for piece in sorted(pieces, key=lambda p: p.row_start):
             spec = specs[piece.name]
             num_rows = piece.row_stop - piece.row_start
-            _require(piece.row_start == next_row[piece.name], f"rows of {piece.name} do not join")
+            _require(
+                piece.row_start == next_row[piece.name],
+                f"rows of {piece.name} have a gap or overlap",
+            )
             _require(piece.numel == num_rows * spec.row_numel > 0, f"size of {piece.name}")
             _require((piece.kind, piece.is_buffer) == (spec.kind, spec.is_buffer), piece.name)
             _require(piece.stacked_columns == spec.stacked_columns, f"columns of {piece.name}")
@@ -148,7 +151,7 @@ class Layout:
                 _require(piece.offset == offset, f"gap before {piece.name}")
                 offset = piece.stop
             buffers = [piece.is_buffer for piece in fragment.pieces]
-            _require(buffers == sorted(buffers), "a buffer lies before a parameter")
+            _require(buffers == sorted(buffers), "a buffer comes before a parameter")
 
 
 def _require(holds: bool, what: str) -> None:
@@ -190,7 +193,7 @@ def first_difference(
         return f"the strategy is '{mine.strategy}' in {here} and '{theirs.strategy}' in {there}"
     pairs = zip(mine.fragments, theirs.fragments, strict=True)
     index = next(index for index, (one, other) in enumerate(pairs) if one != other)
-    return f"fragment {index} has other rows: use the same version of Atoll everywhere"
+    return f"fragment {index} has different rows: use the same version of Atoll everywhere"
 
 
 def _only_in_one(mine: Layout, theirs: Layout, names: tuple[str, str]) -> str:
