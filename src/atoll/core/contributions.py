@@ -1,7 +1,7 @@
 """Whether a cut may be merged, how much it weighs, and how it is scaled.
 
-**Whether**: `refusal` and `doubt` return the reason against it, or `ADMISSIBLE`. Both run when a cut
-arrives, and `refusal` also when it is announced, and when its round closes.
+**Whether**: `refusal` and `doubt` return the reason against it, or `ADMISSIBLE`. Both run when a
+cut arrives, and `refusal` also when it is announced, and when its round closes.
 
 **Weight** = tokens * (tokens / steps), for at most H steps, as in the paper: how much was trained,
 times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
