@@ -85,6 +85,24 @@ def test_lying_guest_gets_only_its_share(
     assert guest.state.spent < 1.15 * fair.state.spent
 
 
+def test_rounds_do_not_wait_for_a_guest_whose_work_is_left_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    slow = replace(X, link=Link(bulk_s=2.0))
+    waits, ignores = Run(slow), Run(slow)
+    tell = ignores.world.syncer.tell
+    monkeypatch.setattr(
+        ignores.world.syncer,
+        "tell",
+        lambda event: tell(
+            replace(event, strays=("x",)) if isinstance(event, ev.Merged) else event
+        ),
+    )
+    for run in (waits, ignores):
+        run.world.run_for(300.0)
+    assert ignores.merged_of("a") > waits.merged_of("a") + 0.03
+
+
 def test_equal_guests_lose_nothing() -> None:
     trusted, guests = Run(replace(X, is_guest=False)), Run(X, are_guests=True)
     for run in (trusted, guests):

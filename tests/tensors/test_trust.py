@@ -149,5 +149,5 @@ def test_guest_that_never_agrees_is_left_out_until_it_does(is_guest: bool) -> No
         *others, x = given_by(**honest(4), x=work(99, agreement=agreement))
         return judged([*others, replace(x, is_guest=is_guest)], lately=lately)[1] == ("x",)
 
-    assert [is_left_out(0.0) for _ in range(8)] == [False] * 7 + [is_guest]
+    assert [is_left_out(0.0) for _ in range(8)] == [is_guest] * 8
     assert not [is_left_out(0.5) for _ in range(4)][-1]

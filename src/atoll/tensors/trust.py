@@ -22,7 +22,7 @@ more rules:
 
 * A liar can agree with the others, and add something of its own. So a guest's work may be only a
   little stronger than that of a trusted learner, or of the majority. This holds with two learners.
-* A guest that hasn't agreed with the others for many merges is left out. That would hit the Greek
+* A guest whose recent work doesn't agree with the others' is left out. That would hit the Greek
   site too, whose work looks just like noise. The status then says to invite it as trusted.
 
 So a learner that sends nonsense, or lies, only changes the model by about its share.
@@ -57,7 +57,7 @@ ROOM = 20.0
 GUEST_ROOM = 1.5
 """The same for a guest. It needs some room, because late work has the steps of two rounds."""
 RECENT, LEAST_AGREEMENT = 8, 1 / 3
-"""Over this many merges, a guest needs this share of the usual agreement."""
+"""Over its last merges, at most this many, a guest needs this share of the usual agreement."""
 BOLD = 4
 """Work with more than so many times the usual weight has to agree with the others."""
 NOISE = 0.1
@@ -99,8 +99,8 @@ class Strengths:
         """Note a guest's agreement, and say whether it was too low in its recent merges."""
         recent = [*self._agreements.get(guest, ()), (agreement, expected)][-RECENT:]
         self._agreements[guest] = recent
-        own, usual = (fsum(each) / RECENT for each in zip(*recent, strict=True))
-        return len(recent) == RECENT and usual > NOISE and own < LEAST_AGREEMENT * usual
+        own, usual = (fsum(each) / len(recent) for each in zip(*recent, strict=True))
+        return usual > NOISE and own < LEAST_AGREEMENT * usual
 
     def keep(self, fragment: FragmentLayout, usual: float, sizes: dict[str, float]) -> None:
         """Remember the usual strength in a merge, and how much of each learner's counted."""
