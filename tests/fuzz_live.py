@@ -16,6 +16,7 @@ import argparse
 import http.client
 import json
 import logging
+import math
 import random
 import resource
 import socket
@@ -30,6 +31,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+from atoll.syncer import allowance
 
 sys.path[:0] = [str(Path(__file__).resolve().parents[1] / part) for part in ("src", "tests")]
 
@@ -350,6 +353,7 @@ def main() -> int:
     arguments = parser.parse_args()
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # as the syncer's process does
+    allowance.BURST_S = math.inf  # or the guest would get only ten inputs a second
     errors, seen = Errors(), Counter[str]()
     logging.getLogger().addHandler(errors)
     threading.excepthook = lambda died: errors.found.append(f"{died.thread}: {died.exc_value!r}")

@@ -71,7 +71,7 @@ class WorldWithGuest(World):
         liar.island = replace(liar.island, is_guest=True)
 
 
-def losses(seed: int) -> Iterator[tuple[str, float]]:
+def losses(seed: int, is_guest: bool) -> Iterator[tuple[str, float]]:
     """The final loss of each run."""
     settings = half_run(seed)
     train = settings.train
@@ -88,8 +88,8 @@ def losses(seed: int) -> Iterator[tuple[str, float]]:
     yield "seven honest ones alone", last.loss
     for name, lie in LIES.items():
         claims = CLAIMS if name == BOASTER else 1
-        payload = lying(lie, claims)
-        with mock.patch.multiple(training, TensorPayload=payload, World=WorldWithGuest):
+        payload, world = lying(lie, claims), WorldWithGuest if is_guest else World
+        with mock.patch.multiple(training, TensorPayload=payload, World=world):
             *_, last = simulate_training(settings, sources)
         assert isinstance(last, TrainingResult)
         yield name, last.loss
@@ -99,10 +99,11 @@ def main() -> None:
     """Print a row for each lie."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--guest", action="store_true", help="the liar isn't trusted")
     arguments = parser.parse_args()
     for seed in range(arguments.seeds):
         honest = 0.0
-        for name, loss in losses(seed):
+        for name, loss in losses(seed, arguments.guest):
             honest = honest or loss
             print(f"| {seed} | {name} | {loss:.4f} | {loss / honest - 1:+.1%} |", flush=True)
 
