@@ -7,6 +7,7 @@ looks for new failures with fresh seeds.
 from __future__ import annotations
 
 import signal
+from collections.abc import Iterator
 
 import hypothesis
 import pytest
@@ -16,10 +17,18 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("repeatable")
 
-# A shell starts what runs in the background with Ctrl-C ignored, and every process started from
-# there inherits it.
-if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+
+@pytest.fixture(autouse=True)
+def default_signals() -> Iterator[None]:
+    """Start every test with the usual signal handlers.
+
+    A shell ignores Ctrl-C in background jobs, and their children inherit that. And `atoll syncer`
+    installs handlers for the rest of its process, which may be this one.
+    """
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -11,9 +11,10 @@ from torch import nn
 
 import atoll
 import words
+from atoll.core.events import NEVER
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import JoinError, Learner
-from atoll.learner.driver import NEVER_S, LearnerDriver
+from atoll.learner.driver import LearnerDriver
 from atoll.learner.join import IslandOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
@@ -76,7 +77,7 @@ def test_reconnecting_in_time_resets_the_limit(syncer: ScriptedSyncer) -> None:
     for number in range(2, 4):
         syncer.cut_all()
         steps_until(learner, lambda _, n=number: hellos(syncer) == n)  # type: ignore[misc]
-        steps_until(learner, lambda _: learner._processes.driver._lost_s == NEVER_S)
+        steps_until(learner, lambda _: learner._processes.driver._lost_s == NEVER)
     assert learner.step(tokens=10) and not learner.why_over and not learner.is_alone
     learner.close(0.0)
 
