@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from atoll.blobs.folder import FolderBlobs
-from atoll.dashboard.history import MOST_FIGURES, RECENT_FIGURES, History, kept_history
+from atoll.dashboard.history import MOST_FIGURES, RECENT_FIGURES, History, Sample, kept_history
 from atoll.run_log import documents
 from dashboard.made_up import STEP_TOKENS, history_of, statuses
 
@@ -62,6 +62,15 @@ def test_goodput_weights_learners_by_time_not_speed(tmp_path: Path, merged: str)
             history.look(last | of_run | {"learners": learners})
     figures = history.past.figures[-1]
     assert figures.merged_s / figures.asked_s == pytest.approx(0.5)
+
+
+def test_best_loss_leaves_out_what_a_rollback_undid(tmp_path: Path) -> None:
+    history = History(FolderBlobs(tmp_path))
+    seen = [(10, 4.0), (20, 2.0), (30, 2.0), (40, 9.0)]
+    history.past.figures = [Sample(n, merged=n, held_out=loss) for n, loss in seen]
+    assert history.best_held_out() == (2.0, 20)
+    history.past.figures.append(Sample(50, merged=10, held_out=9.0))
+    assert history.best_held_out() == (4.0, 10)
 
 
 def test_old_figures_of_a_long_run_are_thinned_out(tmp_path: Path) -> None:

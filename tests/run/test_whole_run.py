@@ -15,6 +15,8 @@ import pytest
 import forked
 from atoll.dashboard.history import kept_history
 from atoll.run.folder import RunFolder
+from atoll.run_log.reader import read_run
+from atoll.run_log.snapshots import Kept
 from leftovers import processes_of
 
 SRC = Path(__file__).resolve().parents[2] / "src"
@@ -132,6 +134,34 @@ def test_ctrl_c_stops_a_run_and_the_same_command_continues_it(tmp_path: Path) ->
     report = answer("train", str(file), "--dir", str(run_dir), "--json")
     assert report["verified"], report
     assert report["tokens_trained"] >= 150_000  # type: ignore[operator]
+
+
+@pytest.mark.slow
+def test_run_continues_by_itself_after_a_rollback(tmp_path: Path) -> None:
+    run_dir, file = tmp_path / "run", run_file(tmp_path, 100_000_000)
+    file.write_text(file.read_text() + "[service]\nkeep_snapshots = 5000\n")
+
+    def kept() -> tuple[Kept, ...]:
+        snapshot = read_run(RunFolder(run_dir).blobs()).snapshot
+        return snapshot.kept if snapshot else ()
+
+    def has_moved_on() -> bool:
+        assert process.poll() is None, "the run has stopped"
+        *older, last = kept()
+        return any(each.is_undone for each in older) and last.tokens > early.tokens
+
+    with atoll("train", str(file), "--dir", str(run_dir), "--json") as process:
+        try:
+            wait_until("there are snapshots", lambda: has_stepped(run_dir) and len(kept()) >= 3)
+            early = next(each for each in kept() if each.mark)
+            answer("rollback", str(run_dir), "--to", str(early.entry), "--json")
+            wait_until("it merges again", has_moved_on)
+            answer("stop", str(run_dir), "--json")
+            printed, errors = process.communicate(timeout=LIMIT_S)
+        finally:
+            process.terminate()
+    assert process.returncode == 0, printed + errors
+    assert answer("verify", str(run_dir), "--json")["ok"]
 
 
 @needs_proc

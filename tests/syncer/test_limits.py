@@ -16,6 +16,8 @@ import words
 from atoll.access.passes import Role, issue
 from atoll.core.ids import CutId
 from atoll.core.reasons import Reason
+from atoll.run_log.folder import blobs_of
+from atoll.run_log.reader import read_run
 from atoll.syncer import allowance
 from atoll.syncer.driver import LONGEST_LINE, MOST_LINES
 from atoll.syncer.errors import Refusal
@@ -31,6 +33,7 @@ from atoll.wire.protocol import (
 )
 from syncer.client import (
     ROOT,
+    RUN,
     SECRET,
     Client,
     Http,
@@ -97,7 +100,8 @@ def test_jump_of_the_loss_is_reported_with_the_fix(tmp_path: Path) -> None:
     settings = settings_of(snapshot_every_merges=1, keep_snapshots=10**9)
     with serving(tmp_path, settings, new=True) as service:
         client = begun(service.address.port)
-        Merger(client).round()
+        merger = Merger(client)
+        merger.round()
         until(lambda: service.counts.snapshots, "a snapshot")
 
         def judged(loss: float) -> str:
@@ -107,7 +111,12 @@ def test_jump_of_the_loss_is_reported_with_the_fix(tmp_path: Path) -> None:
 
         assert "held-out" not in judged(2.0)
         assert "held-out" not in judged(2.2)
+        good = read_run(blobs_of(tmp_path, RUN)).end.number
+        num_snapshots = service.counts.snapshots
+        merger.round()  # the damage
+        until(lambda: service.counts.snapshots > num_snapshots, "a snapshot with the damage")
         spoilt = judged(9.0)
+        assert int(spoilt.partition("--to ")[2].partition("`")[0]) <= good
         assert "rose from 2 to 9" in spoilt and "atoll rollback RUN --to" in spoilt
         assert "held-out" not in judged(2.1)
         client.leave()

@@ -83,8 +83,13 @@ def test_rollback_makes_an_older_model_the_next_version(tmp_path: Path, budget: 
         status = merger.client.http.status()
         assert status["merged"] == tokens
         assert min(each["version"] for each in status["fragments"]) > 2, "versions only rise"
+        until(lambda: service.counts.snapshots, "a snapshot of the older model")
         merger.round()
         merger.client.leave()
+    after = read_run(blobs_of(tmp_path, RUN)).snapshot
+    assert after is not None and not after.kept[-1].is_undone
+    undone = [each.entry for each in after.kept if each.is_undone]
+    assert undone and min(undone) > early
 
 
 def test_work_on_the_abandoned_model_is_not_merged_after_a_rollback(tmp_path: Path) -> None:

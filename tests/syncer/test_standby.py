@@ -71,6 +71,18 @@ def test_stopped_owner_tells_whether_the_run_is_over(
     assert turn.do == do and "has stopped" in turn.why
 
 
+def test_standby_does_not_interrupt_a_long_rollback(tmp_path: Path) -> None:
+    owned(tmp_path)
+    blobs = blobs_of(tmp_path, RUN)
+    take_over(blobs, read_run(blobs), is_rollback=True)
+    watch, clock = watched(tmp_path)
+    watch.look()
+    clock.now_s += 60.0
+    assert watch.look().do == WAIT
+    clock.now_s += 600.0
+    assert watch.look().do == TRY, "the rollback must have been killed"
+
+
 def test_standby_waits_for_a_missing_run(tmp_path: Path) -> None:
     assert watched(tmp_path)[0].look().do == WAIT
 

@@ -36,11 +36,12 @@ def revoke(
             if not (is_own and revoke_in_log(folder.blobs(), name)):
                 raise
         file = folder.invite_made_for(name)
-        return_note = "" if "*" in name or file.exists() else _note_on_return(run, name)
-        if is_own and file != folder.invite:  # so that `atoll invite` can make another one
-            file.unlink(missing_ok=True)
+        note = "" if "*" in name or file.exists() else _note_on_return(run, name)
+        if is_own and file != folder.invite and file.exists():
+            file.unlink()  # so that `atoll invite` can make another one
+            note = f"; deleted {file}. Other invites aren't affected"
         if not as_json:
-            print(f"the invites for {name} no longer work{return_note}")
+            print(f"the invites for {name} no longer work{note}")
     if as_json:
         print_json({"revoked": names})
 

@@ -20,9 +20,8 @@ def rollback(
 ) -> None:
     """Return to an earlier snapshot of the model.
 
-    Use it if the model was spoilt. The run's syncer stops. Start it again with the same command.
-    All learners then continue from the snapshot. What was merged since then no longer counts
-    towards the budget.
+    Use it if the model was damaged. The syncer and learners can keep running: they all continue
+    from the snapshot. Work merged since then no longer counts towards the budget.
     """
     from atoll.run_log.rollback import roll_back  # late: importing torch takes seconds
 
@@ -33,4 +32,4 @@ def rollback(
         print_json({"snapshot": to, "merged": tokens})
         return
     print(f"the run is back at snapshot {to}, with {in_short(tokens)} tokens merged")
-    print("start its syncer again with the same command; the learners come back by themselves")
+    print("a running syncer and its learners continue from there automatically")

@@ -8,7 +8,6 @@ run's log. So a restarted syncer continues it, and the page of a finished run ne
 from __future__ import annotations
 
 import logging
-import math
 import time
 from statistics import median
 from typing import Any, NamedTuple
@@ -144,10 +143,17 @@ class History:
         self._state = self.past.status.get("health", {}).get("state")
         self._doing = {name: doing_of(each) for name, each in learners.items()}
 
-    def best_held_out(self) -> float:
-        """The lowest held-out loss so far; infinite before the first."""
-        losses = [each.held_out for each in self.past.figures if each.held_out is not None]
-        return min(losses, default=math.inf)
+    def best_held_out(self) -> tuple[float, float]:
+        """The lowest held-out loss, and when it was first seen. Ignores what a rollback undid."""
+        first_seen: list[Sample] = []
+        last = None
+        for each in self.past.figures:
+            while each.merged and first_seen and first_seen[-1].merged > each.merged:
+                first_seen.pop()
+            if each.held_out is not None and each.held_out != last:
+                first_seen.append(each)
+                last = each.held_out
+        return min(((each.held_out or 0.0, each.at) for each in first_seen), default=(0.0, 0.0))
 
     def since(self, at: float) -> Past:
         """The current status, and everything that happened after `at`."""

@@ -188,6 +188,6 @@ def _reason(error: Exception) -> str:
     if isinstance(error, InvalidStatus):
         body = (error.response.body or b"").decode(errors="replace")[:500]
         return f"refused with {error.response.status_code} {body}".strip()
-    if isinstance(error, ConnectionClosed) and error.rcvd is None:
-        return "the connection was lost"
+    if isinstance(error, ConnectionClosed):
+        return (error.rcvd and error.rcvd.reason) or "the connection was lost"
     return words_of(error)

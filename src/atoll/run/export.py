@@ -132,6 +132,7 @@ model = {loader}(base, folder)
 {processor}
 ```
 
+If `transformers` reports that the base model's head is missing, ignore it: the adapter supplies it.
 `atoll.json` has the version of each fragment.
 """
 README_FROZEN = """\

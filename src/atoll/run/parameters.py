@@ -97,9 +97,11 @@ def from_syncer(invite: Invite) -> Parameters:
         with closing(FirstContact(endpoint_of(invite.looking()), until_s)) as contact:
             return _together(invite.run, layout, parts, "syncer", contact.model_files())
     except LinkError as error:
-        is_refused = isinstance(error, RefusedError) and error.status == 401
-        fix = OTHER_INVITE if is_refused else START_SYNCER
-        raise NotPublishedError(f"can't download run {invite.run!r}: {error}; {fix}") from error
+        status = error.status if isinstance(error, RefusedError) else 0
+        fix = {401: f"; {OTHER_INVITE}", 403: ""}.get(
+            status, f"; {START_SYNCER}"
+        )  # 403 has its own
+        raise NotPublishedError(f"can't download run {invite.run!r}: {error}{fix}") from error
 
 
 def from_store(run: Path, blobs: Blobs) -> Parameters:

@@ -26,14 +26,16 @@ class Owner(msgspec.Struct, frozen=True):
     host: str
     pid: int
     token: str
+    is_rollback: bool = False
+    """This is `atoll rollback`, which only borrows the run from its syncer."""
 
     def __str__(self) -> str:
         return f"process {self.pid} on {self.host}"
 
 
-def this_process() -> Owner:
+def this_process(is_rollback: bool = False) -> Owner:
     """This process as an owner, with a new token."""
-    return Owner(socket.gethostname(), os.getpid(), secrets.token_hex(8))
+    return Owner(socket.gethostname(), os.getpid(), secrets.token_hex(8), is_rollback)
 
 
 class Begun(msgspec.Struct, frozen=True, tag="begun"):

@@ -22,14 +22,13 @@ class OtherVersion(StoreError):
 
 
 class Fenced(StoreError):
-    """Another process owns the run now. This one must stop writing and exit."""
+    """Another process owns the run now. This one must stop writing."""
 
-    def __init__(self, winner: str) -> None:
+    def __init__(self, winner: str, by_rollback: bool = False) -> None:
         super().__init__(
-            f"another syncer has taken over this run: {winner}. This one stops, and "
-            "nothing is lost. If there is no other syncer, for example after `atoll "
-            "rollback`, start it again"
+            f"another syncer has taken over this run: {winner}. Stopping; nothing is lost"
         )
+        self.by_rollback = by_rollback
 
 
 class RunNotFound(StoreError):

@@ -35,9 +35,10 @@ class Retention:
 
     def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
         """Why a snapshot is kept. Empty if it isn't. `among` are all snapshots, oldest first."""
+        why = f"the first after {kept.mark} of the budget" if kept.mark else ""
         if kept in among[-self.keep_last :]:
-            return "among the newest"
-        return f"the first after {kept.mark} of the budget" if kept.mark else ""
+            why = why or "among the newest"
+        return f"{why}; undone by a rollback" if why and kept.is_undone else why
 
     def kept(self, snapshots: Sequence[Kept]) -> tuple[Kept, ...]:
         """Which of these snapshots to keep, oldest first."""

@@ -2,7 +2,7 @@
 
 So version numbers still only rise. Learners drop their unmerged work, and download the old
 values. Later work doesn't count towards the budget any more. To write the log entry, this takes
-over the run. So a running syncer stops.
+over the run. A running syncer waits meanwhile, and then takes the run back.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from atoll.run_log.entries import NewVersion, Stopped
 from atoll.run_log.errors import RunNotFound
 from atoll.run_log.names import ALL, VersionName
 from atoll.run_log.reader import read_run
-from atoll.run_log.snapshots import read_snapshot, snapshot_name
+from atoll.run_log.snapshots import Snapshot, read_snapshot, snapshot_name
 from atoll.run_log.versions import read_full, read_parameters
-from atoll.run_log.writer import take_from_syncer
+from atoll.run_log.writer import Writer, take_from_syncer
 from atoll.tensors.raw_bytes import byte_view
 from atoll.wire.records import unpack
 
@@ -27,8 +27,17 @@ def roll_back(blobs: Blobs, number: int) -> int:
     snapshot = read_snapshot(blobs, snapshot_name(number))
     if snapshot is None:
         raise RunNotFound(f"there is no snapshot {number}: `atoll export RUN --list` shows them")
+    writer = take_from_syncer(blobs, is_rollback=True)  # first: reading a large model takes long
+    facts: list[NewVersion] = []
+    try:
+        facts = _copy_versions(blobs, snapshot, writer)
+    finally:  # also after an error or Ctrl-C, because the syncer is waiting
+        writer.append([*facts, Stopped(has_ended=False)])
+    return snapshot.kept[-1].tokens
+
+
+def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[NewVersion]:
     then: SyncerState = unpack("SyncerState", snapshot.core)
-    writer = take_from_syncer(blobs)  # first: reading a large model takes long
     _, found = read_parameters(blobs, read_run(blobs))
     assert found is not None, "a run with a snapshot has a layout"
     facts = []
@@ -42,9 +51,8 @@ def roll_back(blobs: Blobs, number: int) -> int:
             fragment,
             following,
             merged_tokens=state.merged_tokens,
-            reason=Reason("rollback", f"back to snapshot {number}"),
+            reason=Reason("rollback", f"back to snapshot {snapshot.entry}"),
             spent=state.spent,
         )
         facts.append(NewVersion(merge, old.digest, name))
-    writer.append([*facts, Stopped(has_ended=False)])
-    return snapshot.kept[-1].tokens
+    return facts

@@ -41,6 +41,8 @@ class Kept(msgspec.Struct, frozen=True):
     written_s: float = 0.0
     """When it was written, in seconds since 1970."""
     num_bytes: int = 0
+    is_undone: bool = False
+    """The run was rolled back to an earlier snapshot."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):

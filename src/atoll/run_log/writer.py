@@ -59,7 +59,8 @@ class Writer:
             if found == body:
                 break  # an earlier attempt has succeeded, and only its answer was lost
             if found is not None:
-                raise Fenced(_who(name, found))
+                won = msgspec.json.decode(unseal(name, found)[1], type=Entry)
+                raise Fenced(f"{won.owner}, epoch {won.epoch}", won.owner.is_rollback)
             time.sleep(COLLISION_S)
         self.number, self.digest = self.number + 1, digest
 
@@ -74,13 +75,13 @@ def begin_run(blobs: Blobs, run: str, numbers: dict[str, Any]) -> Writer:
     return writer
 
 
-def take_over(blobs: Blobs, run: Recovered) -> Writer:
+def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer:
     """Take over a run that was read completely. The old owner notices at its next entry.
 
     Raises `Fenced` if another process has written an entry since the run was read.
     """
     owners = (*run.owners, run.end.number + 1)
-    writer = Writer(blobs, this_process(), run.end, owners)
+    writer = Writer(blobs, this_process(is_rollback), run.end, owners)
     writer.append([])
     # Perhaps that number was only free because its entry was deleted while this process was frozen.
     later = blobs.names(LOG, after=entry_name(writer.number))
@@ -90,16 +91,11 @@ def take_over(blobs: Blobs, run: Recovered) -> Writer:
     return writer
 
 
-def take_from_syncer(blobs: Blobs) -> Writer:
+def take_from_syncer(blobs: Blobs, is_rollback: bool = False) -> Writer:
     """Take over a run whose syncer may be running. That may write the next entry first, so try
     several times.
     """
     for _ in range(TRIES):
         with suppress(Fenced):
-            return take_over(blobs, read_run(blobs))
+            return take_over(blobs, read_run(blobs), is_rollback)
     raise StoreError("the run's syncer is too busy to be interrupted: stop it first")
-
-
-def _who(name: str, body: bytes) -> str:
-    entry = msgspec.json.decode(unseal(name, body)[1], type=Entry)
-    return f"{entry.owner}, epoch {entry.epoch}"

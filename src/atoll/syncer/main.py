@@ -118,10 +118,18 @@ class _Process:
         service.wait()
         service.stop()
         if isinstance(service.error, Fenced):
-            return FENCED
+            return self._resume_after_rollback() if service.error.by_rollback else FENCED
         if isinstance(service.error, SyncerError):
             return MISTAKE
         return STOPPED if service.error is None else FAILED
+
+    def _resume_after_rollback(self) -> int:
+        """Take the run back once `atoll rollback` is done. If a standby is faster, wait for it."""
+        watch = OwnerWatch(blobs_of(self._options.root, self._settings.run.run))
+        while (turn := watch.look()).do != TRY:
+            if turn.do == OVER or self._stop.asked.wait(LOOK_S):
+                return STOPPED
+        return self.serve(replace(self._options, new=False, after_entry=turn.entry))
 
     def stand_by(self) -> int:
         """Wait until the other syncer is gone, take over, and wait again if the run is lost."""

@@ -194,9 +194,9 @@ class Pages:
         if pass_.is_guest:
             text = "a guest can't report a held-out loss: use run.invite"
             raise Refusal(403, "role", text)
-        best = self._history.best_held_out()
+        best, best_at = self._history.best_held_out()
         self._history.held_out = loss
-        await self._control.answer(self._driver.judged, loss, best)
+        await self._control.answer(self._driver.judged, loss, best, best_at)
         return web.Response(status=202)
 
     # ------------------------------------------------------------ layout

@@ -222,7 +222,9 @@ class SyncerService:
         """Stop the service after an error; from any thread."""
         if self.error is None:
             self.error = error
-            if isinstance(error, Fenced | SyncerError):
+            if isinstance(error, Fenced) and error.by_rollback:
+                log.info("the run is being rolled back; merges will resume afterwards")
+            elif isinstance(error, Fenced | SyncerError):
                 log.error("%s", error)
             else:
                 log.error("the syncer can't continue", exc_info=error)

@@ -88,6 +88,7 @@ class Snapshots:
             or (self._num_merges > 0 and now_s >= self._last_s + service.snapshot_every_s)
             or place.entry >= self._last_entry + MOST_ENTRIES
             or self._context.settings.retention.mark(self._last_spent, run.state.spent) != ""
+            or (run.state.spent < self._last_spent and not self.trouble)  # after a rollback
         )
         if is_due and not self._under_way:
             self._under_way, self._num_merges = True, 0
@@ -163,7 +164,10 @@ class Snapshots:
         blobs = tuple(version.blob for version in versions.values())
         num_bytes = sum(state.published.values.nbytes for state in taken.states.values())
         kept = Kept(entry, taken.merged, taken.spent, mark, blobs, time.time(), num_bytes)
-        before = () if self.newest is None else self.newest.kept
+        before = [
+            msgspec.structs.replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
+            for each in (self.newest.kept if self.newest else ())
+        ]
         stays = retention.kept([*before, kept])
         snapshot = msgspec.structs.replace(taken.snapshot, versions=versions, kept=stays)
         write_snapshot(context.log.blobs, snapshot)

@@ -18,6 +18,8 @@ from atoll.run_log.reader import Cursor, Trimmed, read_run
 
 SILENCE_S = 5.0
 """A syncer that is silent for this long counts as gone. An idle one writes every second."""
+ROLLBACK_S = 600.0
+"""The same for `atoll rollback`, which is silent while it copies the model."""
 LOOK_S = 0.5
 
 WAIT, TRY, OVER = "wait", "try", "over"
@@ -79,6 +81,8 @@ class OwnerWatch:
         if stopped:
             return Turn(TRY, entry, f"{who} has stopped")
         silent_s = self.clock() - self._since_s
+        if last and last.owner.is_rollback and silent_s < ROLLBACK_S:
+            return Turn(WAIT, entry, f"{who} is rolling the run back")
         if silent_s >= self.silence_s:
             return Turn(TRY, entry, f"{who} has been silent for {silent_s:.0f} s")
         return Turn(WAIT, entry, f"{who} is running it")

@@ -58,6 +58,8 @@ GUEST_ROOM = 1.5
 """The same for a guest. It needs some room, because late work has the steps of two rounds."""
 RECENT, LEAST_AGREEMENT = 8, 1 / 3
 """Over its last merges, at most this many, a guest needs this share of the usual agreement."""
+MOST_GUESTS = 4096
+"""How many guests' agreements are remembered."""
 BOLD = 4
 """Work with more than so many times the usual weight has to agree with the others."""
 NOISE = 0.1
@@ -97,8 +99,10 @@ class Strengths:
 
     def is_unrelated(self, guest: str, agreement: float, expected: float) -> bool:
         """Note a guest's agreement, and say whether it was too low in its recent merges."""
-        recent = [*self._agreements.get(guest, ()), (agreement, expected)][-RECENT:]
+        recent = [*self._agreements.pop(guest, ()), (agreement, expected)][-RECENT:]
         self._agreements[guest] = recent
+        if len(self._agreements) > MOST_GUESTS:  # an invite for a pattern has endless names
+            del self._agreements[next(iter(self._agreements))]
         own, usual = (fsum(each) / len(recent) for each in zip(*recent, strict=True))
         return usual > NOISE and own < LEAST_AGREEMENT * usual
 
