@@ -84,6 +84,9 @@ class Scripted:
         """Fragments with a new version."""
         self._through: dict[int, int] = {}
         self._begun = False
+        self._called_s: dict[int, float] = {}
+        self.rounds_s: list[float] = []
+        """The time from hearing each call to hearing of its version."""
 
     # ------------------------------------------------------------ control
 
@@ -143,9 +146,12 @@ class Scripted:
                 self.versions[each.fragment] = each.version
                 self.digests[each.fragment] = each.digest
                 self.news.append(each.fragment)
+                if called_s := self._called_s.pop(each.fragment, None):
+                    self.rounds_s.append(time.monotonic() - called_s)
             if each.call > self.called.get(each.fragment, 0):
                 self.called[each.fragment] = each.call
                 self.calls.append(each)
+                self._called_s[each.fragment] = time.monotonic()
         return news
 
     def train(self) -> None:

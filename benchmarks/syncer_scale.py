@@ -19,6 +19,7 @@ import argparse
 import threading
 import time
 from dataclasses import asdict, dataclass
+from statistics import median
 from typing import Any
 
 import torch
@@ -47,6 +48,7 @@ class Row:
     in_gb_s: float
     out_gb_s: float
     durable_s: float
+    call_to_version_s: float
     cpu_syncer: float
     cpu_learners: float
     dropped: int
@@ -127,6 +129,7 @@ def measure(size: str, M: int, seconds: float) -> Row:
         (last.bytes_in - first.bytes_in) / took_s / 1e9,
         (last.bytes_out - first.bytes_out) / took_s / 1e9,
         (last.merge_s - first.merge_s) / merges,
+        median(took_s for one in swarm.learners for took_s in one.rounds_s),
         (last.cpu_syncer_s - first.cpu_syncer_s) / took_s,
         (last.cpu_own_s - first.cpu_own_s) / took_s,
         sum(one.num_dropped for one in swarm.learners),
@@ -172,7 +175,8 @@ def show(row: Row) -> None:
     print(
         f"{row.size:6} M {row.M:3}   {middle:7.1f} contributions/s ({low:.1f} to {high:.1f})   "
         f"in {row.in_gb_s:6.3f} out {row.out_gb_s:6.3f} GB/s   durable merge "
-        f"{1e3 * row.durable_s:7.1f} ms   cores: syncer {row.cpu_syncer:.2f}, "
+        f"{1e3 * row.durable_s:7.1f} ms   call to version {1e3 * row.call_to_version_s:7.1f} ms   "
+        f"cores: syncer {row.cpu_syncer:.2f}, "
         f"learners {row.cpu_learners:.2f}   dropped {row.dropped}",
         flush=True,
     )
