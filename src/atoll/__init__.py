@@ -1,7 +1,7 @@
 """Atoll trains one model on machines that come and go.
 
-The public names, such as `atoll.join`, are looked up when they are first used. So importing `atoll`
-is fast, and doesn't import torch.
+The public names, such as `atoll.join`, are looked up when they are first used, so importing `atoll`
+is fast and doesn't import torch.
 """
 
 from __future__ import annotations

@@ -136,7 +136,7 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
         assert watch(folder.root, "--once", "--json") == 0
         document = json.loads(capsys.readouterr().out)
         assert document["answers"] and document["phase"] == "initialising"
-        assert "waiting for a learner to send the first weights" in document["waiting"]
+        assert "waiting for a learner to send the initial weights" in document["waiting"]
         assert watcher.look().answers
         assert watch(folder.invite, "--save", tmp_path / "page.html") == 0
         assert "waiting for a learner" in (tmp_path / "page.html").read_text()

@@ -890,7 +890,7 @@ def test_status_names_what_the_run_is_waiting_for() -> None:
     syncer = empty()
     assert "waiting for a learner" in syncer.core.status()["waiting"]
     syncer.join("a")
-    assert syncer.core.status()["waiting"].startswith("a is sending the first weights: 0 of 4")
+    assert syncer.core.status()["waiting"].startswith("a is sending the initial weights: 0 of 4")
     syncer.begin()
     assert syncer.core.status()["waiting"] == ""
     syncer.wait(60.0)

@@ -29,7 +29,7 @@ def test_lost_learner_is_away_then_joins_then_is_merged_again(tmp_path: Path) ->
     assert [each.kind for each in past.events if each.learner == "island-2"] == ["joined"]
 
 
-@pytest.mark.parametrize(("steps", "cost"), [(0, "made no steps for 20 s"), (40, "kept training")])
+@pytest.mark.parametrize(("steps", "cost"), [(0, "took no steps for 20 s"), (40, "kept training")])
 def test_cost_of_a_loss_is_the_time_without_steps(tmp_path: Path, steps: int, cost: str) -> None:
     """The learner is frozen, or only cut off from the syncer. Both look busy first, then away."""
     *_, last = statuses(1, 60)

@@ -169,7 +169,7 @@ def test_next_learner_completes_version_0_if_the_first_one_dies(tmp_path: Path) 
 
 
 def test_joining_with_a_large_model_may_take_longer_than_the_limit(tmp_path: Path) -> None:
-    """Only time without progress counts. Here the first weights take 4 s, half a second each."""
+    """Only time without progress counts. Here the initial weights take 4 s, half a second each."""
     model = nn.Sequential(*(nn.Linear(512, 1024, bias=False) for _ in range(8)))
     with serving(tmp_path, settings_of(P=8), new=True) as service:
         invite = invite_to(RUN, (Address("127.0.0.1", service.address.port),), "", SECRET)

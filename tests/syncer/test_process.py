@@ -82,7 +82,7 @@ def test_wrong_initial_file_is_a_user_error(tmp_path: Path) -> None:
         client = Client(process.ready()["port"])
         client.bring_layout()
         assert process.code() == 2
-        assert f"the first weights in {file} don't fit: t1 has shape (3,)" in process.errors()
+        assert f"the initial weights in {file} don't fit: t1 has shape (3,)" in process.errors()
         assert "Traceback" not in process.errors()
         client.http.close()
     run = read_run(blobs_of(tmp_path / "runs", RUN))

@@ -4,4 +4,4 @@ from __future__ import annotations
 
 
 class AccessError(Exception):
-    """An invite, a pass or a certificate can't be used. The message has the fix."""
+    """An invite, a pass or a certificate can't be used. The message says how to fix it."""

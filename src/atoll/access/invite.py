@@ -1,7 +1,7 @@
 """The invite: a file with everything that a learner needs to join a run.
 
-It is JSON with the run's name, its address, the syncer's certificate, and a pass. Only its
-owner may be able to read the file (mode 0600). Otherwise it is refused.
+It is JSON with the run's name, its address, the syncer's certificate, and a pass. The file is
+refused unless only its owner can read it (mode 0600).
 """
 
 from __future__ import annotations
@@ -127,4 +127,4 @@ def _decoded(raw: bytes, path: Path) -> _File:
     invite = path.with_name(INVITE)
     has_invite = invite != path and invite.exists()
     fix = f"use {invite}" if has_invite else f"copy {INVITE} again from the run's folder"
-    raise AccessError(f"{path} isn't an invite: {fix}")  # without a cause: that has the pass
+    raise AccessError(f"{path} isn't an invite: {fix}")  # unchained: the cause has the pass

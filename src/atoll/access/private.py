@@ -38,7 +38,7 @@ def read_private(path: Path, check: Callable[[bytes], T]) -> T:
 
     `check` comes first. Otherwise, users who pass the wrong file would be told to `chmod` it.
     """
-    # The mode is that of the opened file, so nobody can exchange the file in between.
+    # The mode is that of the opened file, so nobody can swap the file in between.
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())

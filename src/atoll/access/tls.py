@@ -40,7 +40,7 @@ class Credentials:
 
 
 def make_certificate(run: str, hosts: Sequence[str], valid_days: int = VALID_DAYS) -> Credentials:
-    """Make a run's certificate, for these host names and IP addresses. It is signed by itself."""
+    """Make a run's certificate, for these host names and IP addresses. It is self-signed."""
     if not hosts:
         raise AccessError("a certificate needs at least one host name or IP address")
     names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])

@@ -9,6 +9,6 @@ A run never overwrites a file, and needs no locks and no clocks. So all of this 
 (`folder.py`), a bucket (`bucket.py`), or a dictionary in tests.
 
 Everything depends on `create`: if several processes create the same name at the same time, exactly
-one of them gets True. Some network file systems promise this, but don't do it. So `places.py`
+one of them gets True. Some network file systems promise this, but don't deliver, so `places.py`
 checks it before a run uses a store.
 """

@@ -24,7 +24,7 @@ SCHEMES = ("s3", "gs", "az")
 
 
 class BucketBlobs:
-    """Safe for threads. Open it after a fork, not before."""
+    """Thread-safe. Open it after a fork, not before."""
 
     look_s = 0.5
 

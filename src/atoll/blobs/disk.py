@@ -1,6 +1,6 @@
 """All disk operations of a store, so that tests can make each one fail.
 
-`Disk` has the single operations, without any buffers. `write_file` combines them.
+`Disk` has the individual operations, without any buffers. `write_file` combines them.
 
 `write_whole` and `append_line` are for text files. If they fail, for example because the disk is
 full, the old content is still there.
@@ -68,7 +68,7 @@ class Disk:
             os.close(fd)
 
     def rename(self, source: Path, target: Path) -> None:
-        """Rename a file at once, and replace `target`."""
+        """Rename a file atomically, replacing `target`."""
         source.rename(target)
 
     def link(self, source: Path, target: Path) -> None:

@@ -17,7 +17,7 @@ _BUCKET = re.compile(rf"^({'|'.join(SCHEMES)}):/+(?=[^/])")
 
 
 def address_of(place: str | Path) -> str:
-    """An address as text. Repairs s3:/bucket, which `Path` makes of s3://bucket."""
+    """An address as text. Repairs s3:/bucket, which is how `Path` mangles s3://bucket."""
     return _BUCKET.sub(r"\1://", str(place))
 
 
@@ -61,7 +61,7 @@ def check_store(blobs: Blobs) -> None:
     """Raise StoreError if several writers can create the same file.
 
     Some servers ignore the condition "only if it doesn't exist". Most of them even accept a second
-    write by the same client, others only fail if many clients write at the same time.
+    write by the same client; others only fail if many clients write at the same time.
     """
     name = f"probe/{secrets.token_hex(8)}"
     with ThreadPoolExecutor(NUM_WRITERS) as pool:

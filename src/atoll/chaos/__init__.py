@@ -1,3 +1,3 @@
-"""Faults on purpose: kills, freezes and disconnects real processes, which have to recover."""
+"""Fault injection: kills, freezes and disconnects real processes, which have to recover."""
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A run with faults on purpose, from its start to its end.
+"""A run with injected faults, from start to finish.
 
-The faults begin when all learners train, and end with the plan. After that, the processes that were
-hit last get time to recover, and the run is stopped. Whatever happens, no process and no fault is
-left behind.
+The faults begin when all learners are training, and end with the plan. After that, the processes
+that were hit last get time to recover, and the run is stopped. Whatever happens, no process and no
+fault is left behind.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from atoll.run.processes import LaunchError, Progress, Session
 from atoll.run.run_file import RunFile, with_leases
 
 TOGETHER_S = 600.0
-"""The most time that the learners may take until all of them train."""
+"""How long to wait until all learners are training."""
 HEAL_S = 120.0
-"""The most time to recover after the plan's end."""
+"""The time allowed for recovery after the plan ends."""
 WARM_ROUNDS = 2.0
 """How many rounds of all fragments to wait before the first fault."""
 SETTLE_ROUNDS = 1.5
 """How many rounds to wait after the last recovery, so that earlier work is merged."""
 RESTARTS = 10_000
-"""The normal limit would end a run with so many faults."""
+"""The normal limit would end a run with this many faults."""
 START_S = 120.0
-"""Budget for learners that already train while others still start."""
+"""Budget for learners that are already training while others are still starting."""
 
 
 def run_for(run_file: RunFile, minutes: float) -> RunFile:
@@ -98,7 +98,7 @@ class Campaign:
             self.links.close()
 
     def report(self) -> report.Report:
-        """How the run went. Faults that couldn't be done are listed, and count as not healed."""
+        """How the run went. Faults that couldn't be injected are listed and count as not healed."""
         self.session.faults = [
             report.Fault(each.who, each.fault.kind, round(each.done_s, 2), round(each.lifted_s, 2))
             for each in self.injector.struck
@@ -146,7 +146,7 @@ class Campaign:
 
     @property
     def _round_s(self) -> float:
-        """How long it takes until every fragment was merged once."""
+        """How long it takes until every fragment has been merged once."""
         return self.run_file.syncer.protocol.H * self.run_file.local.min_step_s
 
     def _invite(self, folder: RunFolder, names: list[str]) -> None:
@@ -177,7 +177,7 @@ class Campaign:
 
     def _disturb(self, session: Session) -> None:
         """Called regularly in the main thread: check what has recovered, and start the faults once
-        all learners train.
+        all learners are training.
         """
         progress = session.local.progress
         answers = progress.status is not self._status

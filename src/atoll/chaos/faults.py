@@ -1,6 +1,6 @@
-"""Causes faults, and ends them again.
+"""Injects faults and lifts them.
 
-Only the injector's thread does this. `lift_all` ends all faults that are still there, so that none
+Only the injector's thread does this. `lift_all` ends all faults that are still active, so that none
 outlives the run.
 """
 
@@ -42,7 +42,7 @@ NEVER_S = -1.0
 
 @dataclass(slots=True)
 class Struck:
-    """A fault that was caused. Times are in seconds since the run's processes were started."""
+    """An injected fault. Times are in seconds since the run's processes were started."""
 
     fault: PlannedFault
     done_s: float
@@ -73,7 +73,7 @@ class Struck:
 
 @dataclass(slots=True)
 class Targets:
-    """Everything that faults are done to: processes by name, and the links of the learners.
+    """Everything that faults can hit: processes by name, and the links of the learners.
 
     `ways` has the index of each learner's link.
     """
@@ -88,7 +88,7 @@ class Targets:
     _frozen: dict[str, Process] = field(default_factory=dict)
 
     def begin(self, fault: PlannedFault) -> str | None:
-        """Cause a fault. Returns a note for people, or None if the target isn't running."""
+        """Inject a fault. Returns a note for people, or None if the target isn't running."""
         process = self.processes[fault.who].process
         if process is None or process.poll() is not None:
             return None

@@ -1,4 +1,4 @@
-"""The injector: a thread that causes each fault at its time, and ends it when its time is over.
+"""The injector: a thread that starts and ends each fault on schedule.
 
 A fault waits while its target isn't running. It also waits while the target hasn't recovered from
 its last fault, but only for `PATIENCE_S`. The main thread reads from the syncer's status what has
@@ -19,13 +19,13 @@ from atoll.chaos.plan import PlannedFault
 from atoll.run.report import KILL
 
 PATIENCE_S = 90.0
-"""The most time that a fault waits for its target to recover from the one before."""
+"""The longest that a fault waits for its target to recover from the previous one."""
 TICK_S = 0.05
 STOP_S = 60.0
 
 
 def versions_in(status: dict[str, Any]) -> list[int]:
-    """The version of each fragment, from the syncer's status. Empty if that has none."""
+    """The version of each fragment, from the syncer's status. Empty if it has none."""
     return [each["version"] for each in status.get("fragments", [])]
 
 
@@ -39,7 +39,7 @@ class Injector:
     """Reports who was hit, and what happened."""
     clock: Callable[[], float]
     struck: list[Struck] = field(default_factory=list)
-    """All faults that were caused."""
+    """All faults injected so far."""
     left_out: list[PlannedFault] = field(default_factory=list)
     """Faults that were still waiting when the run was stopped."""
     error: BaseException | None = None
@@ -59,7 +59,7 @@ class Injector:
 
     @property
     def is_over(self) -> bool:
-        """Whether all faults were caused, and have ended."""
+        """Whether all faults have been injected and have ended."""
         return self._thread is not None and not self._thread.is_alive()
 
     def look(self, status: dict[str, Any]) -> None:
@@ -74,8 +74,8 @@ class Injector:
 
     def _is_merged(self, struck: Struck, status: dict[str, Any]) -> bool:
         """Whether the target has recovered: since the fault ended, every fragment was merged once,
-        with work of the target. After a kill, that counts from the first step of the learner's next
-        life, because work from before the kill may still be merged.
+        with work from the target. After a kill, that counts from the first step of the learner's
+        next life, because work from before the kill may still be merged.
         """
         versions = versions_in(status)
         if not versions:
@@ -92,7 +92,7 @@ class Injector:
         return merges >= len(versions) and struck.who in status["merged_in"]
 
     def stop(self) -> None:
-        """Cause no more faults, and end all that are there."""
+        """Stop injecting faults, and end all active ones."""
         self._stop.set()
         if self._thread is not None:
             self._thread.join(STOP_S)
@@ -123,7 +123,7 @@ class Injector:
         self.left_out = waiting
 
     def _try(self, fault: PlannedFault, late_s: float) -> bool:
-        """Cause a fault if its target is ready. Returns whether it was."""
+        """Inject a fault if its target is ready. Returns whether it was."""
         last = self._last.get(fault.who)
         if last is not None and not last.is_lifted:
             return False

@@ -22,8 +22,9 @@ class Kind:
     group: Group
     for_s: tuple[float, float]
     share: float
-    """How often it comes in a storm without its own mix. Lies don't: to find out a liar takes two
-    honest learners, and not every run has them."""
+    """How often it occurs in a storm with the default mix. Lies never do: detecting a liar takes
+    two honest learners, and not every run has them.
+    """
     what: str
 
     @property

@@ -29,7 +29,7 @@ class LinksError(SettingsError):
 
 
 class Links:
-    """`num_links` links to `port` on this machine. Each listens at its own port, see `ports`."""
+    """`num_links` links to `port` on this machine. Each listens on its own port, see `ports`."""
 
     def __init__(self, port: int, num_links: int) -> None:
         self._target = port

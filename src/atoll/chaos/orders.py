@@ -1,9 +1,9 @@
 """Simulates a full disk and a wrong clock in a real process, for `atoll chaos`.
 
-The process looks into a folder with orders:
+The process watches a folder for orders:
 
     disk-full     while this file exists, only half of each write succeeds, and the disk is full
-    clock-NAME    how many seconds the wall clock of the process NAME is wrong
+    clock-NAME    how many seconds the wall clock of the process NAME is off by
     lie-NAME      how the learner NAME lies (`victim.py`)
 """
 
@@ -47,7 +47,7 @@ def make_obey(child: Child, orders: Path) -> None:
 
 
 def clock_order(orders: Path, name: str) -> Path:
-    """The file that says how wrong the wall clock of a process is."""
+    """The file that says how far off a process's wall clock is."""
     return orders / f"clock-{name}"
 
 
@@ -57,7 +57,7 @@ def lie_order(orders: Path, name: str) -> Path:
 
 
 def jump_on_orders(orders: Path, name: str) -> None:
-    """From now on, this process's wall clock is as wrong as the orders say."""
+    """From now on, this process's wall clock is off by as much as the orders say."""
     order = clock_order(orders, name)
 
     def time_s() -> float:

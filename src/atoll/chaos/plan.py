@@ -12,7 +12,7 @@
     [storm]                             random faults, instead or in addition
     faults_per_hour = 125
     spares = ["island-0"]               never killed, but other faults may hit them
-    [storm.mix]                         how often each kind comes. Without it: the usual mix
+    [storm.mix]                         how often each kind occurs. Without it: the usual mix
     kill = 3
     cut = 1
 
@@ -60,13 +60,13 @@ class PlannedFault:
 
 @dataclass(frozen=True, slots=True)
 class StormSettings:
-    """Random faults: how many, of which kinds, and the pause between two of the same process."""
+    """Random faults: how many, of which kinds, and the pause between two on the same process."""
 
     faults_per_hour: float = 125.0
     mix: dict[str, float] = field(default_factory=dict)
-    """How often each kind comes, relative to the others. Empty: the usual mix."""
+    """How often each kind occurs, relative to the others. Empty: the usual mix."""
     rest_s: float = 20.0
-    """How long a process has no new fault after one has ended."""
+    """How long a process is left alone after a fault ends."""
     for_scale: float = 1.0
     """Multiplies how long faults usually last."""
     spares: tuple[str, ...] = ()
@@ -88,7 +88,7 @@ class StormSettings:
 
     @property
     def shares(self) -> dict[str, float]:
-        """How often each kind comes, without those that never do."""
+        """How often each kind occurs, omitting those that never do."""
         usual = {name: kind.share for name, kind in KINDS.items()}
         chosen = self.mix or usual
         return {name: chosen[name] for name in KINDS if chosen.get(name, 0) > 0}

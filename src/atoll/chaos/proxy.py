@@ -91,7 +91,7 @@ class ProxiedLink:
         self.up, self.down = Direction(Shape(), 2 * number), Direction(Shape(), 2 * number + 1)
         self._port = port
         self._connections: list[list[asyncio.StreamWriter]] = []
-        """The learner's end of each, and the syncer's, unless only the learner believes in it."""
+        """The learner's end of each connection, and the syncer's unless it is half-open."""
 
     def reset(self) -> None:
         """Break all current connections. Both ends notice."""
@@ -131,7 +131,7 @@ async def _pump(
     direction: Direction,
     ends: list[asyncio.StreamWriter],
 ) -> None:
-    """Pass bytes on in one direction until the source ends, and then that."""
+    """Forward bytes in one direction until the source ends, then forward the end of stream."""
     with suppress(OSError):
         while data := await source.read(CHUNK_BYTES):
             await direction.passes.wait()

@@ -79,7 +79,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise
         path = f"{error.filename}: " if error.filename else ""
         return _report(arguments, error, f"{path}{error.strerror}", DISK_FIXES[error.errno])
-    except Exception as error:  # the edge of the process: prints our errors, raises all others
+    except Exception as error:  # top level: prints our errors, raises all others
         if not is_users_mistake(error):
             raise
         return _report(arguments, error, str(error), str(getattr(error, "fix", "")))

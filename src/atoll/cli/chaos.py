@@ -38,7 +38,7 @@ def chaos(
     The exit code is 0 only if every fault healed, all tokens are accounted for, the recordings
     verify and the model is as good as before.
     """
-    from atoll.chaos.campaign import Campaign  # late: importing torch takes seconds
+    from atoll.chaos.campaign import Campaign  # deferred: importing torch takes seconds
 
     chosen = read_plan(plan)
     run = read_run_file(plan.parent / chosen.run)

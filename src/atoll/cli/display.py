@@ -43,7 +43,7 @@ class RunDisplay:
         self._live.update(view(progress), refresh=True)
 
     def start_is_at(self, what: str) -> None:
-        """Name the part of the start that is under way, which may take long on a slow machine."""
+        """Name the current startup stage, which may take a while on a slow machine."""
         if what == self._doing.what:
             return
         self._doing = Doing(what)
@@ -63,7 +63,7 @@ class RunDisplay:
 
 
 class Doing:
-    """A line that names a slow part of the start, and counts its seconds."""
+    """A line that names a slow startup stage, and counts its seconds."""
 
     def __init__(self, what: str) -> None:
         self.what = what
@@ -87,7 +87,7 @@ def view(progress: Progress) -> Group:
         f"{progress.share:4.0%}",
         _time_and_loss(progress),
     )
-    why = str(health.get("why", ""))  # wrapped, not cut: what to do is at its end
+    why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
     return Group(first, *filter(None, [Text(why)]), *map(cut, figures(progress.status)))
 
 
@@ -131,7 +131,7 @@ def _tokens(report: Report) -> str:
 
 
 def _goodput(report: Report) -> str:
-    by_design = " drops steps made during a merge" * (report.receipt == "overwrite")
+    by_design = " drops steps taken during a merge" * (report.receipt == "overwrite")
     rule = f'receipt = "{report.receipt}"{by_design}'
     return f"{report.goodput:.1%} of the learners' time went into merged steps ({rule})"
 

@@ -65,7 +65,7 @@ def doctor(
 
 
 def examine(directory: Path) -> list[Finding]:
-    """Do all checks of this machine."""
+    """Run all checks on this machine."""
     return [examine_torch(), examine_disk(directory), examine_congestion_control()]
 
 
@@ -73,7 +73,7 @@ def examine_place(place: str) -> Finding:
     """Check whether a run can be kept in this place, and how long requests take."""
     from atoll.blobs.errors import StoreError
     from atoll.blobs.places import (
-        check_store,  # late: only needed to check a bucket
+        check_store,  # deferred: only needed to check a bucket
         checked_place,
         store_at,
     )

@@ -38,7 +38,7 @@ def export(
     You can do this at any time, even during the run. Models that aren't from transformers or
     PEFT are saved as safetensors, with their own names.
     """
-    from atoll.learner.join import fetch_run_file  # these are late: torch takes seconds
+    from atoll.learner.join import fetch_run_file  # deferred: torch takes seconds
     from atoll.run.export import write_model
     from atoll.run.parameters import parameters_at, snapshots_of
     from atoll.run.status import run_at

@@ -154,7 +154,7 @@ class Output:
 
 
 def say(text: str, out: TextIO) -> None:
-    """Print a line. A full disk is no reason to stop, but a closed pipe is: nobody reads on."""
+    """Print a line. Carry on if the disk is full, but stop if the pipe's reader has gone."""
     try:
         print(text, file=out, flush=True)
     except BrokenPipeError:

@@ -93,11 +93,11 @@ def learner(
     """Train a built-in model as one learner of a run.
 
     The learner gets its settings from the syncer, and exits when the run is over. On SIGTERM or
-    Ctrl-C it sends its last work and exits with code 0; a second signal ends it at once.
+    Ctrl-C it sends its last work and exits with code 0; a second signal ends it immediately.
 
     With torchrun (`torchrun ... -m atoll learner ...`), all processes are one learner.
     """
-    from atoll.cli import island  # late: importing torch takes seconds
+    from atoll.cli import island  # deferred: importing torch takes seconds
     from atoll.learner import IslandOptions
 
     log_to_stderr("info")

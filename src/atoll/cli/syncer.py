@@ -48,7 +48,7 @@ def syncer(
     run. In a bucket it only needs a copy of the run's folder. Otherwise both need the same folder
     on a shared disk, and a run prepared with `atoll init --standby`.
     """
-    from atoll.syncer.main import STOPPED, Manner, serve_run  # late: importing torch takes seconds
+    from atoll.syncer.main import STOPPED, Manner, serve_run  # deferred: torch takes seconds
 
     log_to_stderr("info")
     if run_file.is_dir():
@@ -140,7 +140,7 @@ def _check_invite(folder: RunFolder, run: RunFile, host: str) -> None:
 
 def _begin(folder: RunFolder, run: RunFile, host: str, is_standby: bool) -> None:
     """Start a new run."""
-    from atoll.syncer.accept import listen  # late, as above
+    from atoll.syncer.accept import listen  # deferred, as above
 
     service = replace(run.syncer.service, host=host)
     if not service.port and not folder.is_shared:

@@ -48,7 +48,7 @@ def run_here(
     opens: bool,
     disturb: Callable[[Session], None] = lambda _: None,
 ) -> Report:
-    """Do a run and show its progress. `disturb` is called at every look, and may kill processes."""
+    """Execute a run and show its progress. Each poll calls `disturb`, which may kill processes."""
     folder, requested = RunFolder(directory), run
     if folder.report.exists():
         run = folder.prepare(run)

@@ -124,7 +124,7 @@ def summary(look: Look, run: str) -> dict[str, Any]:
 
 
 def _learner(each: dict[str, Any]) -> dict[str, Any]:
-    """Its `merged` is left out: up to there, some of its work was overwritten or lost."""
+    """Omits `merged`, because that count includes work that was overwritten or lost."""
     plain = {key: value for key, value in each.items() if key != "merged"}
     return plain | {"tokens_since_merge": each["tokens"] - each["merged"]}
 
@@ -146,7 +146,7 @@ def view(look: Look, run: str) -> Group:
     first, _, why = first_line(look, run).partition(": ")
     parts: list[Text | Table] = [Text(first, style=style)]
     if why:
-        parts.append(Text(why))  # wrapped, not cut: what to do is at its end
+        parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
     if "tally" in look.status and not is_over(look):
         parts += [cut(line) for line in figures(look.status)]
         parts.append(_learners(look.status))
@@ -176,7 +176,7 @@ def _show(look: Look, run: str, as_json: bool) -> None:
 
 
 def _lines(watcher: Watcher, every_s: float, as_json: bool) -> Look:
-    """Until the run ends, print JSON at every look, or a line of text when the state changes."""
+    """Until the run ends, print JSON at every poll, or a line of text when the state changes."""
     before: tuple[object, ...] = ()
     while True:
         look = watcher.look()

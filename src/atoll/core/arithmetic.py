@@ -8,14 +8,14 @@ SMOOTHING = 0.2
 
 
 def total(counts: Iterable[int]) -> int:
-    """The sum of whole numbers. Floats need `math.fsum`: newer versions of Python round their `sum`
+    """The sum of integers. Floats need `math.fsum`: newer versions of Python round their `sum`
     differently, and a replay has to give the same bits.
     """
     return sum(counts)
 
 
 def median(values: list[float]) -> float:
-    """The lower median, 0 for nothing."""
+    """The lower median; 0 if there are no values."""
     return sorted(values)[(len(values) - 1) // 2] if values else 0.0
 
 

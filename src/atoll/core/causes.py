@@ -41,10 +41,11 @@ TOLD = (UNSENT, LOSSY, DISK)
 RECONNECTS_S = 10.0
 """A site counts as missing only after this time: when the syncer restarts, all of them are away."""
 NEW_PERIODS = 2
-"""After this many periods of H steps, a learner's work should be in a newest version."""
+"""After this many periods of H steps, a learner's work should be in a fragment's newest version."""
 UNMERGED_S = 15.0
-"""With short steps that is soon, so a learner also gets this time after it came back. It is longer
-than `silence_s`, because a learner whose link was cut counts as live until then."""
+"""With short steps those periods pass quickly, so a learner also gets this long after it returns.
+It is longer than `silence_s`, because a learner whose link was cut counts as live until then.
+"""
 LONGEST_WHY = 200
 NAMED = 5
 """A sentence names at most this many sites."""
@@ -71,8 +72,8 @@ def causes_of(
 ) -> dict[str, Any]:
     """The part of the status that says what is wrong.
 
-    `blamed`: sites whose work was useless lately, and why. `clock` turns the core's time into the
-    time of day.
+    `blamed`: sites whose work has recently been unusable, and why. `clock` turns the core's time
+    into the time of day.
     """
     members = state.roster.everybody()
     here = [each.name for each in members if each.connected]
@@ -89,7 +90,7 @@ def causes_of(
         *blamed,
         *(each.name for each in members if {*each.said.troubles} & {UNSENT, LOSSY}),
     ]
-    # Live learners whose work should be in a newest version by now.
+    # Live learners whose work should be in a fragment's newest version by now.
     unmerged: list[str] = []
     if state.fragments and min(fragment.version for fragment in state.fragments) >= 1:
         merged = merged_in(state.fragments)
@@ -143,5 +144,5 @@ def merged_in(fragments: Sequence[Fragment]) -> dict[str, int]:
 
 
 def _printable(text: str) -> str:
-    """Text from a learner, cut short and without control characters."""
+    """Text from a learner, truncated and without control characters."""
     return "".join([c if c.isprintable() else " " for c in text[:LONGEST_WHY]])

@@ -5,8 +5,8 @@ cut arrives, and `refusal` also when it is announced, and when its round closes.
 
 **Weight** = tokens * (tokens / steps), for at most H steps, as in the paper: how much was trained,
 times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
-tokens per step: a made 24 steps, and b, which is half as fast, 12. So a weighs twice as much as b,
-and the merge takes 2/3 of what a changed and 1/3 of what b changed.
+tokens per step: a took 24 steps, and b, which is half as fast, took 12. So a weighs twice as much
+as b, and the merge takes 2/3 of what a changed and 1/3 of what b changed.
 
 **Scale.** Say that c is as fast as a, but missed this round. Under `unmerged = "carry"` its work
 comes with a later one. If a and b now got the full weight, c's share would count twice: now, as
@@ -16,11 +16,11 @@ that is in it, here (2 + 1) / (2 + 1 + 2) = 3/5 (`covered`).
 **After a long outage** of the syncer, the learners are far from the last version. The outer step is
 longer than the work that it merges: with lr = 2.4 and momentum 0.8, it is 2.4 * (1 + 0.8) = 4.3
 times as long. That is good for a few steps of work, but would ruin the model after thousands. So
-the work of many rounds is scaled down, but never below a quarter. The model then ends up near the
-mean of the learners' parameters.
+work that spans many rounds is scaled down, but never below a quarter. The model then ends up near
+the mean of the learners' parameters.
 
-**Under `drop`** work that misses a round is lost, so nothing can count twice. Work of more than H
-steps is scaled by H / steps. With `receipt = "keep"` the learner keeps the rest.
+**Under `drop`** work that misses a round is lost, so nothing can count twice. Work that spans more
+than H steps is scaled by H / steps. With `receipt = "keep"` the learner keeps the rest.
 """
 
 from __future__ import annotations
@@ -40,26 +40,28 @@ if TYPE_CHECKING:  # it imports this module
 
 ADMISSIBLE = Reason("", "")
 MANY_ROUNDS = 6
-"""Work of more rounds than this is scaled down. So a restart of the syncer costs nothing, and an
-outage of 24 rounds reaches `LEAST_SHARE`. Measured only for an outage of 10 rounds (the table of
-failures in studies/quality)."""
+"""Work that spans more rounds than this is scaled down. So a restart of the syncer costs nothing,
+and an outage of 24 rounds reaches `LEAST_SHARE`. Measured only for an outage of 10 rounds (the
+table of failures in studies/quality).
+"""
 LEAST_SHARE = 0.25
 """It is never scaled below this."""
 BEYOND_COUNT = 1 << 62
 """More tokens than anybody can train. Below this, weights stay finite."""
 BEYOND_TIME_S = 30 * 86400.0
-"""No step and no download takes this long. Longer times are refused."""
+"""No step or download takes this long. Longer times are refused."""
 LEAST_STEP_S = 1e-9
-"""No step is faster. Below this, the tokens per second of a few learners could exceed a float."""
+"""No step is faster. Below this, the tokens per second of a few learners could overflow a float."""
 MOST_CUTS = 16
 """Cuts per fragment that a learner may mention. It has one or two, and each of them is looked at
 after every event that concerns the learner."""
 MISCOUNTED = "miscounted"
 UNUSUAL = 64
-"""How much more tokens, or less time, a learner's steps may have than usual: eight GPUs next to
-one, long texts next to short ones. Beyond that the learner must have miscounted."""
+"""The factor by which a learner's steps may be larger or faster than usual: eight GPUs versus one,
+long texts versus short ones. Beyond that, the learner must have miscounted.
+"""
 UNDOUBTED_STEPS = 1000
-"""The first steps are always believed: a small model makes them in seconds."""
+"""The first steps are always believed: a small model takes them in seconds."""
 
 
 def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -> Reason:
@@ -82,8 +84,8 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
         if cut.id.number <= mark.cut:
             return Reason("counted", f"version {mark.version} has {cut.id} or a newer cut")
         if cut.base < mark.version:
-            # The learner took it before it installed the version with its last cut. So this one
-            # has the work of that cut again.
+            # The learner took this cut before installing the version that contains its previous
+            # one, so it repeats that work.
             text = f"version {mark.version} already has some of its work: its base is {cut.base}"
             return Reason("counted", text)
     if cut.first_token < through:
@@ -91,8 +93,8 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
     if staleness > s.max_staleness:
         text = f"it came too late, after {staleness} more merges of this fragment"
         return Reason("stale", text)
-    # Being one version behind is normal: the learner missed a single round. Long work from further
-    # behind would pull the model back to where it was long ago.
+    # Being one version behind is normal: the learner missed a single round. Many steps of work from
+    # further behind would pull the model back to where it was long ago.
     if staleness > 1 and cut.steps > s.age_limit_steps:
         text = (
             f"its {cut.steps} steps came too late, after {staleness} more merges of this fragment"
@@ -114,7 +116,7 @@ def usual_step(live: list[Member]) -> tuple[float, float]:
 
 
 def credible_tokens(tokens: int, steps: int, usual_tokens: float) -> int:
-    """The tokens to count for these steps: those claimed, or the usual number if that can't be."""
+    """The tokens to count for these steps: those claimed, or the usual number if implausible."""
     usual = usual_tokens * steps
     return tokens if not usual or tokens <= UNUSUAL * usual else round(usual)
 
@@ -126,8 +128,8 @@ def doubt(cut: Cut, member: Member, usual: tuple[float, float], now_s: float) ->
     to `step` would end the run early, and drown out the other learners.
 
     Say that the others train on 2,000 tokens per step, in 0.5 s. Then a cut of 24 steps may claim
-    64 * 2,000 * 24 = 3 million tokens, and a life that began 10 s ago 1,000 + 64 * 10 / 0.5 = 2,280
-    steps.
+    64 * 2,000 * 24 = 3 million tokens, and a life that began 10 s ago may claim
+    1,000 + 64 * 10 / 0.5 = 2,280 steps.
     """
     usual_tokens, usual_s = usual
     if credible_tokens(cut.tokens, cut.steps, usual_tokens) < cut.tokens:

@@ -28,7 +28,7 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """Something for people to read, said once when it changes."""
+    """A message for the user, logged once each time it changes."""
 
     reason: Reason
 
@@ -38,7 +38,7 @@ class Note:
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send news to a learner's process. If they get lost, the next ones repeat them."""
+    """Send news to a learner's process. If it is lost, the next message repeats it."""
 
     message: msg.News
     reason: Reason
@@ -58,9 +58,9 @@ class Contribution:
 class Merge:
     """Merge these contributions into `fragment`, write the result to disk, report `Merged`.
 
-    The record on disk has these fields. With the bytes of the new version they are all that a
-    restart needs. `parts` are sorted by learner. `merged_tokens` and `spent` (what counts towards
-    the budget, in its unit) are sums over all merges so far. Version 0 has no parts.
+    The record on disk has these fields. Together with the bytes of the new version they are all
+    that a restart needs. `parts` are sorted by learner. `merged_tokens` and `spent` (what counts
+    towards the budget, in its unit) are sums over all merges so far. Version 0 has no parts.
     """
 
     fragment: int
@@ -247,7 +247,7 @@ class Outbox:
         self.begin()
 
     def begin(self) -> None:
-        """The next event."""
+        """Start on the next event."""
         self.effects: list[Effect] = []
         self.concerned: set[str] = set()
         """Learners that get news after this event."""
@@ -263,7 +263,7 @@ class Outbox:
         self.concerned.update(names)
 
     def note(self, code: str, sentence: str) -> None:
-        """Tell people."""
+        """Tell the user."""
         self.effects.append(Note(Reason(code, sentence)))
 
     def refuse(self, who: str, code: str, sentence: str) -> None:
@@ -272,5 +272,5 @@ class Outbox:
         self.refused = True
 
     def refuse_part(self, who: str, code: str, sentence: str) -> None:
-        """Refuse a part of the event. The rest counts."""
+        """Refuse part of the event. The rest counts."""
         self.effects.append(Refuse(who, Reason(code, sentence)))

@@ -30,7 +30,7 @@ class CutId:
 class Cut:
     """A copy of a fragment that a learner took between two steps, and what it has trained.
 
-    The work is the difference to version `base`: `steps` steps, from `first_token` to `end_token`
+    The work is the difference from version `base`: `steps` steps, from `first_token` to `end_token`
     in the learner's own count. `call` is the round that asked for it (0: none, the learner is
     leaving), `at_step` the learner's step.
     """
@@ -46,7 +46,7 @@ class Cut:
 
     @property
     def tokens(self) -> int:
-        """How many tokens of work it has."""
+        """How many tokens of work it contains."""
         return self.end_token - self.first_token
 
 

@@ -1,4 +1,4 @@
-"""The syncer's decisions on disk: written before they count, and read after a restart.
+"""The syncer's decisions on disk: written before they take effect, and read after a restart.
 
 An example: learner b asks to take part, and gets life 7.
 
@@ -24,7 +24,7 @@ from atoll.core.syncer_state import RECORDS, Record, SyncerState
 
 
 class Journal(fx.Outbox):
-    """The syncer's outbox. It also writes records, and applies them in their order."""
+    """The syncer's outbox. It also writes records, and applies them in order."""
 
     def __init__(self, settings: ProtocolSettings, state: SyncerState):
         super().__init__()
@@ -32,7 +32,7 @@ class Journal(fx.Outbox):
         self._state = state
 
     def record(self, kind: str, fields: dict[str, str], reason: Reason, wait: bool) -> None:
-        """Write a decision to disk. With `wait` it counts only once it is there."""
+        """Write a decision to disk. With `wait`, it takes effect only once written."""
         self._state.record_number += 1
         number = self._state.record_number
         if wait:

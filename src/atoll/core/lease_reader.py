@@ -1,4 +1,4 @@
-"""How far a training loop is in its leases: what was loaded, handed to the loop, and trained.
+"""A training loop's position in its leases: what was loaded, handed to the loop, and trained.
 
 Batches are prefetched, so loading runs ahead of training. An example with a lease on the indices 0
 to 99 and batches of 16:
@@ -52,7 +52,7 @@ class LeaseReader:
     incarnation: int = 0
     held: list[HeldLease] = field(default_factory=list)
     wants: bool = False
-    """There is room for another lease, since one was begun or finished."""
+    """There is room for another lease, because one was started or finished."""
 
     def begin_life(self, incarnation: int) -> None:
         """Forget the leases of an earlier life: other learners have them by now."""
@@ -69,7 +69,7 @@ class LeaseReader:
 
     @property
     def num_items(self) -> int:
-        """Items that weren't drawn yet."""
+        """Items that haven't been drawn yet."""
         return total(lease.stop - lease.drawn for lease in self.held)
 
     def draw(self, num_items: int) -> tuple[Span, ...]:
@@ -92,7 +92,7 @@ class LeaseReader:
                     lease.given = span.stop
 
     def rewind(self) -> None:
-        """Draw again what the loop never got."""
+        """Rewind, so that items the loop never received are drawn again."""
         for lease in self.held:
             lease.drawn = lease.given
 

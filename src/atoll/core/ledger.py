@@ -16,8 +16,8 @@ example of `learner_fragments.py` with `receipt = "keep"`:
 starts there. So a later cut includes the earlier ones: 0 to 500 and 0 to 800 are 800 tokens in
 flight, not 1,300.
 
-**A lone cut** has work that isn't in the parameters any more. Say that version 1 came without cut
-1, under `unmerged = "drop"`. The learner drops the 300 tokens after the cut, and the origin is 800.
+**A lone cut** has work that is no longer in the parameters. Say that version 1 came without cut 1,
+under `unmerged = "drop"`. The learner drops the 300 tokens after the cut, and the origin is 800.
 But the syncer still has cut 1, and may merge its 500 tokens into version 2.
 """
 
@@ -50,7 +50,7 @@ class FragmentLedger:
         return cut
 
     def find(self, number: int) -> Cut | None:
-        """The cut with this number, if its fate is open."""
+        """The cut with this number, if its fate isn't known yet."""
         return next((cut for cut in self.outstanding if cut.id.number == number), None)
 
     def holds(self, cut: Cut) -> bool:
@@ -85,7 +85,7 @@ class FragmentLedger:
         return cut
 
     def give_up(self, step: int, position: int, code: str) -> None:
-        """The parameters let go of all work beyond the base; what is in flight stays so."""
+        """Drop all work beyond the base from the parameters. Work in flight stays in flight."""
         covered = self._covered_end()
         assert position >= covered
         self._drop(code, position - covered)

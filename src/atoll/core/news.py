@@ -40,7 +40,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer_state import INITIAL, Fragment, SyncerState
 
 LONGEST_SENTENCE = 1000
-"""Learners might refuse news with a longer one, and so all that follow."""
+"""Learners might refuse a message with a longer sentence, and then every later message too."""
 
 
 def news_for(
@@ -100,7 +100,7 @@ def fates_of(
 ) -> tuple[msg.Fate, ...]:
     """Which of the cuts that the learner mentioned won't be merged, or have to be sent again.
 
-    Merged cuts aren't among them: the news about their version say that.
+    Merged cuts aren't among them: the news about their version reports them.
     """
     found, sending = [], member.said.sending
     for index, cut in enumerate((*sending, *member.said.sent)):

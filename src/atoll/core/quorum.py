@@ -17,19 +17,19 @@ if its work is worth more than that.
 4. The deadline has passed. With K learners the round is merged. With fewer it is abandoned, and its
    cuts wait for the next one. Without a deadline, a learner that hangs could stop the fragment.
 
-Only cuts for this round count here. Late cuts of earlier rounds are merged with them, but can't
-close a round: otherwise the learners in time for this round would be late in turn.
+Only cuts for this round count here. Late cuts from earlier rounds are merged with them, but can't
+close a round: otherwise the learners that are on time for this round would be late in turn.
 
-**An example**: a, b and c make one step per second, H = 24, K = 1. The cuts of a and b usually take
-2 s to arrive, c's takes 4 s, and each up to half a step more. Merged learners lose what they
-train while the round is open. A late one gets 0.4 of its work merged.
+**An example**: a, b and c take one step per second, H = 24, K = 1. The cuts of a and b usually take
+2 s to arrive, c's takes 4 s, and each may take up to half a step more. Merged learners lose what
+they train while the round is open. A late one gets 0.4 of its work merged.
 
     close after 2.5 s, without c     2 x 21.5 + 0.4 x 24 = 52.6 merged steps
     close after 4.5 s, with c        3 x 19.5            = 58.5, so it waits for c
 
 If c took 7 s, it would be 3 x 16.5 = 49.5, and the round would close without c. `worth_waiting_s`
 finds the best moment. With `tau = "auto"`, tau is the fewest steps that leave time for that, the
-merge and the download: 4.5 + 0.5 + 1 s makes 6. `grace_s` is 0.8 of what remains of these 6 s after
+merge and the download: 4.5 + 0.5 + 1 s gives 6. `grace_s` is 0.8 of what remains of these 6 s after
 the usual times for quorum, merge and download: 0.8 x (6 - 2 - 1.5) = 2 s, enough for c.
 
 The syncer itself measures how long cuts take to arrive. It limits what learners report about their
@@ -94,7 +94,7 @@ class Round:
             self.expected_tokens += self.expected[name]
 
     def wait_for(self, names: Container[str]) -> None:
-        """Wait for these learners, as far as they were called and aren't in."""
+        """Wait for these learners, if they were called and haven't answered."""
         self.missing = {
             name: tokens
             for name, tokens in self.expected.items()
@@ -177,7 +177,7 @@ def new_round(
 
 
 def worth_waiting_s(settings: ProtocolSettings, live: list[Member]) -> float:
-    """How long to wait after a call so that the most work is merged; 0 if nothing was measured.
+    """How long to wait after a call so that the most work is merged; 0 if nothing is measured.
 
     The example at the top shows how this is weighed.
     """

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 ENDED = "ended"
 REPLACED = "replaced"
 STALE = "stale_incarnation"
-"""Why a learner's part is over: the run has ended; a newer process has its name; or its life is
-over while it still trains, and it may ask for a new one.
+"""Why a learner no longer takes part: the run has ended; a newer process has its name; or its life
+is over while it is still training, and it may ask for a new one.
 """
 
 

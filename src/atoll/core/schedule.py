@@ -1,8 +1,8 @@
 """Which fragment is due. Steps decide that, never a clock.
 
-A fragment is due again when the learners have made H steps since its last call. They differ in
+A fragment is due again when the learners have taken H steps since its last call. They differ in
 speed, so the K-th fastest sets the pace, because a merge needs K learners. With K = 2 and learners
-that need 1 s, 2 s and 10 s per step, H = 8 means 16 s. The fastest has made 16 steps by then, and
+that need 1 s, 2 s and 10 s per step, H = 8 means 16 s. The fastest has taken 16 steps by then, and
 the slowest sends the one or two that it has. If the slowest set the pace, one bad machine could
 stop the run. If a clock did, slow machines would merge after too few steps.
 
@@ -40,7 +40,7 @@ from atoll.core.settings import ProtocolSettings
 class Track:
     """When one learner makes fragments due.
 
-    That is from step `thresholds[index]` on for fragment `index`. `apart_at` is the earliest step
+    Fragment `index` is due from step `thresholds[index]` onwards. `apart_at` is the earliest step
     for the next call of any fragment. If a fragment was called while the learner was away,
     `missed[index]` is how many steps after its next report it is due. `returning`: that report
     hasn't come yet.
@@ -56,7 +56,7 @@ class Track:
 
 @dataclass(slots=True)
 class Schedule:
-    """The tracks of all learners, and counts over them. Lists are by fragment.
+    """The tracks of all learners, and counts over them. Lists are indexed by fragment.
 
     `num_due`: for how many learners it is due. `num_apart`: how many allow another call now.
     `num_counted`: how many are live. `last_called`: the number of its last call, lowest for the

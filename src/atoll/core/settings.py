@@ -16,7 +16,7 @@ from atoll.core.arithmetic import total
 
 
 class SettingsError(ValueError):
-    """Settings that can't work. The message has the fix."""
+    """Settings that can't work. The message says how to fix them."""
 
 
 INTERNAL = {"internal": True}
@@ -33,7 +33,7 @@ Receipt = Literal["overwrite", "keep"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """A run file sets one of them."""
 LARGEST_BUDGET = 10**15
-"""It travels as JSON, where whole numbers are exact up to 9 * 10**15."""
+"""It travels as JSON, where integers are exact up to 9 * 10**15."""
 
 
 def usual_H(num_learners: int) -> int:  # noqa: N802  # the method's own letter
@@ -60,7 +60,7 @@ class ProtocolSettings:
     tau: int | Literal["auto"] = "auto"
     """Steps that a round may take from call to install. "auto": as few as possible."""
     on_quorum_loss: Literal["wait", "degrade"] = "wait"
-    """With fewer than K live learners: merge nothing, or continue with those."""
+    """With fewer than K live learners: merge nothing, or continue with those that are left."""
     receipt: Literal["auto"] | Receipt = "auto"
     """What happens to work done after the cut when the merged version is installed. "auto":
     overwrite it for new models, otherwise keep it."""
@@ -72,13 +72,13 @@ class ProtocolSettings:
     min_token_share: float = field(default=0.5, metadata=INTERNAL)
     """A round with a smaller share of the expected tokens is thin."""
     max_staleness: int = field(default=2, metadata=INTERNAL)
-    """A cut whose base is more versions old than this is refused."""
+    """A cut is refused if its base is more than this many versions old."""
     max_age_steps: int | Literal["auto"] = field(default="auto", metadata=INTERNAL)
-    """Late work of more steps than this is dropped. "auto": 2 H."""
+    """Late work that spans more steps than this is dropped. "auto": 2 H."""
     look_ahead: int = field(default=1, metadata=INTERNAL)
     """A fragment's first call goes out this many steps early, to arrive in time."""
     busy_after_steps: float = field(default=3.0, metadata=INTERNAL)
-    """A learner that makes no step for this many step times counts as busy."""
+    """A learner that takes no step for this many step times counts as busy."""
     silence_s: float = field(default=10.0, metadata=INTERNAL)
     """A learner that is silent for this long, five beats, counts as away."""
     beat_s: float = field(default=2.0, metadata=INTERNAL)
@@ -164,7 +164,7 @@ class RunSettings:
     num_streams: int = 0
     """Number of data streams that the learners share; 0: none."""
     initial: Literal["learner", "file"] = field(default="learner", metadata=INTERNAL)
-    """Where version 0 comes from: the first learner, or a file at the syncer."""
+    """Where version 0 comes from: the first learner, or a file on the syncer."""
     initialise_s: float = field(default=120.0, metadata=INTERNAL)
     """Shortest time to wait for the next fragment of version 0 before asking another learner."""
     last_round_s: float = field(default=30.0, metadata=INTERNAL)
@@ -309,7 +309,7 @@ def _check_run(s: RunSettings) -> None:
 
 
 def check_together(settings: ProtocolSettings, run: RunSettings) -> None:
-    """Refuse settings of a run that don't fit those of the protocol."""
+    """Refuse run settings that conflict with the protocol settings."""
     if run.fragment_sizes and len(run.fragment_sizes) != settings.P:
         raise SettingsError(
             f"fragment_sizes names {len(run.fragment_sizes)} fragments, but P = {settings.P}: "

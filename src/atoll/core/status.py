@@ -47,7 +47,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 
 
 def _limited_guests(state: SyncerState) -> str:
-    """Guests that claim at least half as much again as counts. They may well be honest."""
+    """Guests that claim over 1.5 times the work that is counted. They may well be honest."""
     claimed = state.roster.members
     names = [
         name
@@ -71,7 +71,7 @@ def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
 
 
 def _no_headway(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """Why the run makes no progress, if it doesn't."""
+    """Why the run is making no progress, if it is stalled."""
     if state.phase == ENDED:
         return f"the run has ended: {state.why}"
     if state.phase == FINISHING:
@@ -81,10 +81,10 @@ def _no_headway(state: SyncerState, settings: ProtocolSettings, run: RunSettings
         durable = len([1 for fragment in state.fragments if fragment.version >= 0])
         ready = f"{durable} of {len(state.fragments)} fragments are saved"
         if run.initial == "file":
-            return f"reading the first weights from their file: {ready}"
+            return f"reading the initial weights from their file: {ready}"
         if not state.initialiser_life:
-            return f"waiting for a learner to send the first weights: {ready}"
-        return f"{state.initialiser} is sending the first weights: {ready}"
+            return f"waiting for a learner to send the initial weights: {ready}"
+        return f"{state.initialiser} is sending the initial weights: {ready}"
     live = state.roster.count(LIVE)
     if not state.roster.everybody() and not state.missing and state.processes:
         share = state.spent / max(1, run.budget)

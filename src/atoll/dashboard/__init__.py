@@ -1,6 +1,6 @@
-"""A run's page: one HTML document, which gets its data from the syncer or has it inside.
+"""A run's page: one HTML document, which gets its data from the syncer or has it embedded.
 
-`document` puts `page.html`, `page.css`, `page.js` and uPlot, which draws the charts, into one text.
+`document` puts `page.html`, `page.css`, `page.js` and uPlot, which draws the charts, into one page.
 Its Content-Security-Policy allows only these scripts, and requests to the server of the page.
 """
 
@@ -47,7 +47,7 @@ def saved(past: Past) -> str:
     """The page with the data of a run inside: a file that needs no syncer and no network."""
     page = document()
     policy = page.policy.partition("; frame-ancestors")[0]  # not allowed in <meta>
-    # A text in the data must not close the <script> element.
+    # A string in the data must not close the <script> element.
     data = msgspec.json.encode(past).decode().replace("<", "\\u003c")
     head = f'<meta http-equiv="Content-Security-Policy" content="{policy}">'
     inside = f'<script type="application/json" id="saved">{data}</script>'

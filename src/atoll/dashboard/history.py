@@ -28,7 +28,7 @@ LONGEST_GAP_S = 60.0
 """A syncer that was down for longer was probably stopped on purpose. So no more than this counts as
 time that the learners lost."""
 BRIEF_S = 5.0
-"""A run that merges again sooner than this has no event for the stop."""
+"""If merging resumes within this time, no event is recorded for the stop."""
 MOST_EVENTS = 1000
 MOST_CHANGES = 5000
 
@@ -70,7 +70,7 @@ class Sample(NamedTuple):
     bytes_in: int = 0
     bytes_out: int = 0
     waited_s: float = 0.0
-    """How long rounds waited for slow learners, out of `grace_s` that they were allowed to."""
+    """How long rounds waited for slow learners, out of the `grace_s` they were allowed."""
     grace_s: float = 0.0
     shown: dict[str, float] = {}  # noqa: RUF012  # never changed
     """Medians of other figures that the training loops report, by name."""
@@ -97,12 +97,12 @@ class Lost(NamedTuple):
     """The state of a learner when it was lost. It is kept until its work is merged again."""
 
     at: float
-    """When it made its last step. The syncer notices the loss later."""
+    """When it took its last step. The syncer notices the loss later."""
     incarnation: int
     tokens: int
     merged: int
     token_s: float
-    """Seconds that it took for a token."""
+    """Its time per token, in seconds."""
     is_told: bool
     """Whether there was an event for the loss. There is none after a restart of the syncer, because
     learners that only lost their connection to it keep training."""
@@ -137,7 +137,7 @@ class History:
         self._kept_at = self.past.at
         self._totals: tuple[int, ...] = ()
         self._token_s = 0.0
-        """Seconds that a learner took for a token, on average over the last merged ones."""
+        """A learner's seconds per token, averaged over the most recently merged tokens."""
         self.held_out = self.past.figures[-1].held_out if self.past.figures else None
         learners = self.past.status.get("learners", {})
         self._state = self.past.status.get("health", {}).get("state")
@@ -195,7 +195,7 @@ class History:
             merges_again = self._state == "stopped"
             state, text = ("healthy", "merging again") if merges_again else (self._state, "")
         if state == "stopped" and health["for_s"] < BRIEF_S:
-            state = self._state  # for example, all learners make a long step at once
+            state = self._state  # for example, all learners take a long step together
         if state != self._state:
             self._state = state
             self._add_event(now, state, "", text)
@@ -340,7 +340,7 @@ def lost_of(learner: dict[str, Any], at: float, is_told: bool) -> Lost:
 
 
 def token_s_of(learner: dict[str, Any]) -> float:
-    """Seconds that a learner takes for a token."""
+    """A learner's time per token, in seconds."""
     return float(learner["pace_s"] * learner["step"] / max(1, learner["tokens"]))
 
 
@@ -377,7 +377,7 @@ def _healed(lost: Lost, learner: dict[str, Any], now: float) -> str:
     if is_new_life:
         how = f"restarted; {cost_s} s of training lost" if cost_s > 0 else "restarted"
     else:
-        how = f"it made no steps for {cost_s} s" if cost_s > 0 else "it kept training"
+        how = f"it took no steps for {cost_s} s" if cost_s > 0 else "it kept training"
     return f"merged again after {now - lost.at:.0f} s, {how}"
 
 
@@ -390,7 +390,7 @@ def at_the_end(learners: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]
 
 
 def thinned(figures: list[Sample]) -> list[Sample]:
-    """Keep the recent figures, and up to half of the older ones, at even distances."""
+    """Keep the recent figures, and up to half of the older ones, evenly spaced."""
     old, recent = figures[:-RECENT_FIGURES], figures[-RECENT_FIGURES:]
     apart_s = (old[-1].at - old[0].at) * 2 / (MOST_FIGURES - RECENT_FIGURES)
     kept = old[:1]

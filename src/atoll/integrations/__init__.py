@@ -1,4 +1,4 @@
-"""Lets training loops of other libraries take part in a run, with the code behind `atoll.attach`.
+"""Lets other libraries' training loops take part in a run, using the code behind `atoll.attach`.
 
-Each module imports the library in its name, so import only the one that you need.
+Each module imports the library it is named after, so import only the one that you need.
 """

@@ -1,9 +1,9 @@
 """`join` for JAX training loops, whose parameters are a pytree with new arrays after each step.
 
 The learner works on a copy in host memory. If a fragment is copied or installed at a step, its
-tensors move between the device and that copy, and the step waits for the device. All other steps
-don't wait. JAX and PyTorch learners can train the same model, if `to_run` returns the names and
-shapes of the PyTorch model.
+tensors move between the device and that copy, and the step waits for the device. No other step
+waits. JAX and PyTorch learners can train the same model, if `to_run` returns the names and shapes
+of the PyTorch model.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from atoll.learner import IslandOptions, JoinError, Learner
 from atoll.learner import join as join_tensors
 
 Params = Any
-"""A pytree of floating arrays."""
+"""A pytree of floating-point arrays."""
 
 
 def by_path(params: Params) -> dict[str, jax.Array]:
@@ -86,7 +86,7 @@ class JaxLearner:
     def step(
         self, params: Params, *, tokens: int, loss: jax.Array | float | None = None
     ) -> tuple[Params, bool]:
-        """Call this after each step. Returns the new parameters, and whether the run goes on."""
+        """Call this after each step. Returns the new parameters, and whether the run continues."""
         if isinstance(loss, jax.Array):
             loss = float(loss) if loss.is_ready() else self._loss
         self._loss, self._params, self._touched = loss, params, ()

@@ -1,6 +1,6 @@
 """A callback that makes Lightning's `Trainer` a learner.
 
-It joins before Lightning makes the data loaders, so that each learner gets its own order of data.
+It joins before Lightning creates the data loaders, so that each learner gets its own data order.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class AtollCallback(Callback):
         """Join, and load the run's current parameters into the model."""
         options = self._options(trainer.default_root_dir)
         self.learner = self._join(pl_module, trainer.optimizers, options=options)
-        # Lightning uses this seed for the samplers that it makes for several processes.
+        # Lightning uses this seed for the samplers that it creates for several processes.
         os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)
 
         def stepped(*_: object) -> None:

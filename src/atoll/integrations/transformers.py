@@ -1,6 +1,6 @@
 """A callback that makes the `Trainer` of Hugging Face's transformers a learner.
 
-`Trainer` decides when to make a step, evaluate and save. The callback shuffles the data with this
+`Trainer` decides when to take a step, evaluate and save. The callback shuffles the data with this
 learner's seed, makes the learning rate follow the run's progress, and stops the `Trainer` when the
 run is over. `Trainer` evaluates and saves the merged model, so early stopping and
 `load_best_model_at_end` use that one too.
@@ -126,8 +126,8 @@ class AtollCallback(TrainerCallback):
                 )
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
-        # The Trainer has loaded its best model, but the last work is read from this learner's own.
-        # So the best one is put back afterwards.
+        # The Trainer has loaded its best model, but the last work is read from this learner's own
+        # model, so the best one is put back afterwards.
         with self.learner.merged() if best else nullcontext():
             self._merged.close()
             self.learner.close()

@@ -1,7 +1,7 @@
 """What a training loop uses: `attach` or `join`, the learner they return, and learning rates.
 
 The model's parameters only change inside `join()` and `Learner.step()`. `step()` never waits for
-anybody. `join()` and `close()` may, with a deadline.
+anything. `join()` and `close()` may wait, up to a deadline.
 """
 
 from atoll.learner.attach import attach

@@ -1,9 +1,9 @@
 """`attach`: turns a training loop into a learner, without changes inside the loop.
 
-A torch hook detects each optimizer step. So gradient accumulation, and steps that a
-GradScaler skips, need no special care. Another hook counts the tokens that go through the model.
-Tokens from a skipped step count towards the next one. The loop doesn't check whether the run is
-over, so the optimizer's hook ends it with an exception, `TrainingOver`.
+A torch hook detects each optimizer step, so gradient accumulation, and steps that a GradScaler
+skips, need no special care. Another hook counts the tokens that go through the model. Tokens from a
+skipped step count towards the next one. The loop doesn't check whether the run is over, so the
+optimizer's hook ends it with an exception, `TrainingOver`.
 """
 
 from __future__ import annotations
@@ -44,11 +44,12 @@ def attach(
 
     Call it right before the loop, with the model that the loop calls. Pass several models, such as
     a GAN's, as one `nn.ModuleList`, and several optimizers as a list in the order of their steps.
-    `tokenizer` is saved with the model when somebody exports it. The rest is as in `join`.
+    `tokenizer` is saved with the model when somebody exports it. The other arguments are those of
+    `join`.
 
-    Use it in a `with`. When the run is over, the block ends, and the script goes on after it.
-    Without `with`, the script exits with code 0 at that point, unless it handles Ctrl-C. A loop
-    that ends before the run sends its last work when the block ends.
+    Use it in a `with` block. When the run is over, the block ends, and the script continues after
+    it. Without `with`, the script exits with code 0 at that point, unless it handles Ctrl-C. A loop
+    that ends earlier than the run sends its last work when the block ends.
 
     If the model doesn't return its loss, report it with `learner.show(loss=loss)`.
     """
@@ -84,7 +85,7 @@ def keep_in(folder: str, name: str, options: IslandOptions) -> IslandOptions:
 
     A Trainer doesn't upload names that begin with _ to the hub.
     """
-    if options.checkpoint is not None or "://" in folder:  # as in s3://, which is no local disk
+    if options.checkpoint is not None or "://" in folder:  # such as s3://, not a local disk
         return options
     path = Path(folder) / "_atoll" / f"{name or host_name()}.optimizer"
     return replace(options, checkpoint=path)
@@ -98,7 +99,7 @@ class Forwards:
         self._evaluation = ExitStack()
         self._evaluates = False
         self.tokens = 0
-        """Trained tokens since this was last set to 0."""
+        """Tokens trained since this was last reset to 0."""
         self.loss: Tensor | None = None
         """The loss of the last micro-batch, if the model returns one."""
 

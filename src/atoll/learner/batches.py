@@ -1,11 +1,11 @@
 """Batches from a shared data set: which items come next, and which ones a step has used.
 
-A DataLoader's workers may prefetch. Still, only batches that the loop has got before a step count
-as used, because the batch sampler runs in the training process.
+A DataLoader's workers may prefetch. Even so, only batches that the loop received before a step
+count as used, because the batch sampler runs in the training process.
 
-Only the first lease is waited for, with a deadline. After that, if there is none, the loop repeats
-items in its own order: that is better than an idle GPU. Repetitions are counted, and the log says
-when they begin and end.
+The loop waits only for the first lease, up to a deadline. After that, if it has no lease, it
+repeats items in its own order: that is better than an idle GPU. Repetitions are counted, and the
+log says when they begin and end.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ log = logging.getLogger("atoll.learner")
 
 @dataclass(frozen=True, slots=True)
 class DataGroup:
-    """Which of the learner's items this process reads. All draw the same ones, and each takes its
-    part. Processes in one group, such as tensor-parallel peers, train on the same items.
+    """Which of the learner's items this process reads. All processes draw the same items, and each
+    takes its part. Processes in one group, such as tensor-parallel peers, train on the same items.
     """
 
     group: int = 0
@@ -62,7 +62,7 @@ class Loop:
 
 @dataclass(frozen=True, slots=True)
 class Drawn:
-    """A batch on its way to the loop: the leased items in it, and how many of its own order."""
+    """A batch on its way to the loop: its leased items, and the count of own-order items."""
 
     spans: tuple[Span, ...]
     num_own: int
@@ -76,7 +76,7 @@ class Batches:
         self._loop = loop
         self._reader = LeaseReader()
         self._run_order = self._own_order = EpochOrder(1, 0)
-        """The order of the items in the run, which leases refer to, and in this learner."""
+        """The run's item order, which leases refer to, and this learner's own."""
         self._drawn: deque[Drawn] = deque()
         self._own_drawn = self._own_given = 0
         self._reading = self._short = False
@@ -113,7 +113,7 @@ class Batches:
     # ------------------------------------------------------------ the loop's side
 
     def read(self, loader: DataLoader[Any]) -> Iterator[Any]:
-        """Batches, until the run is over. Starts the loader again and again."""
+        """Yield batches until the run is over, restarting the loader as needed."""
         if self._reading:
             raise DataError("another loop already reads this learner's batches: end it first")
         self._reading = True
@@ -129,7 +129,7 @@ class Batches:
                         return
         finally:
             self._reading = False
-            # Draw prefetched batches again that the loop never got.
+            # Redraw prefetched batches that the loop never received.
             self._drawn.clear()
             self._reader.rewind()
             self._own_drawn = self._own_given
@@ -147,7 +147,7 @@ class Batches:
     # ------------------------------------------------------------ the sampler's side
 
     def indices(self, batch_size: int) -> Iterator[list[int]]:
-        """Batches of indices, as many as there are leased items, but at least one.
+        """Batches of indices, as many as the leased items fill, but at least one.
 
         The next round starts when all prefetched batches are used. So if leases are smaller than
         what is prefetched, prefetching pauses, instead of repeating items.
@@ -187,7 +187,7 @@ class Batches:
                 self._reader.take(granted)
 
     def _give(self) -> None:
-        """The loop gets the oldest batch."""
+        """Hand the oldest batch to the loop."""
         drawn = self._drawn.popleft()
         self._look()
         self._reader.give(drawn.spans)

@@ -4,10 +4,10 @@ A learner's optimizer starts in one of these ways:
 
     kept        it already has state, and keeps it
     checkpoint  with the state from this learner's file
-    first       fresh, because nothing was merged in this run so far
+    first       fresh, because nothing has been merged in this run yet
     fresh       fresh, with a warm-up of the learning rate over `REWARM_STEPS` steps
 
-A thread writes the file while the loop trains. So its values are from different steps, which is
+A thread writes the file while the loop trains, so its values come from different steps, which is
 fine for averages over many steps. If the disk fails, training continues, and the log says so.
 """
 
@@ -38,9 +38,9 @@ from atoll.tensors.raw_bytes import byte_view
 REWARM_STEPS = 20
 """Steps of the warm-up after a fresh start."""
 FIRST_S, EVERY_S = 10.0, 60.0
-"""Time until the first copy, and between later ones. Pauses double in between."""
+"""Time until the first copy, and between later ones. The interval doubles from one to the other."""
 WRITTEN_PER_S = 32 << 20
-"""Average limit in bytes, to spare the disk: a large state is written less often."""
+"""Average limit in bytes per second, to spare the disk: a large state is written less often."""
 LEFT_FREE_BYTES = 256 << 20
 """Leave this much space on the disk, perhaps for the syncer's log."""
 DTYPES = {
@@ -71,7 +71,7 @@ class Restored:
 
 @dataclass(frozen=True, slots=True)
 class _State:
-    """The state of one optimizer: for each parameter, and numbers in its groups that it changes."""
+    """One optimizer's state: per parameter, plus the numbers that it changes in its groups."""
 
     numbers: list[dict[str, float]]
     parameters: dict[int, dict[str, Any]] = field(default_factory=dict)
@@ -89,7 +89,8 @@ def restore(
 ) -> Restored:
     """Give the optimizers the best available state.
 
-    `agreed` exchanges texts between the processes of a learner, so that all start in the same way.
+    `agreed` exchanges strings between the processes of a learner, so that they all start in the
+    same way.
     """
     states = [state for each in optimizers for state in each.state.values()]
     has_state = any(not isinstance(s, dict) or float(s.get("step", 1)) > 0 for s in states)
@@ -163,7 +164,7 @@ class Checkpoint:
         self._thread = threading.Thread(target=self._run, name="atoll-checkpoint", daemon=True)
 
     def start(self, tell: Callable[[ev.Trouble], None] = lambda _: None) -> None:
-        """Start to write it regularly. `tell` gets problems with the disk."""
+        """Start writing the file periodically. Disk problems are reported to `tell`."""
         self._tell = tell
         self._thread.start()
 
@@ -255,7 +256,7 @@ class Checkpoint:
         text += b" " * (-len(text) % 8)
         file.write(struct.pack("<Q", len(text)) + text)
         device = next((each.device for each in state.values() if each.is_cuda), None)
-        # In a stream of its own, so that the training doesn't wait for the copies.
+        # Use a separate stream, so that training doesn't wait for the copies.
         stream = None if device is None else torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         with torch.cuda.stream(stream):
             for tensor in state.values():
@@ -271,7 +272,7 @@ class Checkpoint:
         for number, optimizer in enumerate(self._optimizers):
             try:
                 kept = optimizer.state_dict()["state"]
-            except LookupError as error:  # a library's own kind of optimizer
+            except LookupError as error:  # a library's custom optimizer
                 kind = type(optimizer).__name__
                 raise _Unfit(f"{kind}.state_dict() isn't in torch's format: {error}") from error
             for index, state in kept.items():

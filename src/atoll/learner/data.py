@@ -1,4 +1,4 @@
-"""The data that a loop gets from its learner, as batches or streams, and how far it is in them.
+"""The data that a loop gets from its learner, as batches or streams, and its position in them.
 
 Positions are reported once the tokens of their step are known. Reading only waits for the first
 lease, and not for long. `draw_own_order` is for loops with their own loader.
@@ -59,7 +59,7 @@ class Data:
             self._loop.mailbox.inbox.put(self._taken.popleft()[1])
 
     def ask(self) -> None:
-        """Ask for more data if there is room, and all positions were reported."""
+        """Ask for more data if there is room and all positions have been reported."""
         assert self.reader is not None, "only called if the loop's data comes from here"
         if self.reader.wants and not self._taken:
             self.reader.ask()
@@ -70,7 +70,7 @@ def draw_own_order(loader: DataLoader[Any], seed: int) -> None:
 
     Most samplers use torch's global random numbers, which `join` has seeded. But those of
     accelerate and TRL, and those that split data between processes, have their own seed or
-    generator, which the script sets alike everywhere. Samplers may also wrap each other.
+    generator, which the script sets identically everywhere. Samplers may also wrap each other.
     """
     if isinstance(loader.dataset, IterableDataset):
         log.warning(
@@ -86,7 +86,7 @@ def draw_own_order(loader: DataLoader[Any], seed: int) -> None:
             continue
         for name in ("initial_seed", "seed"):
             if isinstance(getattr(sampler, name, ""), int | None):
-                setattr(sampler, name, seed % 2**32)  # the limit of NumPy
+                setattr(sampler, name, seed % 2**32)  # NumPy's limit
                 is_own = True
         if isinstance(generator := getattr(sampler, "generator", ""), torch.Generator | None):
             is_own = True

@@ -1,8 +1,8 @@
 """Reads numbers from a GPU without waiting for it.
 
 `step()` gets the tokens and the loss of a step that may not have run on the GPU yet. Reading such a
-tensor would wait for that. So it is copied to pinned memory, and read at a later step. At the end,
-`wait_and_take` waits for all values, so that none is lost.
+tensor would block until the step has run, so it is copied to pinned memory, and read at a later
+step. At the end, `wait_and_take` waits for all values, so that none is lost.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class DeviceScalars:
         return len(self._pending)
 
     def give(self, group: Mapping[str, Scalar]) -> None:
-        """Add a group, and start to copy it from the device."""
+        """Add a group, and start copying it from the device."""
         ready: Event | None = None
         taken: dict[str, Scalar] = {}
         for name, value in group.items():

@@ -23,7 +23,7 @@ class LearnerOverError(LinkError):
 
 
 class JoinError(LinkError):
-    """This process can't join the run. The message has the address and the reason."""
+    """This process can't join the run. The message gives the address and the reason."""
 
 
 def shortly(function: Callable[P, T]) -> Callable[P, T]:
@@ -55,7 +55,7 @@ class OptimizerError(JoinError):
 
 
 class DataError(LinkError, ValueError):
-    """The data can't be used like this. The message has the fix."""
+    """The data can't be used like this. The message says how to fix it."""
 
 
 class TrainingOver(SystemExit, KeyboardInterrupt):

@@ -1,7 +1,7 @@
 """Follows a run without taking part: downloads the merged model, for evaluation and export.
 
 It uses an observer's pass, so it can't change anything. `poll` blocks until it has the newest
-versions, or its time is over. Every version is checked against its digest.
+versions, or times out. Every version is checked against its digest.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Follower(AbstractContextManager["Follower"]):
 
     @abstractmethod
     def _fetch(self) -> None:
-        """Update `_held`, without repeating what fails."""
+        """Update `_held`, without retrying on failure."""
 
     @abstractmethod
     def close(self) -> None:
@@ -133,7 +133,7 @@ class _OfLog(Follower):
 
 
 def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Follower:
-    """A follower for the run in this invite. Raises LinkError with address and reason."""
+    """A follower for the run in this invite. Raises LinkError with the address and reason."""
     if invite.store:
         try:
             return _OfLog(invite.store)

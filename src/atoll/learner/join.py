@@ -1,4 +1,4 @@
-"""`join`: makes a learner, and gives its model the run's current parameters.
+"""`join`: creates a learner, and gives its model the run's current parameters.
 
 This may wait for the syncer, and logs why. If a learner has several processes, all of them call
 `join`, and the first talks to the syncer. If one of them fails, all raise the same error within
@@ -79,11 +79,13 @@ class IslandOptions:
     """How long the learner may take to send its last work when it leaves."""
     leave_on: tuple[signal.Signals, ...] = ()
     """Signals, such as SIGTERM, after which `step()` returns False. The learner then has `leave_s`
-    to send its last work. A second signal ends the process at once."""
+    to send its last work. A second signal ends the process immediately.
+    """
     checkpoint: Path | None = None
-    """A local file for the optimizer's state, for the next start of this learner. With several
+    """A local file for the optimizer's state, read when this learner next starts. With several
     processes, each adds its number to the name. None: the Trainer callbacks save it in the
-    Trainer's folder, and other loops don't save it."""
+    Trainer's folder, and other loops don't save it.
+    """
     max_alone_s: float = 0.0
     """After this long without the syncer, `step()` returns False. 0: keep training."""
     same_data: ProcessGroup | None = None
@@ -180,7 +182,7 @@ def join(
             log.info(text, name, run.name, run.endpoint, restored)
             if checkpoint is not None:
                 log.info("%s: the optimizer's state is saved in %s", name, checkpoint.path)
-            same = (  # but for the precision of the dtypes
+            same = (  # up to the precision of the dtypes
                 torch.allclose(access.tensors[key], norm, rtol=0.01)
                 for key, norm in own_norms.items()
             )
@@ -241,7 +243,7 @@ class _Ours:
         return tensors_of(self.model)
 
     def layout(self, terms: RunTerms, embeddings: Sequence[str]) -> Layout:
-        """The layout of the whole model, even if only a part of it is in this process."""
+        """The layout of the whole model, even if only part of it is in this process."""
         if self.params is not None:
             tables = [name for name in embeddings if name in self.params]
             return Layout.from_tensors(self.params, terms.protocol.P, terms.strategy, tables)
@@ -386,7 +388,7 @@ def _telling_why(endpoint: Endpoint) -> Iterator[None]:
 def _cannot_join(
     run: str, endpoint: Endpoint | None, why: str | Exception, may_pass: bool = False
 ) -> JoinError:
-    """The error, with the run, the address and, if we know it, the fix."""
+    """The error to raise. It names the run, the address and the fix, if known."""
     at = "" if endpoint is None or str(endpoint) in str(why) else f" at {endpoint}"
     may_pass = may_pass or getattr(why, "may_pass", False)
     if isinstance(why, LinkBrokenError):
@@ -445,17 +447,17 @@ def _replace_earlier(its_own: set[object]) -> None:
     """Close an earlier learner of this process with the same name or the same model.
 
     That happens when a notebook's cell is run again. Two learners would overwrite each other's
-    parameters, or throw each other out of the run.
+    parameters, or kick each other out of the run.
     """
     for earlier, theirs in list(_joined.items()):
         if not earlier.is_closed and not its_own.isdisjoint(theirs):
             log.info("%s is rejoining in this process: closing the earlier learner", earlier.name)
-            with suppress(LinkError):  # it is over in any case
+            with suppress(LinkError):  # it is closed either way
                 earlier.close(why="this process is rejoining")
 
 
 def _part(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> DataGroup:
-    """Which part of the data this process trains on. Of those with the same data, one counts it."""
+    """Which part of the data this process trains on. Only one process per part counts it."""
     peers = (
         [ranks.rank] if same_data is None else torch.distributed.get_process_group_ranks(same_data)
     )
@@ -466,8 +468,8 @@ def _part(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> DataGroup:
 def _seed_the_process(who: Membership, incarnation: int) -> None:
     """Reseed torch, Python and NumPy, differently for each life.
 
-    Scripts usually have the same seed at every site. So all learners would draw the same batches,
-    and a restarted one would repeat its own.
+    Scripts usually have the same seed at every site. Without this, all learners would draw the same
+    batches, and a restarted one would repeat its own.
     """
     seed = who.seed(f"{torch.initial_seed()}/{who.name}/{incarnation}")
     torch.manual_seed(seed)

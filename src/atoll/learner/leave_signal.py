@@ -1,8 +1,8 @@
-"""Lets a learner leave in time after a signal, such as SIGTERM before a spot machine is taken away.
+"""Lets a learner leave in time after a signal, such as SIGTERM before a spot machine is reclaimed.
 
 The handler only notes the time. From then on `step()` returns False, and `close` sends the last
-work in the remaining time. A second signal ends the process at once. Only for loops that ask for it
-(`leave_on`).
+work in the remaining time. A second signal ends the process immediately. Loops have to opt in with
+`leave_on`.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from types import FrameType
 from atoll.learner.errors import JoinError
 
 RESERVE_S = 5.0
-"""This much of the time, and at most half of it, is kept for the end of the process: with torch,
-Python takes a while to exit."""
+"""Time reserved for the process to exit, up to half of the total: with torch loaded, Python is slow
+to shut down.
+"""
 
 
 def refuse_elsewhere(signals: Sequence[signal.Signals]) -> None:
-    """Raise early if this isn't the main thread, because only that can handle signals."""
+    """Raise early if this isn't the main thread, the only one that can handle signals."""
     if signals and threading.current_thread() is not threading.main_thread():
         raise JoinError("leave_on only works in the main thread: join there, or leave it empty")
 
@@ -34,7 +35,7 @@ class LeaveSignal:
         self.is_given = False
         """The learner has to leave."""
         self.name = ""
-        """The signal that said so."""
+        """The name of the signal that was received."""
         self._given_s = 0.0
         self._before: dict[signal.Signals, object] = {}
 

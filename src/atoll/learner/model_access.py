@@ -2,7 +2,7 @@
 
 While the loop trains, only `carry_out` reads or writes the model. The training thread calls it
 between two steps. It never waits for a device or the driver: if the values of an install aren't on
-the device yet, it stays for the next boundary.
+the device yet, the install is left for the next boundary.
 
 **A copy** goes to its own buffer (`Staging`). On a CUDA device it is first made there, on the
 current stream. A side stream then moves it to pinned memory, so the training thread waits for
@@ -17,10 +17,10 @@ neither.
 would count as work. If nothing was trained since a merged cut, "keep" gives exactly `published`.
 
 **Buffers**, such as BatchNorm statistics, are measurements, not work that adds up. So an install
-always sets them to the published value, and a cut has the values themselves, not a difference:
-differences to different versions could make a variance negative. If a boundary installs a fragment
-and then copies it, the cut gets the buffers from before the install. After it they have nothing of
-this learner in them.
+always sets them to the published value, and a cut contains the values themselves, not a difference:
+differences from different versions could make a variance negative. If a boundary installs a
+fragment and then copies it, the cut gets the buffers from before the install. After the install,
+they no longer reflect this learner's training.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class DriversModel(ABC):
 
     @torch.no_grad()
     def to_hand_in(self, fragment: int, copied: Tensor, base: Tensor) -> Tensor:
-        """Turn a copy into what a cut sends: the difference to `base`, and the values of buffers.
+        """Turn a copy into what a cut sends: the difference from `base`, and the values of buffers.
 
         If a buffer didn't change, the published value is sent, because a bf16 model has only a
         rounded one.
@@ -171,7 +171,7 @@ class ModelAccess(DriversModel):
         self.held: dict[int, Published] = {}
         """The installed version of each fragment. For the training thread."""
         self.refresh: Callable[[Sequence[str]], None] | None = None
-        """If the tensors are copies of what is trained: brings these up to date."""
+        """If the tensors are only copies of the trained ones, this updates the named copies."""
         self.after_write: Callable[[], None] = lambda: None
 
     def prepare(self) -> None:
@@ -215,7 +215,7 @@ class ModelAccess(DriversModel):
 
     @torch.no_grad()
     def _install(self, job: InstallJob) -> Tensor | None:
-        """Install a version. Returns the buffers' values from before, if there are any."""
+        """Install a version. Returns the buffers' previous values, if there are any."""
         received, pieces = job.received, rows_of(self.layout, job.fragment, self.tensors)
         buffers = [rows.flatten().float() for piece, rows in pieces if piece.is_buffer]
         measured = torch.cat(buffers) if buffers else None
@@ -278,7 +278,7 @@ class ModelAccess(DriversModel):
         return there, ready
 
     def snapshot(self, fragment: int) -> Tensor:
-        """The current values of a fragment, in host memory. Not while the model trains."""
+        """A fragment's current values in host memory. Don't call it while the model trains."""
         return gather(self.layout, fragment, self.tensors).cpu()
 
 
@@ -334,7 +334,7 @@ class Staging:
             self._done.record(side)
 
     def values(self) -> Tensor:
-        """The copy in host memory. Waits for the device, so not for the training thread."""
+        """The copy in host memory. Waits for the device, so keep it off the training thread."""
         if self._done is not None:
             self._done.synchronize()
         return self.host[: self._numel]

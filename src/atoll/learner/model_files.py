@@ -36,7 +36,7 @@ def files_of(
             inside.peft_config[adapter].save_pretrained(made)  # type: ignore[index,union-attr]
             stored = get_peft_model_state_dict(inside, stored, adapter, save_embedding_layers=False)
             inside = inside.get_base_model()  # type: ignore[operator]
-        if _has_config(inside):  # for an adapter too: its base's config has the number of labels
+        if _has_config(inside):  # for an adapter too: the base config has the number of labels
             config: Any = inside.config
             config.architectures = [type(inside).__name__.removeprefix("FSDP")]
             config.save_pretrained(made)

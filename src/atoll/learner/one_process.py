@@ -58,16 +58,17 @@ class OneProcess:
         mailbox.inbox.put(Crossed(report, done))
 
     def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
-        """Wait until this is true, the run is over, or the time is."""
+        """Wait until `is_there()` is true, the run is over, or the time runs out."""
         until_s = time.monotonic() + limit_s
         while not is_there() and self.mailbox.over is None and time.monotonic() < until_s:
             self.mailbox.wake.wait(NAP_S)
             self.mailbox.wake.clear()
 
     def joined(self, limit_s: float) -> str:
-        """Install versions until every fragment is there. Returns why that failed, if it did.
+        """Install versions until every fragment is present. Returns the reason on failure.
 
-        `limit_s` is how long it may go without progress: a large model takes long on a slow link.
+        `limit_s` is how long it may go without progress: a large model takes a long time on a slow
+        link.
         """
         mailbox = self.mailbox
         while not (mailbox.joined or mailbox.over or mailbox.cause):

@@ -21,10 +21,11 @@ from atoll.learner.errors import OptimizerError
 from atoll.tensors.describe import local_part
 
 LOOK_AFTER = (1, 32)
-"""Steps. Most state exists after the first one, that of a Lookahead after about five."""
+"""Step numbers. Most state exists after the first step, Lookahead's after about five."""
 NEAR = 0.5
-"""Distance relative to the norm of the parameters. Copies stay below 0.3 for a long time, moments
-are at 0.9 and more."""
+"""Distance relative to the norm of the parameters. Copies stay below 0.3 for a long time; moments
+are at 0.9 or above.
+"""
 HARMLESS = ("ax", "p0", "momentum_buffer", "exp_avg")
 """Copies that ASGD and Prodigy never write back, and averages of gradients. Those are close to the
 parameters if weight decay is large, or if the loss is the parameters' square."""
@@ -66,8 +67,8 @@ def places_of(tensors: Iterable[Tensor]) -> set[int]:
 def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:
     """Raise if torch's own optimizer would ruin fp16 parameters in its first steps.
 
-    It computes in fp16, where the squares of most gradients are 0, and an `eps` of 1e-8 is, too. So
-    it divides by 0. Optimizers of other libraries mostly compute in fp32.
+    It computes in fp16, where the squares of most gradients round to 0, as does an `eps` of 1e-8,
+    so it divides by 0. Optimizers from other libraries mostly compute in fp32.
     """
     smallest = torch.finfo(torch.float16).smallest_normal
     for optimizer in optimizers:

@@ -1,8 +1,8 @@
 """How the processes of one learner exchange what all of them have to know.
 
-Atoll has its own process groups, with gloo and host memory. It never uses those of the training, so
-it never waits for a device. At each boundary, every process sends one row of figures. The rows are
-gathered during the next step, and read after it.
+Atoll has its own process groups, with gloo and host memory. It never uses the training loop's
+groups, so it never waits for a device. At each boundary, every process sends one row of figures.
+The rows are gathered during the next step, and read after it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ EVERY_PROCESS = (
     "and end its loop after the same step"
 )
 OWN_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
-"""Without it, restarted processes may get the addresses of former ones (PyTorch issue 135712)."""
+"""Without it, restarted processes may get their predecessors' addresses (PyTorch issue 135712)."""
 TEXT_BYTES = 400
 log = logging.getLogger("atoll.learner")
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class Row(NamedTuple):
     """Steps of its optimizer."""
     tokens: int = 0
     leaves_within_s: float = math.inf
-    """Finite if it was told to leave, or its loop has ended."""
+    """Finite if it has been told to leave, or its loop has ended."""
     is_closing: bool = False
     enough: bool = False
     """No more boundaries without steps are needed."""
@@ -66,7 +66,7 @@ class Row(NamedTuple):
     settled: int = 0
     in_steps: bool = False
     end: int = 0
-    """How the learner has ended; 0 while it hasn't."""
+    """How the learner ended; 0 while it is running."""
     text: str = ""
 
     def pack(self, into: memoryview) -> None:
@@ -88,7 +88,7 @@ class Alone:
         return [plain]
 
     def agreed(self, work: Callable[[], T]) -> T:
-        """Do this. Raises JoinError if it fails."""
+        """Run the function. Raises JoinError if it fails."""
         try:
             return work()
         except ValueError as error:
@@ -129,7 +129,7 @@ class Ranks:
     # ------------------------------------------------------------ at boundaries
 
     def tell(self, row: Row) -> None:
-        """Start to gather the rows of all processes, without waiting."""
+        """Start gathering the rows of all processes, without waiting."""
         self._turn += 1
         row.pack(self._views[0])
         # `dist.all_gather` would take twice as long.
@@ -156,18 +156,18 @@ class Ranks:
                         raise
                 if limit_s < self.patience_s:
                     self._store.set(f"{self._turn}/{self.rank}", "")
-                    time.sleep(1.0)  # until the others have said that they wait, too
+                    time.sleep(1.0)  # let the others report that they are waiting too
                     log.warning("%s", self._is_missing())
             else:
                 return
         raise LinkError(f"{self._is_missing()}; gave up after {self.patience_s:g} s")
 
     def take_from_first(self, tensor: Tensor) -> None:
-        """Fill it with the first process's values. Waits for the others."""
+        """Fill the tensor with the first process's values. Waits for the others."""
         self._wait(dist.broadcast(tensor, 0, group=self.steps, async_op=True))
 
     def _is_missing(self) -> str:
-        """Which processes are late. Those that are waiting have written so to the store."""
+        """Which processes are late. Those that are waiting have recorded that in the store."""
         try:
             there = [self._store.check([f"{self._turn}/{rank}"]) for rank in range(self.size)]
             missing = ", ".join(str(rank) for rank, is_here in enumerate(there) if not is_here)
@@ -194,7 +194,7 @@ class Ranks:
         ]
 
     def agreed(self, work: Callable[[], T]) -> T:
-        """Do this in every process. If one fails, all raise its error."""
+        """Run the function in every process. If one fails, all raise its error."""
         mine = ""
         try:
             done = work()
@@ -221,7 +221,7 @@ class Ranks:
         self.send(body, to, group)
 
     def receive_plain(self, kind: Any, source: int, group: dist.ProcessGroup) -> Any:
-        """Receive such a value, with this type."""
+        """Receive a value of this type from `send_plain`."""
         size = self.receive(torch.empty(1, dtype=torch.int64), source, group)
         body = self.receive(torch.empty(int(size), dtype=torch.uint8), source, group)
         return msgspec.json.decode(bytes(byte_view(body)), type=kind)
@@ -242,7 +242,7 @@ class Ranks:
 
 @contextmanager
 def _saying_who_is_gone() -> Iterator[None]:
-    """Replace gloo's error for a lost connection, which is about its own source files."""
+    """Replace gloo's error for a lost connection, which only names its own source files."""
     try:
         yield
     except RuntimeError as error:
@@ -251,7 +251,7 @@ def _saying_who_is_gone() -> Iterator[None]:
 
 
 class _say_if_slow:  # noqa: N801  # reads as a clause of `with`
-    """Log a sentence if the block takes long."""
+    """Log a message if the block takes a long time."""
 
     def __init__(self, sentence: Callable[[], str]):
         self._timer = threading.Timer(WARN_S, lambda: log.warning("%s", sentence()))

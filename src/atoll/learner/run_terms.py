@@ -1,7 +1,7 @@
 """Before joining: gets the run's settings from the syncer, and sends or compares the layout.
 
 These requests block the thread that called `join`, until its deadline. Temporary errors are retried
-with growing pauses, all others are raised at once. Unknown settings are refused.
+with backoff; all others are raised immediately. Unknown settings are refused.
 """
 
 from __future__ import annotations
@@ -77,9 +77,9 @@ class FirstContact:
             raise LinkError(f"can't read the run's layout: {error}") from error
 
     def agree(self, mine: Layout) -> Layout:
-        """Send the layout if the run has none, or check that it fits. Returns the run's.
+        """Send the layout if the run has none, or check that it matches. Returns the run's.
 
-        It is sent even if it doesn't fit, so that the syncer can tell its operator.
+        It is sent even if it doesn't match, so that the syncer can tell its operator.
         """
         theirs = self.layout()
         if theirs is None or theirs.fingerprint() != mine.beside(theirs).fingerprint():
@@ -101,7 +101,7 @@ class FirstContact:
     def bring_model_files(self, files: ModelFiles) -> None:
         """Send the model's files, for its export. The syncer keeps the first ones.
 
-        They are sent even if they don't fit the run, for the same reason as the layout.
+        They are sent even if they don't match the run, for the same reason as the layout.
         """
         if files.texts:
             self._ask("PUT", MODEL_FILES, msgspec.json.encode(files))
@@ -114,7 +114,7 @@ class FirstContact:
             raise LinkError(f"can't read the model's files: {error.sentence}") from error
 
     def _ask(self, method: str, what: str, body: bytes = b"") -> bytes:
-        """Send a request, if necessary again and again, and return the answer's body."""
+        """Send a request, retrying if necessary, and return the response body."""
         headers = {"Content-Type": "application/json"} if body else {}
         request = Request(method, self.endpoint.path(what), body, headers)
         pause_s, said = FIRST_PAUSE_S, ""
@@ -152,7 +152,7 @@ class DataTerms:
 
 @dataclass(frozen=True, slots=True)
 class Codecs:
-    """How changes are encoded on their way up, and versions on their way down."""
+    """How uploaded changes and downloaded versions are encoded."""
 
     uplink: Codec = "bf16"
     downlink: Codec = "bf16"
@@ -178,7 +178,7 @@ def terms_from(plain: Any) -> RunTerms:
     """Read the syncer's settings. Raises LinkError if one of them is unknown."""
     try:
         terms = msgspec.convert(plain, RunTerms)
-        from_mapping(plain["protocol"])  # refuses what is unknown here
+        from_mapping(plain["protocol"])  # refuses unknown settings
     except (msgspec.ValidationError, SettingsError) as error:
         raise LinkError(
             f"can't use the syncer's settings ({error}): install the same version of Atoll on both "

@@ -1,6 +1,6 @@
 """Learning rates that follow the progress of the run, not the steps of this process.
 
-So a restarted learner continues where the run is.
+This way a restarted learner picks up the schedule at the run's current point.
 """
 
 from __future__ import annotations

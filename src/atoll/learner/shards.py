@@ -1,4 +1,4 @@
-"""Shared data streams: which one this learner reads, and how far it is.
+"""Shared data streams: which one this learner reads, and how far it has read.
 
 Only the stream understands a position. It is the JSON of its `state_dict()`, or any text that the
 loop passes to `acknowledge`. It is reported with the step that used the data, so after a crash data
@@ -110,7 +110,7 @@ class Shard:
 
     @property
     def is_empty(self) -> bool:
-        """The stream has ended without any items, for this learner and those before."""
+        """The stream has ended without any items, for this learner and earlier ones."""
         return self.finished and not (self._is_used or self.position)
 
 
@@ -132,7 +132,7 @@ class Shards:
     """Reads one stream after another. Each step calls `acknowledge`."""
 
     wants = False
-    """It asks for the next stream when the last one ends, not in advance as `Batches`."""
+    """Unlike `Batches`, this doesn't ask in advance, but only when the current stream ends."""
 
     def __init__(self, loop: Loop):
         self._loop = loop
@@ -152,7 +152,7 @@ class Shards:
         return self
 
     def read(self) -> Iterator[Shard]:
-        """Streams, until the run is over. If the loop leaves one early, it comes again."""
+        """Yield streams until the run is over. One that the loop leaves early is yielded again."""
         if self._reading:
             raise DataError("another loop already reads this learner's shards: end it first")
         self._reading = True
@@ -218,7 +218,7 @@ class Shards:
         return shard.incarnation != self._loop.mailbox.incarnation
 
     def _is_over(self, shard: Shard) -> bool:
-        """It has ended, belongs to an earlier life, or is a repetition and there is a new one."""
+        """Whether it has ended, is from an earlier life, or is a repeat and a new one is here."""
         return shard.finished or self._is_void(shard) or (shard.is_repeat and self._has_lease())
 
     def _has_lease(self) -> bool:

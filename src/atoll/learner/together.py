@@ -1,9 +1,9 @@
 """A learner with several processes: all do the same things between the same two steps.
 
-At each boundary, every process sends which jobs it could do by now (`Row`), and reads the rows of
+At each boundary, every process reports which jobs it could do by now (`Row`), and reads the rows of
 the last boundary. If all processes had a job then, they all do it now. So no process waits longer
 than the training's own collectives take. Progress, leases, and whether to stop come from the same
-rows, so they are equal everywhere.
+rows, so they are the same everywhere.
 
 Jobs and tensors travel in background threads (`Courier`), which never touch the model:
 
@@ -55,7 +55,7 @@ from atoll.tensors.shares import Boxes, givers, local_layout, put_share, share_o
 LEAST_PATIENCE_S = 5.0
 """Shortest wait for the last process to leave its loop."""
 PAUSE_S = 0.01
-"""Between boundaries without steps."""
+"""The pause between boundaries when no steps are being taken."""
 GOES_ON, IS_OVER, HAS_FAILED, HAS_DIED = range(4)
 JOBS_AHEAD = 4
 """How many jobs may be ready at a time. Their tensors take memory."""
@@ -86,7 +86,7 @@ class Together:
     ):
         self.ranks, self.driver = ranks, driver
         self.mailbox = Mailbox()
-        """Its contents are equal in all processes."""
+        """Its contents are the same in all processes."""
         self.tokens = 0
         """Trained by all processes, as of the last boundary."""
         self.leaves_within_s = math.inf
@@ -119,7 +119,7 @@ class Together:
     # ------------------------------------------------------------ in the training thread
 
     def all_tokens(self, own: int) -> int:
-        """As `OneProcess`. The rows have this process's tokens too."""
+        """See `OneProcess`. The rows include this process's tokens too."""
         return self.tokens
 
     def must_leave(self, was_told: bool) -> bool:
@@ -151,7 +151,7 @@ class Together:
     def cross_until(
         self, report: StepReport, is_enough: Callable[[], bool], *, is_closing: bool
     ) -> None:
-        """Cross boundaries without steps, until the first process says that it is enough."""
+        """Cross boundaries without steps, until the first process says to stop."""
         while True:
             enough = self.driver is not None and is_enough()
             self.cross(report, is_closing=is_closing, enough=enough)
@@ -160,7 +160,7 @@ class Together:
             time.sleep(PAUSE_S)
 
     def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
-        """Cross boundaries without steps until this is true, for all at the same one."""
+        """Cross boundaries without steps until the condition holds. All processes stop together."""
         self.cross(report)
         until_s = self.now_s + limit_s
         while not is_there() and self.now_s < until_s and self.mailbox.over is None:
@@ -168,7 +168,7 @@ class Together:
             self.cross(report)
 
     def joined(self, limit_s: float) -> str:
-        """As `OneProcess`."""
+        """See `OneProcess`."""
 
         def is_enough() -> bool:
             assert self.driver is not None, "only the first process calls this"
@@ -220,7 +220,7 @@ class Together:
         return found
 
     def stop(self, limit_s: float, is_in_order: bool) -> None:
-        """As `OneProcess`."""
+        """See `OneProcess`."""
         if self.driver is not None:
             self.driver.join(limit_s)
         self.courier.stop(limit_s if is_in_order else 0.1)
@@ -338,7 +338,7 @@ class GatheredCut(Staging):
         self._is_there.set()
 
     def values(self) -> Tensor:
-        """The fragment. Waits for the other processes, so not for the training thread."""
+        """The fragment. Waits for the other processes, so keep it off the training thread."""
         self._is_there.wait()
         if self.why_not:
             raise LinkError(self.why_not)
@@ -452,8 +452,8 @@ class Courier:
     def _safely(self, work: Callable[[], None]) -> None:
         try:
             work()
-        except Exception as error:  # the edge of the thread: the training thread raises it
-            is_at_work = torch.distributed.is_initialized()  # a script may close it at its end
+        except Exception as error:  # top of the thread: the training thread re-raises it
+            is_at_work = torch.distributed.is_initialized()  # a script may close it on exit
             if not self._stopped and is_at_work:
                 trace = None if isinstance(error, LinkError) else error
                 log.error("the processes of this learner lost contact: %s", error, exc_info=trace)
@@ -490,7 +490,7 @@ class Courier:
             while mailbox.jobs:
                 if not mailbox.jobs[0].withdrawn:
                     self._hand_out(mailbox.jobs[0])
-                mailbox.jobs.popleft()  # only now, because an empty queue means that all is done
+                mailbox.jobs.popleft()  # only now, because an empty queue means all jobs are done
         for rank in range(1, self._ranks.size):
             self._ranks.send_plain(None, rank, self._ranks.shares)
 

@@ -118,7 +118,7 @@ class Transfers:
 
     @torch.no_grad()
     def encoded(self, kept: KeptCut) -> Tensor:
-        """The bytes of a cut, encoded only once. Call it with the lock."""
+        """The bytes of a cut, encoded only once. Call it with the lock held."""
         if kept.payload is None:
             assert kept.staging is not None, "a cut that is not encoded has its copy"
             copied, base = kept.staging.values(), kept.base.values
@@ -132,7 +132,7 @@ class Transfers:
         return kept.payload
 
     def forget(self, kept: KeptCut) -> None:
-        """Free a cut's memory. If it is being sent, that stops at the next part."""
+        """Free a cut's memory. If it is being sent, the upload stops at the next part."""
         kept.wanted = False
         if kept.lock.acquire(blocking=False):  # otherwise it is being encoded, which frees it
             if kept.staging is not None:
@@ -157,7 +157,7 @@ class Transfers:
     ) -> FetchedVersion | ev.FetchFailed:
         fragment, version = order.fragment, order.version
         if version == 0 and base is None and not order.full:
-            # Sites that start from the same pretrained model have the first weights already.
+            # Sites that start from the same pretrained model already have the initial weights.
             values = self.model.snapshot(fragment)
             if digest_of(values) == order.digest:
                 return FetchedVersion(fragment, Published(0, values, order.digest))

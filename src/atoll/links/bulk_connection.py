@@ -35,10 +35,11 @@ from atoll.wire.protocol import LAYOUT_BYTES
 
 SLICE_BYTES = 1 << 20
 SEND_BYTES = 1 << 16
-"""The most to give TLS at once. It has to send all of that before the socket's time-out."""
+"""The most to give TLS at once. It has to send all of that before the socket's timeout."""
 UNSENT_BYTES = 1 << 17
-"""The most that may wait in the kernel to be sent. The time-out for the answer starts when the
-kernel has taken the last byte. With a larger queue, it could end before a slow link has sent it."""
+"""The most that may wait in the kernel to be sent. The timeout for the answer starts when the
+kernel has taken the last byte. With a larger queue, it could expire before a slow link has sent it.
+"""
 UPLINK_S = 30.0
 """After uploading for this long, older measurements of the uplink count half."""
 _BROKEN = (OSError, http.client.HTTPException)
@@ -80,8 +81,8 @@ class BulkConnection:
     def ask(self, request: Request, into: memoryview | None = None) -> Answer:
         """Send a request and read its answer.
 
-        The syncer may have closed an older connection in the meantime. So if that fails, try once
-        more on a new one.
+        The syncer may have closed an older connection in the meantime, so if the request fails, try
+        once more on a new one.
         """
         if self._place != self.endpoint.where.place:
             self.close()
@@ -212,7 +213,7 @@ def ask_for_bbr(sock: socket.socket) -> None:
 
 
 def _send_all(sock: socket.socket, part: memoryview) -> None:
-    """Like `sendall`, but the time-out starts again whenever some bytes were sent."""
+    """Like `sendall`, but the timeout restarts whenever some bytes are sent."""
     most = SEND_BYTES if isinstance(sock, ssl.SSLSocket) else part.nbytes
     sent = 0
     while sent < part.nbytes:
@@ -254,7 +255,7 @@ BURST_S = 0.05
 
 
 class RateLimit:
-    """Limits how fast all threads together send. `max_mbit_s` = 0: no limit."""
+    """Limits the combined send rate of all threads. `max_mbit_s` = 0: no limit."""
 
     def __init__(self, max_mbit_s: float = 0.0):
         self.bytes_per_s = max_mbit_s * 1e6 / 8

@@ -33,7 +33,7 @@ from atoll.wire.protocol import CONTROL, SYNCER_FRAME_BYTES
 FIRST_PAUSE_S = 0.2
 LONGEST_PAUSE_S = 5.0
 HOP_S = 0.02
-"""Pause before the next one of several addresses."""
+"""Pause before trying the next address."""
 PING_S = 10.0
 """If a ping isn't answered for this long, the connection is closed. With several addresses it is
 divided by their number, because another syncer may have taken over at the next one."""
@@ -131,9 +131,8 @@ class ControlLink:
         keep_from_children(connection.socket)
         ask_for_bbr(connection.socket)
         # On Linux, the kernel closes a connection if the syncer doesn't acknowledge any data. Pings
-        # don't notice every dead link: one that waits behind unsent data never starts its time-out.
-        # And the kernel would try again after longer and longer pauses, even when the link has long
-        # been back.
+        # don't notice every dead link: one that waits behind unsent data never starts its timeout.
+        # And the kernel would keep backing off between retries, long after the link is back.
         if option := getattr(socket, "TCP_USER_TIMEOUT", None):
             connection.socket.setsockopt(socket.IPPROTO_TCP, option, int(1500 * PING_S))
         self._connection = connection

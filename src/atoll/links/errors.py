@@ -53,4 +53,4 @@ class RefusedError(LinkError):
 
 
 class GivenUpError(LinkError):
-    """The transfer was cancelled, because its result isn't needed any more."""
+    """The transfer was cancelled, because its result is no longer needed."""

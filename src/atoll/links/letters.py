@@ -1,4 +1,4 @@
-"""Letters: the messages of learners and the syncer if they share only a store, such as a bucket.
+"""Letters: messages between learners and the syncer when they share only a store, such as a bucket.
 
     in/site-a/5f3c91/00000017      from site-a: its status and its requests
     in/site-a/5f3c91/parts/…       a contribution in parts, which a letter names

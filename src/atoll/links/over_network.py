@@ -55,7 +55,7 @@ Announced = tuple[int, str]
 
 
 class BadCopyError(LinkError):
-    """The download has the wrong size or digest, or isn't there any more. A full copy is needed."""
+    """The download has the wrong size or digest, or no longer exists. A full copy is needed."""
 
 
 class NetworkWay:
@@ -73,11 +73,11 @@ class NetworkWay:
         return ControlLink(self.endpoint, tell)
 
     def uploads(self, workers: TransferThreads, pace: RateLimit) -> Uploader:
-        """Makes the uploader. `pace` isn't needed, because `connect` has given it to `workers`."""
+        """Create the uploader. `pace` isn't needed, because `connect` has given it to `workers`."""
         return Uploader(workers)
 
     def downloads(self, workers: TransferThreads, codec: Codec) -> Downloader:
-        """Makes the downloader."""
+        """Create the downloader."""
         return Downloader(workers, codec)
 
     def close(self) -> None:
@@ -230,7 +230,7 @@ class Downloader:
         self, first: Answer, view: memoryview, whole: FragmentLayout, base: Published | None
     ) -> Update:
         """What the download consists of, according to the first answer. Raises BadCopyError if the
-        layout and the codec give another size.
+        layout and the codec give a different size.
         """
         headers = first.headers
         total = headers.get("content-range", "").rpartition("/")[2]

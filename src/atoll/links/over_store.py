@@ -64,11 +64,11 @@ class StoreWay:
         return self._talk
 
     def uploads(self, workers: TransferThreads, pace: RateLimit) -> StoreUploader:
-        """Makes the uploader."""
+        """Create the uploader."""
         return StoreUploader(workers, self._talk, pace)
 
     def downloads(self, workers: TransferThreads, codec: Codec) -> StoreDownloader:
-        """Makes the downloader."""
+        """Create the downloader."""
         return StoreDownloader(workers, self._talk, codec)
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
 """Detects when packets get lost on the way to the syncer. Works only on Linux.
 
-If a link loses large packets, or every second one, the learner only notices that no answers come.
+If a link loses large packets, or every other packet, the learner only notices that no answers come.
 That looks like a slow syncer. The kernel knows more, because it has to send packets again.
 """
 
@@ -18,9 +18,10 @@ from atoll.core.causes import LOSSY, UNSENT
 _INFO_BYTES = 160
 """The part of `struct tcp_info` (linux/tcp.h) that is read here."""
 UNHEARD_S = 20.0
-"""If packets are on their way, and none was acknowledged for this long, they don't arrive. If the
-whole link were down, the control connection would have noticed within 15 s. And after 30 s both
-ends give up the connection (`STALL_S`), so a longer time would never be seen."""
+"""If packets are in flight and none has been acknowledged for this long, they aren't getting
+through. If the whole link were down, the control connection would have noticed within 15 s. And
+after 30 s both ends give up on the connection (`STALL_S`), so a longer time would never be seen.
+"""
 MANY = 0.1
 """A link is lossy if more than this share of packets had to be sent again. On the internet, usually
 less than 1 % are."""
@@ -44,13 +45,15 @@ class Counted(NamedTuple):
 @dataclass(slots=True)
 class Packets:
     """Collects the figures of all bulk connections. Call `look` every few seconds while the control
-    connection works, and begin with new `Packets` after it was lost.
+    connection works, and begin with new `Packets` after it is lost.
     """
 
     _known: dict[socket.socket, Counted] = field(default_factory=dict)
     _waits_since_s: dict[socket.socket, float] = field(default_factory=dict)
-    """For each connection with packets on their way: since when every look found some. An idle
-    connection hears nothing either, so the time since the last acknowledgement isn't enough."""
+    """For each connection with packets in flight: the time since which every check has found some.
+    An idle connection hears nothing either, so the time since the last acknowledgement isn't
+    enough.
+    """
     _again: float = 0.0
     _sent: float = 0.0
 

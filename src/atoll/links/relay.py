@@ -52,11 +52,13 @@ SILENT_S = 30.0
 """A learner that hasn't written for this long has lost its connection."""
 GOODBYE_S = 2.0
 MOST_UNREAD = 1000
-"""The most replies to delete because of one letter. Without a limit, a letter with a false number
-could keep the relay busy forever."""
+"""The maximum number of replies to delete because of one letter. Without a limit, a letter with a
+false number could keep the relay busy forever.
+"""
 MOST_PROCESSES = 50
-"""The most processes with the same learner's name. Each needs a connection and threads here. The
-one that has been silent for longest makes room for the next."""
+"""The maximum number of processes with the same learner name. Each needs a connection and threads
+here. The one that has been silent for longest makes room for the next.
+"""
 SWEEP_S = 60.0
 RETRY_S = 1.0
 NUM_THREADS = 8
@@ -155,7 +157,7 @@ class Relay:
     def _sweep(self) -> None:
         """Disconnect silent processes, and delete files that belong to no known process.
 
-        Files are only deleted the second time, because a new process may just be writing its first
+        Files are only deleted the second time, because a new process may still be writing its first
         ones.
         """
         now_s = time.monotonic()
@@ -199,7 +201,7 @@ class _Caller:
         self._wrote_s = time.monotonic()
         self._asked: set[int] = set()
         self._requests = ThreadPoolExecutor(2, "atoll-relay")
-        """Its own threads, because the syncer may let a guest's requests wait."""
+        """Its own threads, because the syncer may make a guest's requests wait."""
         self._room = threading.Semaphore(MOST_ASKED)
         self._link = 0
         self._control: ControlLink | None = None
@@ -328,7 +330,8 @@ class _Caller:
         while True:
             self._number += 1
             name = self._place.reply(self._number)
-            # If the name is taken, it is an unread reply of the previous syncer: try the next one.
+            # If the name is taken, it is an unread reply from the previous syncer: try the next
+            # one.
             if self._relay.store.create(name, seal(self._endpoint.pass_, name, news)):
                 return
 

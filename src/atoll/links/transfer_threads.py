@@ -2,11 +2,11 @@
 
 A large transfer is split into parts, and several threads can work on them at once (`carry`). The
 thread that started the transfer works too, so it makes progress even if all others are busy. The
-first error ends the transfer. `carry` returns only when no thread uses the transfer's memory any
-more.
+first error ends the transfer. `carry` returns only when no thread is still using the transfer's
+memory.
 
 If a task fails unexpectedly, `on_crash` gets the exception, and must end the driver. Otherwise the
-learner would wait for a transfer that no thread continues.
+learner would wait for a transfer that no thread is working on.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class TransferThreads:
         helpers = [self.submit(help_out) for _ in range(min(len(parts), self.num_threads) - 1)]
         help_out(own)
         for each in helpers:
-            if not each.cancel():  # it has begun. Each part ends at the latest with its time-out
+            if not each.cancel():  # already running. Each part is bounded by its timeout
                 each.result()
         if errors:
             raise errors[0]
@@ -136,7 +136,7 @@ class TransferThreads:
                 if done.set_running_or_notify_cancel():
                     try:
                         task(connection)
-                    finally:  # whoever waits for it may use its memory again
+                    finally:  # the waiting thread may now reuse its memory
                         done.set_result(None)
         except BaseException as error:  # noqa: BLE001  # the edge of a thread: the driver has to know
             self._on_crash(error)

@@ -1,11 +1,11 @@
 """A child process: starts it, notices when it has died, and stops it.
 
-A child's standard input is a pipe from this process, and the child stops when that ends. So nothing
-is left behind, even if this process is killed. Each child has its own session. So Ctrl-C only
-reaches this process, which stops its children in the right order.
+A child's standard input is a pipe from this process, and the child stops when the pipe closes. So
+nothing is left behind, even if this process is killed. Each child has its own session, so Ctrl-C
+only reaches this process, which stops its children in the right order.
 
-If a child dies soon after its start, the pause before the next restart is twice as long. If it ran
-for `HEALTHY_S`, it is restarted at once.
+If a child dies soon after starting, the pause before the next restart is twice as long. If it ran
+for `HEALTHY_S`, it is restarted immediately.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from typing import IO
 from atoll.run.starter import Process, start
 
 HEALTHY_S = 10.0
-"""A process that ran for this long has started well."""
+"""A process that ran for this long has started successfully."""
 FIRST_PAUSE_S = 0.5
 LONGEST_PAUSE_S = 30.0
 WINDOW_S = 600.0
-"""Only deaths in this time count against the limit of restarts."""
+"""Only deaths within this window count towards the restart limit."""
 USERS_MISTAKE = 2
 """The exit status for mistakes that the user has to fix."""
 FIRST_TRIES = 3
-"""How often a process may fail in a row if it has never started well."""
+"""How often a process may fail in a row if it has never started successfully."""
 
 
 @dataclass(slots=True)
@@ -117,7 +117,7 @@ class Child:
             self.process.send_signal(signal.SIGKILL)
 
     def ask_to_stop(self) -> None:
-        """Send SIGTERM, but only once. After a second one, a learner would exit at once."""
+        """Send SIGTERM, but only once. After a second one, a learner would exit immediately."""
         if self.process is not None and self.is_running and not self._was_asked:
             self._was_asked = True
             self.process.terminate()

@@ -153,7 +153,7 @@ class RunFolder:
         return self.root / f"{name.replace('*', 'any')}.invite"
 
     def own_invite(self, learner: str) -> Path:
-        """A learner's own invite, if it has one. With `atoll chaos`, each has another address."""
+        """A learner's own invite, if it has one. With `atoll chaos`, each has its own address."""
         return self.root / "learners" / learner / "run.invite"
 
     def invite_for(self, learner: str) -> Path:
@@ -231,7 +231,7 @@ class RunFolder:
         write_resolved(self.run_file, run_file)
 
     def resume(self, asked: RunFile) -> RunFile:
-        """Continue the run in this folder. Raises SettingsError if the run file has other settings.
+        """Continue the run in this folder. Raises SettingsError if the settings have changed.
 
         Only these may change: the budget can grow, even after the run has ended. `K`,
         `on_quorum_loss` and [service] can have new values. But the syncer keeps its addresses,
@@ -277,7 +277,7 @@ class RunFolder:
 
     def syncer_options(self, run_file: RunFile, new: bool) -> SyncerOptions:
         """The options to start a syncer for this run."""
-        from atoll.syncer.service import SyncerOptions  # late, as torch below
+        from atoll.syncer.service import SyncerOptions  # deferred, like torch below
 
         has_tls = self.certificate.exists()
         return SyncerOptions(
@@ -310,7 +310,7 @@ def invite_at(path: Path) -> Invite:
 
 
 def _layout_of(run_file: RunFile) -> Layout:
-    from atoll.train.model import layout_of  # late, because it imports torch
+    from atoll.train.model import layout_of  # deferred, because it imports torch
 
     protocol, strategy = run_file.syncer.protocol, run_file.syncer.strategy
     try:
@@ -337,7 +337,7 @@ def free_port() -> int:
 
 
 def _on_this_machine(run_file: RunFile) -> RunFile:
-    """The same run, but its syncer only listens to this machine. The port is chosen now, so that
+    """The same run, but its syncer only accepts local connections. The port is chosen now, so that
     the learners find the syncer again after a restart.
     """
     service = replace(run_file.syncer.service, host=LOOPBACK)
@@ -347,7 +347,7 @@ def _on_this_machine(run_file: RunFile) -> RunFile:
     return replace(run_file, syncer=replace(run_file.syncer, service=service))
 
 
-# ---------------------------------------------------------------- writing a folder at once
+# ---------------------------------------------------------------- writing a folder atomically
 
 
 def refuse_taken(path: Path, option: str) -> None:

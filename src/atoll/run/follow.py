@@ -47,8 +47,8 @@ class FollowedRun:
         self._loaded: tuple[int, ...] = ()
 
     def __iter__(self) -> Iterator[int]:
-        """Until the run has ended, and its last version was loaded. Raises LinkError if the syncer
-        hasn't answered for ten minutes.
+        """Iterate until the run has ended and its last version is loaded. Raises LinkError if the
+        syncer hasn't answered for ten minutes.
         """
         while self._phase() not in ("training", "finishing", "ended"):
             time.sleep(POLL_S)

@@ -1,7 +1,7 @@
 """Measures the held-out loss of the merged model during a run, and writes it to `published.jsonl`.
 
-It only reads from the syncer. If that doesn't answer, a measurement is missing, but the run isn't
-disturbed.
+It only reads from the syncer. If the syncer doesn't answer, a measurement is missing, but the run
+isn't disturbed.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class PublishedLoss:
         self._sources = load_sources(train.data, train.model.context)
         self._follower: Follower | None = None
         self._before = (0, 0.0)
-        """The tokens and the time of the measurement before."""
+        """The tokens and the time of the previous measurement."""
         self.first = self.best = self.last = self._evaluate()
 
     @property

@@ -1,10 +1,10 @@
 """`atoll plan`: estimates the settings, the traffic and the cost of a run before it starts.
 
 In each round, every learner sends and receives all parameters once. A round takes H steps of the
-fastest site, because that doesn't wait for the others (K = 1). So everything follows from the size
-of the encoded model and the duration of a round: how full each link is, how much the syncer has to
-merge and write, and what the traffic costs. An example: 12 billion parameters in int8 are 12 GB. 24
-steps of 3 s take 72 s. That makes 1.3 Gbit/s.
+fastest site, because that site doesn't wait for the others (K = 1). So everything follows from the
+size of the encoded model and the duration of a round: how full each link is, how much the syncer
+has to merge and write, and what the traffic costs. An example: 12 billion parameters in int8 are
+12 GB. 24 steps of 3 s take 72 s. That requires 1.3 Gbit/s.
 
 `choose` starts with the settings that train best. If they are too much for a link, the syncer or
 the budget, it tries fewer bits, then smaller fragments, then longer rounds.
@@ -55,7 +55,7 @@ class Site:
     interruptions_per_hour: Amount = 0.0
     """How often the whole site is interrupted, for example because it has spot machines."""
     return_s: Amount = 600.0
-    """How long an interruption takes."""
+    """How long an interruption lasts."""
     price_per_hour: Amount = 0.0
     egress_per_gb: Amount = 0.0
 
@@ -88,7 +88,7 @@ class Bucket:
     per_million_writes: Amount = 5.0
     per_million_reads: Amount = 0.4
     latency_ms: Amount = 700.0
-    """How long a message takes to the other side. Measured with 40 ms per request."""
+    """How long a message takes to reach the other side. Measured with 40 ms per request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,9 +139,10 @@ MERGE_PARAMS_S = 60e6
 publishing and the digest. 10^9 of them took 16 s on an AVX2 processor, and 24 to 30 s on a busy one
 with AVX-512. This and the next figure come from `benchmarks/merge_speed.py`."""
 ISOTROPIC_S = 1.8e-11
-"""The additional time of a core with `rule = "isotropic"`: for each value of a matrix, times the
-length of its shorter side. For 10^9 values that was 18 s in matrices of 768 x 3072, 64 s in those
-of 4096 x 11008, and 90 s in those of 4096 x 4096."""
+"""The extra CPU time with `rule = "isotropic"`: for each value of a matrix, times the length of its
+shorter side. For 10^9 values that was 18 s in matrices of 768 x 3072, 64 s in those of
+4096 x 11008, and 90 s in those of 4096 x 4096.
+"""
 BUSY: Final = 0.7
 """Links, cores and disks may be busy for this share of the time. The rest is for catching up, for
 new learners, and for other traffic."""
@@ -155,7 +156,7 @@ SNAPSHOTS = 3
 EGRESS_SHARE: Final = 0.2
 """If traffic costs more than this share of the machines, settings with less traffic are chosen."""
 LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
-"""The least time between two letters of a learner, and between two looks for new ones."""
+"""The minimum time between a learner's letters, and between checks for new ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +202,7 @@ class Plan:
         )
 
     def way_s(self, site: Site) -> float:
-        """How long a message takes to the syncer and back."""
+        """A message's round-trip time to the syncer."""
         bucket_ms = 0.0 if self.ask.bucket is None else self.ask.bucket.latency_ms
         return 2 * (site.latency_ms + bucket_ms) / 1000
 
@@ -278,7 +279,7 @@ class Plan:
 
     @property
     def learner_bytes(self) -> int:
-        """A learner's host memory: a copy of the model in fp32, and two fragments in transfer."""
+        """A learner's host memory: a copy of the model in fp32, and two fragments in transit."""
         fragment = -(-self.ask.params // self.P)
         return 4 * self.ask.params + 2 * (8 * fragment + encoded_bytes(self.uplink, fragment))
 

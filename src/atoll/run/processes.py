@@ -30,7 +30,7 @@ from atoll.syncer.standby import OVER, WAIT, OwnerWatch
 from atoll.tape.read import read_tapes
 
 START_S = 60.0
-"""The most time that a starting syncer may take without a sign of life."""
+"""How long a starting syncer may go without a sign of life."""
 STOP_S = 20.0
 FENCED = 3
 """The exit status of a syncer if another one has taken over the run."""
@@ -41,7 +41,7 @@ log = logging.getLogger("atoll.run")
 
 
 class LaunchError(ValueError):
-    """A process can't be started, or fails again and again. The message names its log."""
+    """A process can't be started, or keeps failing. The message names its log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +208,7 @@ class LocalRun:
             self._told_at = max(self._told_at, at)
 
     def _has_ended(self) -> bool:
-        """Whether the run has ended, according to the syncer, or to the log if that has exited."""
+        """Whether the run has ended, according to the syncer or, once it has exited, the log."""
         return self._status().get("phase") == "ended" or self._owner_watch().look().do == OVER
 
     def _status(self) -> dict[str, Any]:
@@ -254,7 +254,7 @@ class Session:
     run_file: RunFile
     disturb: Callable[[Session], None] = lambda _: None
     faults: list[Fault] = field(default_factory=list)
-    """The faults that were caused on purpose."""
+    """The injected faults."""
     local: LocalRun = field(init=False)
     published: PublishedLoss = field(init=False)
 

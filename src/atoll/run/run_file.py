@@ -284,7 +284,7 @@ def with_leases(run_file: RunFile) -> RunFile:
     wants_leases = train.data.leases and not (run.dataset_items or run.num_streams)
     if not (run_file.names_model and wants_leases):
         return run_file
-    from atoll.train.data import load_sources  # late, because it imports torch
+    from atoll.train.data import load_sources  # deferred, because it imports torch
 
     sources = load_sources(train.data, train.model.context)
     num_items = len(sources.train)

@@ -2,7 +2,7 @@
 
 Importing torch takes two seconds or more, for each process and after each restart. The fork server
 of `multiprocessing` does it only once. It uses no GPU and no connections, so its forks are as good
-as new processes. It ends with the process that started it. On other systems than Linux, programs
+as new processes. It ends with the process that started it. On systems other than Linux, programs
 start in the usual way.
 """
 
@@ -154,7 +154,7 @@ def start(
 def _become(
     arguments: list[str], environment: dict[str, str], folder: str, files: list[Connection]
 ) -> None:
-    """In the fork: set up everything like in a new interpreter, and run the program."""
+    """In the fork: set up everything as in a new interpreter, and run the program."""
     import torch
 
     os.setsid()

@@ -1,8 +1,8 @@
 """Asks a syncer for the run's status, and sends it the operator's orders, such as `atoll stop`.
 
-If the syncer doesn't answer, that is no error, because it may be restarting. The result has the
-last known status, the reason, and for how long the syncer has been silent. After the end of a run,
-its folder still has the final status.
+If the syncer doesn't answer, that isn't an error, because it may be restarting. The result has the
+last known status, the reason, and how long the syncer has been silent. After the end of a run, its
+folder still has the final status.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Look:
 
 @dataclass(slots=True)
 class Watcher:
-    """Asks for the status again and again, and remembers the last one."""
+    """Polls the status, and remembers the last one."""
 
     invite: Invite
     blobs: Blobs | None = None
@@ -176,7 +176,7 @@ def tell_evaluation(invite: Invite, loss: float) -> None:
 
 
 def ask_to_stop(invite: Invite) -> None:
-    """End the run early. Once the status shows it, it is certain, even if the syncer restarts."""
+    """End the run early. Once the status shows it, the run ends even if the syncer restarts."""
     _order(invite, STOP, "end the run")
 
 
@@ -186,7 +186,7 @@ def ask_to_revoke(invite: Invite, name: str) -> None:
 
 
 def ask_to_retire(invite: Invite, learner: str) -> None:
-    """Stop expecting a missing site. It is certain once the status doesn't list it any more."""
+    """Stop expecting a missing site. This is guaranteed once the status no longer lists it."""
     _order(invite, f"{RETIRE}?learner={quote(learner)}", "retire a site")
 
 
@@ -210,8 +210,8 @@ def fetch_status(invite: Invite) -> dict[str, Any]:
 def _ask(
     invite: Invite, method: str, path: str, limit_s: float = STATUS_S
 ) -> tuple[dict[str, Any], str]:
-    """Ask one address after the other, until one answers. If the answer is empty, the second value
-    says why.
+    """Ask each address in turn until one answers. If the answer is empty, the second value says
+    why.
     """
     endpoint, request, whys = endpoint_of(invite), Request(method, path), []
     for address in invite.addresses or [None]:  # a run in a store has none

@@ -62,7 +62,7 @@ TEXT = """\
 # How learners encode what they send: int4 (smallest), int8, bf16 or fp32.
 # uplink = "int4"
 
-# Seed for the first weights and the order of the data.
+# Seed for the initial weights and the order of the data.
 seed = 1
 
 [run]

@@ -4,7 +4,7 @@
     run_log/reader.py      reads a run: the newest snapshot, then all later entries
     run_log/writer.py      takes over a run, and adds entries
     run_log/snapshots.py   the state after an entry, so that reading can start there
-    run_log/retention.py   deletes what isn't needed any more
+    run_log/retention.py   deletes what is no longer needed
 
 The files in the store (`atoll.blobs`):
 
@@ -17,7 +17,7 @@ The files in the store (`atoll.blobs`):
 only one process can do that. The one that writes the log is the run's *owner*. An example: the log
 ends at 42, and its owner, site-a, has frozen.
 
-    site-b reads until 42, hears nothing for a while, and creates 43: "I own the run now, epoch 3"
+    site-b reads up to 42, hears nothing for a while, and creates 43: "I own the run now, epoch 3"
     site-a wakes up, and tries to write its latest merge as 43. The name is taken, so it stops
 
 Nobody has heard of that merge, because facts are only announced after their entry exists.
@@ -26,8 +26,8 @@ Nobody has heard of that merge, because facts are only announced after their ent
 entries are noticed.
 
 **Old entries are deleted**, once newer snapshots replace them. That makes their numbers free again.
-So a process that was frozen for hours could create "the next" entry, although the log has long
-continued. Two rules prevent that. The first entry of each owner is never deleted, and that is
-always the next number of the owner before it. And a process that takes over checks that there are
+So a process that was frozen for hours could create "the next" entry, although the log moved on long
+ago. Two rules prevent that. The first entry of each owner is never deleted, and that is always the
+number that the previous owner would write next. And a process that takes over checks that there are
 no later entries, before it writes any fact.
 """

@@ -24,7 +24,7 @@ def keep(blobs: Blobs, name: str, body: Body) -> None:
 def kept(blobs: Blobs, name: str) -> bytes:
     """The newest version of a document. Empty if there is none, or it can't be read."""
     try:
-        for _ in range(2):  # the first one may be replaced and deleted just now
+        for _ in range(2):  # the first one may have just been replaced and deleted
             names = blobs.names(f"doc/{name}")
             body = blobs.get(names[-1]) if names else None
             if body is not None:

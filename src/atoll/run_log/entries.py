@@ -70,13 +70,13 @@ class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
 
 
 class Chosen(msgspec.Struct, frozen=True, tag="chosen"):
-    """How the run merges. In the entry that completes version 0, because that decides it."""
+    """How the run merges. Version 0 determines this, so it is in the entry that completes it."""
 
     merging: Merging
 
 
 class Revoked(msgspec.Struct, frozen=True, tag="revoked"):
-    """Passes for this name aren't valid any more if they were issued before this time."""
+    """Passes for this name are no longer valid if they were issued before this time."""
 
     name: str
     at_ms: int
@@ -89,7 +89,7 @@ class Moved(msgspec.Struct, frozen=True, tag="moved"):
 
 
 class Stopped(msgspec.Struct, frozen=True, tag="stopped"):
-    """The owner has stopped normally, so a standby can take over at once."""
+    """The owner has stopped normally, so a standby can take over immediately."""
 
     has_ended: bool
     """Whether the run is over, too."""

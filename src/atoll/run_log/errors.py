@@ -32,8 +32,8 @@ class Fenced(StoreError):
 
 
 class RunNotFound(StoreError):
-    """There is no run at this place."""
+    """There is no run at this location."""
 
 
 class RunExists(StoreError):
-    """There is already a run at this place."""
+    """There is already a run at this location."""

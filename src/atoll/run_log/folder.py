@@ -1,4 +1,4 @@
-"""Opens a run by its place, which is a folder or a bucket, and its name."""
+"""Opens a run, given its location (a folder or a bucket) and its name."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Moves a run to another store, by copying its files.
 
-The last entry of the old log says where the run is now. So its old syncer stops, and nobody can
-continue the old copy by mistake. If a move was interrupted, repeat it. It skips files that were
-copied already.
+The last entry of the old log says where the run is now, so its old syncer stops, and nobody can
+continue the old copy by mistake. If a move was interrupted, repeat it. It skips files that have
+already been copied.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def moved_to(run: Recovered) -> str:
 
 
 def move_run(source: Blobs, target: Blobs, place: str, say: Callable[[int, int], None]) -> None:
-    """Move a run to the store `target`, whose address is `place`. `say` gets the number of copied
-    files, and of all files.
+    """Move a run to the store `target`, whose address is `place`. `say` gets the number of files
+    copied so far and the total.
     """
     if moved_to(read_run(source)) != place:
         if target.names(LOG):

@@ -4,8 +4,8 @@
     f/03/00000016-0002-000028-90ac….all      all values of version 16
 
 There can be several files for the same version. For example, a syncer may have died before it wrote
-the log entry, and the next one has merged that version again. The last attempt of the last owner
-counts. The digest in the name confirms it.
+the log entry, and the next one may have merged that version again. The last attempt of the last
+owner counts. The digest in the name confirms it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ STEP, ALL = "step", "all"
 
 
 class VersionName(NamedTuple):
-    """The parts of a name. `digest` is that of the complete version, also for a `.step` file."""
+    """The parts of a name. `digest` is that of the complete version, even for a `.step` file."""
 
     fragment: int
     version: int
@@ -44,7 +44,7 @@ def read_name(name: str) -> VersionName:
 
 def steps_to(version: int, digest: str, names: Iterable[str], base: int = -1) -> list[str] | None:
     """Which files to read, in this order, to get from version `base` (-1: none) to `version`. None
-    if they don't exist, or not any more.
+    if they don't exist, or no longer do.
     """
     steps: dict[int, VersionName] = {}
     whole: dict[int, VersionName] = {}

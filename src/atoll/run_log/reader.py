@@ -15,7 +15,7 @@ LOG = "log"
 
 
 class Trimmed(Exception):
-    """The next entries were deleted, because there is a newer snapshot. Start again with that."""
+    """The next entries were deleted, because there is a newer snapshot. Restart from it."""
 
 
 @dataclass
@@ -111,7 +111,7 @@ def _read(blobs: Blobs, before: int = 0) -> Recovered:
 
 
 def _read_on(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
-    """Read all entries after a position. Returns them, and the owners with the new ones."""
+    """Read all entries after a position. Returns them, and the updated list of owners."""
     entries: list[Entry] = []
     while True:
         epoch = end.epoch
@@ -127,7 +127,8 @@ def _read_on(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[i
 
 def _newest_snapshot(blobs: Blobs, before: int) -> tuple[Snapshot | None, LogDamaged | None]:
     """The newest undamaged snapshot, and what was wrong with newer ones. With `before`, only those
-    before that entry. The log is kept since the last but one, so one may be damaged.
+    before that entry. The log is kept from the second-newest snapshot onwards, so one damaged
+    snapshot can be tolerated.
     """
     damage: LogDamaged | None = None
     for name in reversed(blobs.names(SNAPSHOTS)):

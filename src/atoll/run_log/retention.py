@@ -1,8 +1,8 @@
-"""Deletes files that the run doesn't need any more.
+"""Deletes files that the run no longer needs.
 
 A restart reads the newest snapshot, or the one before it if that is damaged. So the log is kept
-since the older of these two, with the changes of all versions. Older snapshots are deleted, except
-for some that the user can go back to. These don't need the log.
+from the older of the two onwards, with the changes of all versions. Older snapshots are deleted,
+except for some that the user can go back to. These don't need the log.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from atoll.run_log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, sn
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """Which snapshots to keep: the newest, and some for good, spread evenly over the budget."""
+    """Which snapshots to keep: the newest, and permanent ones spread evenly over the budget."""
 
     keep_last: int = 2
-    """How many of the newest to keep, with the log since the oldest of them."""
+    """How many of the newest to keep, along with the log from the oldest of them onwards."""
     for_good: int = 0
-    """How many to keep for good. With 4, the first one after each quarter of the budget."""
+    """How many to keep permanently. With 4, the first one after each quarter of the budget."""
     budget: int = 1
 
     def __post_init__(self) -> None:
@@ -45,7 +45,7 @@ class Retention:
         return tuple(each for each in snapshots if self.reason(each, snapshots))
 
     def mark(self, spent_before: int, spent: int) -> str:
-        """If the run has just passed a share of the budget with a snapshot for good: that share."""
+        """The budget share just passed, if it calls for a permanent snapshot."""
         before, now = (self.for_good * each // self.budget for each in (spent_before, spent))
         return f"{now / self.for_good:.0%}" if now > before else ""
 
@@ -54,7 +54,8 @@ def remove_unneeded(blobs: Blobs, newest: Snapshot, retention: Retention) -> Non
     """Delete everything that isn't needed for a restart or by a kept snapshot.
 
     A syncer that doesn't know yet that another one has taken over does no harm here. Its newest
-    snapshot is older than that one's, so it only deletes what the other one doesn't need either.
+    snapshot is older than the new owner's, so it only deletes what the new owner doesn't need
+    either.
     """
     stays = {snapshot_name(each.entry) for each in newest.kept}
     old = [name for name in blobs.names(SNAPSHOTS) if number_in(name) < newest.entry]
@@ -97,7 +98,7 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
 
 
 def make_room(blobs: Blobs, newest: Snapshot) -> bool:
-    """Delete older snapshots that aren't kept for good, because the disk is full. False if there
+    """Delete older snapshots that aren't kept permanently, because the disk is full. False if there
     are none.
     """
     older = [each for each in newest.kept[:-1] if not each.mark]

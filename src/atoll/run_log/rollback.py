@@ -1,8 +1,8 @@
 """Goes back to an older model: its values become the next version of each fragment.
 
-So version numbers still only rise. Learners drop their unmerged work, and download the old
-values. Later work doesn't count towards the budget any more. To write the log entry, this takes
-over the run. A running syncer waits meanwhile, and then takes the run back.
+This way version numbers never decrease. Learners drop their unmerged work, and download the old
+values. Later work no longer counts towards the budget. To write the log entry, this takes over the
+run. A running syncer waits meanwhile, and then takes the run back.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from atoll.wire.records import unpack
 
 
 def roll_back(blobs: Blobs, number: int) -> int:
-    """Go back to a snapshot. Returns how many tokens were merged then."""
+    """Go back to a snapshot. Returns how many tokens had been merged by then."""
     snapshot = read_snapshot(blobs, snapshot_name(number))
     if snapshot is None:
         raise RunNotFound(f"there is no snapshot {number}: `atoll export RUN --list` shows them")
-    writer = take_from_syncer(blobs, is_rollback=True)  # first: reading a large model takes long
+    writer = take_from_syncer(blobs, is_rollback=True)  # first: reading a large model is slow
     facts: list[NewVersion] = []
     try:
         facts = _copy_versions(blobs, snapshot, writer)
-    finally:  # also after an error or Ctrl-C, because the syncer is waiting
+    finally:  # even after an error or Ctrl-C, because the syncer is waiting
         writer.append([*facts, Stopped(has_ended=False)])
     return snapshot.kept[-1].tokens
 

@@ -28,9 +28,9 @@ class Version(msgspec.Struct, frozen=True):
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """A snapshot that is kept. `tokens` were merged until then, and `spent` of the budget was used.
+    """A kept snapshot. By then, `tokens` had been merged and `spent` of the budget used.
 
-    With a `mark` it is kept for good, as the first one after this share of the budget.
+    With a `mark` it is kept permanently, as the first one after this share of the budget.
     """
 
     entry: int
@@ -46,7 +46,7 @@ class Kept(msgspec.Struct, frozen=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """The state after `entry`, whose digest is `digest`. `core` is that of the syncer's core."""
+    """The state after `entry`, whose digest is `digest`. `core` is the syncer core's state."""
 
     entry: int
     digest: str
@@ -54,7 +54,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     owners: tuple[int, ...]
     numbers: dict[str, Any]
     merging: Merging | None
-    """Stored here, because version 0, which has decided it, may be deleted by now."""
+    """Stored here because version 0, which determined it, may have been deleted by now."""
     layout: dict[str, Any]
     versions: dict[int, Version]
     core: bytes

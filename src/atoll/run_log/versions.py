@@ -1,7 +1,7 @@
 """Reads the model from the run's log: a complete version of each fragment, then all later changes.
 
-This computes `published + increment`, exactly as each learner does. So the result is equal to the
-published version, bit by bit. The digest confirms it.
+This computes `published + increment`, exactly as each learner does, so the result is identical to
+the published version, bit for bit. The digest confirms it.
 """
 
 from __future__ import annotations

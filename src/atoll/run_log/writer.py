@@ -28,13 +28,13 @@ from atoll.run_log.snapshots import SNAPSHOTS
 
 TRIES = 30
 COLLISION_S = 0.1
-"""How long to wait if a name is taken, but not there: another process may be writing it now."""
+"""How long to wait if a name is taken but has no file: another process may be writing it."""
 
 
 class Writer:
     """Adds entries, one after another. Only one thread may use it.
 
-    If two were written at once, and only the second succeeded, one would be missing in the log.
+    If two were written at once, and only the second succeeded, one would be missing from the log.
     """
 
     def __init__(self, blobs: Blobs, owner: Owner, end: Cursor, owners: tuple[int, ...]) -> None:
@@ -57,7 +57,7 @@ class Writer:
         while not self._blobs.create(name, body):
             found = self._blobs.get(name)
             if found == body:
-                break  # an earlier attempt has succeeded, and only its answer was lost
+                break  # an earlier attempt succeeded, but its response was lost
             if found is not None:
                 won = msgspec.json.decode(unseal(name, found)[1], type=Entry)
                 raise Fenced(f"{won.owner}, epoch {won.epoch}", won.owner.is_rollback)
@@ -76,7 +76,7 @@ def begin_run(blobs: Blobs, run: str, numbers: dict[str, Any]) -> Writer:
 
 
 def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer:
-    """Take over a run that was read completely. The old owner notices at its next entry.
+    """Take over a run that has been read in full. The old owner notices at its next entry.
 
     Raises `Fenced` if another process has written an entry since the run was read.
     """
@@ -92,8 +92,8 @@ def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer
 
 
 def take_from_syncer(blobs: Blobs, is_rollback: bool = False) -> Writer:
-    """Take over a run whose syncer may be running. That may write the next entry first, so try
-    several times.
+    """Take over a run whose syncer may be running. The syncer may write the next entry first, so
+    try several times.
     """
     for _ in range(TRIES):
         with suppress(Fenced):

@@ -25,7 +25,7 @@ HEAD_S = 10.0
 IDLE_S = 30.0
 """An idle connection is closed after this. Clients open another one when they need it."""
 MOST_NEW = 256
-"""New connections from one address at a time. A whole site may share one."""
+"""The limit on concurrent new connections per address. A whole site may share one address."""
 SAID_AGAIN_S = 60.0
 PAUSE_S = 0.1
 """How long to wait when the process has no file descriptors left."""
@@ -89,7 +89,7 @@ class Connections:
         try:
             connection, address = self._listener.accept()
         except (BlockingIOError, ConnectionAbortedError):
-            return  # the client has disconnected already
+            return  # the client has already disconnected
         except OSError as error:
             if self._loop.time() > self._said_s + SAID_AGAIN_S:
                 self._said_s = self._loop.time()

@@ -1,9 +1,9 @@
 """Limits how much of the syncer a guest can use: its connections, and its time.
 
-One event loop serves everybody. So each request or message of a guest has a price in seconds,
+One event loop serves everybody. So each request or message from a guest has a price in seconds,
 several times what it costs the syncer, and a guest may spend one second per second. Say that it
-asks for the metrics (0.1 s each) over 30 connections. It gets 20 answers at once, and then ten a
-second, however many connections it opens. An honest learner spends far less, and never waits.
+asks for the metrics (0.1 s each) over 30 connections. It gets 20 answers immediately, and then ten
+a second, however many connections it opens. An honest learner spends far less, and never waits.
 
 Everything here belongs to the control thread.
 """
@@ -17,7 +17,7 @@ from atoll.access.passes import Pass
 from atoll.syncer.errors import Refusal
 
 MOST_CONNECTIONS = 32
-"""For each learner of an invite. It needs seven, and as many again after its link was cut."""
+"""Per learner of an invite. Each needs seven, and seven more after its link is cut."""
 MANY_LEARNERS = 1024
 """Assumed for an invite with a pattern and no limit."""
 BURST_S = 2.0
@@ -25,7 +25,7 @@ BURST_S = 2.0
 LONGEST_WAIT_S = 5.0
 """Requests that would wait longer are refused, so that they don't pile up."""
 CHEAP_S = 0.004
-"""The price of a message, or of a part of a fragment. Parts of 4 MiB make that 8 Gbit/s."""
+"""The price of a message, or of a part of a fragment. With 4 MiB parts, that allows 8 Gbit/s."""
 DEAR_S = 0.1
 """The price of everything else, such as the status, or a new connection."""
 
@@ -61,14 +61,15 @@ class Allowance:
         self._connections: list[asyncio.Transport] = []
 
     async def admit(self, connection: asyncio.Transport | None, price_s: float) -> None:
-        """Wait until it is this request's turn. Raises Refusal if that would take long."""
+        """Wait until it is this request's turn. Raises Refusal if that would take too long."""
         if self.requests.wait_s > LONGEST_WAIT_S:
             raise Refusal(429, "rate", "too many requests with this invite: try again", 5)
         if connection is not None and connection not in self._connections:
             self._connections = [each for each in self._connections if not each.is_closing()]
             self._connections.append(connection)
             if len(self._connections) > self._most:
-                # The oldest one goes. After a cut link, dead ones would keep the learner out.
+                # Close the oldest. After a link failure, dead connections would lock the learner
+                # out.
                 self._connections.pop(0).abort()
             price_s = max(price_s, DEAR_S)  # for the TLS handshake
         await self.requests.spend(price_s)

@@ -46,7 +46,7 @@ Middleware = Callable[[web.Request, Handler], Awaitable[web.StreamResponse]]
 
 
 def refusal(error: Refusal) -> web.Response:
-    """The answer for a refusal."""
+    """The response for a refusal."""
     response = web.json_response(
         {"code": error.code, "sentence": error.sentence}, status=error.status
     )
@@ -100,7 +100,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
 
 def _is_own_page(request: web.Request) -> bool:
     """Whether the run's page, opened on this machine, asks for the history. Another website could
-    let its own name point to this machine, so the host has to be a local name.
+    point its own name at this machine, so the host has to be a local name.
     """
     try:
         return request.path == HISTORY and is_loopback(parse_address(request.host).host)

@@ -92,14 +92,14 @@ class Workers:
     stopping: threading.Event = field(default_factory=threading.Event)
 
     def finish(self) -> None:
-        """Finish what was begun, and accept nothing new."""
+        """Finish the work in progress, and accept nothing new."""
         self.stopping.set()
         for pool in (self.bulk, self.merge, self.snapshot):
             pool.shutdown(wait=True)
 
 
 def make_workers(merge_threads: int) -> Workers:
-    """The pools. Their threads start with the first work."""
+    """The pools. Their threads start with the first task."""
     return Workers(
         ThreadPoolExecutor(BULK_THREADS, "atoll-bulk"),
         ThreadPoolExecutor(merge_threads, "atoll-merge"),

@@ -2,7 +2,7 @@
 
 Everything that uses the core runs here. Other threads call in with `ask`, coroutines with `answer`.
 Hashing, decoding, merging and disks have their own threads, so no heartbeat waits for them. An
-error here is our own mistake. It stops the service, because the state may be wrong.
+error here is a bug in Atoll. It stops the service, because the state may be wrong.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class ControlThread:
         self.loop.close()
 
     def ask(self, function: Callable[..., T], *args: object) -> Future[T]:
-        """Run this on the control thread; from anywhere. Refusal only goes to the caller."""
+        """Run this on the control thread, from any thread. A Refusal only goes to the caller."""
         future: Future[T] = Future()
 
         def run() -> None:
@@ -74,7 +74,7 @@ class ControlThread:
         return future
 
     async def answer(self, function: Callable[..., T], *args: object) -> T:
-        """As `ask`, awaited."""
+        """Like `ask`, but awaitable."""
         return await asyncio.wrap_future(self.ask(function, *args))
 
     def _run(self) -> None:

@@ -18,9 +18,9 @@ class Refusal(Exception):
 
 
 class SyncerError(ValueError):
-    """The syncer can't start like this. The message has the fix."""
+    """The syncer can't start like this. The message says how to fix it."""
 
 
 def starting(sentence: str) -> Refusal:
-    """A refusal for now: try again in a second."""
+    """A temporary refusal: try again in a second."""
     return Refusal(503, "starting", sentence, 1)

@@ -1,7 +1,7 @@
 """The health of a run in one word, with the reason: what `watch`, `train` and the page show first.
 
 It is judged from the status, about once a second. Only a few things are remembered in between:
-since when the state is the same, the last merges, and how many learners were in them.
+when the state last changed, the last merges, and how many learners were in them.
 """
 
 from __future__ import annotations
@@ -31,15 +31,16 @@ LATE_PERIODS = 2
 """Every period of H steps should have merges. After this many without one, the run has stopped."""
 SHORTEST_LATE_S = 10.0
 MISSED_TURNS = 4
-"""Fragments take turns. One is stuck if another was merged this often since its last merge, which
-was longer ago than `LEFT_BEHIND_S`."""
+"""Fragments take turns. One is stuck if another has been merged this many times since its own last
+merge, and that was more than `LEFT_BEHIND_S` ago.
+"""
 LEFT_BEHIND_S = 60.0
 """Twice the longest first round."""
 RISE, LEAST_RISE = 1.25, 0.5
 """How much the training loss has to rise above its best. The second one is for reinforcement
 learning, where the loss is always close to 0."""
 LOSSES = 20
-"""So many in a row have their median compared, because that of a single batch is mostly chance."""
+"""Compare the median of this many consecutive losses, because a single one is mostly noise."""
 
 
 @dataclass(slots=True)
@@ -62,7 +63,7 @@ class Health:
     _losses: defaultdict[str, deque[float]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=LOSSES))
     )
-    """The newest ones of each learner, and the lowest median so far."""
+    """Each learner's latest losses, and the lowest median so far."""
     _best: dict[str, float] = field(default_factory=dict)
 
     def look(self, now_s: float, status: dict[str, Any]) -> dict[str, Any]:
@@ -103,7 +104,7 @@ class Health:
             self._rounds.popleft()
 
     def _left_behind(self, now_s: float, status: dict[str, Any]) -> str:
-        """A fragment that isn't merged any more while others are, and why; empty if there is none.
+        """A fragment that is no longer merged while others are, and why; empty if there is none.
 
         The time since the last merge doesn't show that: with seven of eight fragments stuck, merges
         still happen. Seconds alone aren't enough, because slow learners and a long H delay all
@@ -127,7 +128,7 @@ class Health:
         return f"fragment {oldest}{more} was last merged {now_s - since_s:.0f} s ago: {why}"
 
     def _risen_loss(self, status: dict[str, Any]) -> str:
-        """If the loss at some learners has risen a lot: that, and what to do."""
+        """A warning with advice, if the loss has risen sharply at some learners."""
         found = []
         for name, each in status["learners"].items():
             loss, losses = each.get("figures", {}).get("loss"), self._losses[name]
@@ -155,7 +156,7 @@ class Health:
         phase, waiting = status["phase"], status["waiting"]
         if phase == ENDED:
             return FINISHED, status["why"]
-        if waiting and waiting == status["trouble"]:  # nothing can be kept
+        if waiting and waiting == status["trouble"]:  # nothing can be saved
             return STOPPED, waiting
         if phase == FINISHING:
             return ENDING, waiting
@@ -185,7 +186,7 @@ def _steps(learner: dict[str, Any]) -> bool:
 
 
 def _tokens_per_s(status: dict[str, Any]) -> float:
-    """Of all learners together, at their current speed."""
+    """The combined throughput of all learners, at their current speed."""
     return math.fsum(
         each["tokens"] / each["step"] / each["pace_s"]
         for each in status.get("learners", {}).values()

@@ -29,10 +29,10 @@ def states_in_file(path: str, parameters: GlobalParameters) -> list[tuple[int, F
     try:
         loaded = load_file(path)
     except (OSError, SafetensorError) as error:
-        raise SyncerError(f"can't read the first weights from {path}: {error}") from error
+        raise SyncerError(f"can't read the initial weights from {path}: {error}") from error
     names = list(loaded)
     tensors = {new: loaded[old] for old, new in zip(names, canonical_names(names), strict=True)}
     try:
         return [(p, parameters.mergers[p].initial(gather(layout, p, tensors))) for p in missing]
     except ValueError as error:
-        raise SyncerError(f"the first weights in {path} don't fit: {error}") from error
+        raise SyncerError(f"the initial weights in {path} don't fit: {error}") from error

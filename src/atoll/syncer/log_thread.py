@@ -84,19 +84,19 @@ class LogThread:
         return EntryId(self._writer.number, self._writer.digest)
 
     def start(self) -> None:
-        """Begin to write."""
+        """Start writing."""
         self._thread.start()
 
     def write(self, facts: Sequence[Fact], then: Callable[[], None]) -> Future[None]:
-        """Write these facts together; from any thread."""
+        """Write these facts together. Call it from any thread."""
         waiting = _Waiting(facts, then)
         self._queue.put(waiting)
         if self._is_over:
-            self._refuse_all()  # the thread doesn't read the queue any more
+            self._refuse_all()  # the thread no longer reads the queue
         return waiting.done
 
     def keep(self, fact: Fact, then: Callable[[], None]) -> None:
-        """As `write`, but wait for it; for workers that answer a request. Raises Refusal."""
+        """Like `write`, but wait for it; for workers that answer a request. Raises Refusal."""
         if self.trouble:
             raise Refusal(507, "disk", self.trouble, 5)
         try:

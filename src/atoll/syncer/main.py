@@ -1,7 +1,7 @@
 """The syncer as a process: how it starts and stops, its exit codes, and what it prints.
 
 With JSON, it prints a line on standard output when it is ready. A standby also prints one whenever
-its situation changes. SIGTERM and SIGINT stop it properly, and so does the end of standard input if
+its situation changes. SIGTERM and SIGINT stop it cleanly, and so does the end of standard input if
 it watches that.
 
 The syncer exits when the run is over and all learners have left. If it is started again after that,
@@ -211,7 +211,7 @@ class _Stop:
         self._service: SyncerService | None = None
 
     def what_runs(self, service: SyncerService) -> None:
-        """From now on, stop this service; at once if a stop was asked for before."""
+        """From now on, stop this service; immediately if a stop was already requested."""
         self._service = service
         if self.asked.is_set():
             service.ask_to_stop()
@@ -244,8 +244,8 @@ class _Stop:
         threading.Thread(target=watch, name="atoll-parent", daemon=True).start()
 
     def on_end_of_run(self, service: SyncerService, linger_s: float) -> None:
-        """Stop when the run is over and the learners have left, or were away for `lease_s`. Then
-        stay for `linger_s`, for those who are watching.
+        """Stop when the run is over and the learners have left, or have been away for `lease_s`.
+        Then stay for `linger_s`, for anyone who is watching.
         """
 
         def watch() -> None:
@@ -260,7 +260,7 @@ class _Stop:
 
 
 def _take_descriptors() -> None:
-    """Raise the limit of open files, because every connection needs one."""
+    """Raise the limit on open files, because every connection needs one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

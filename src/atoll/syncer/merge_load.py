@@ -15,7 +15,7 @@ from atoll.tensors.settings import MergeSettings
 BUSY_SHARE = 0.8
 """Above this share, rounds wait longer for a thread than the merge itself takes."""
 CALM_SHARE = 0.5
-"""Below this, all is well again. With a single limit the log would repeat it every second."""
+"""Below this, the warning clears. With one threshold, it would be logged every second."""
 FEWEST, MOST = 8, 64
 """How many merges to judge by."""
 
@@ -25,7 +25,7 @@ class MergeLoad:
 
     def __init__(self, num_threads: int) -> None:
         self.is_too_high = False
-        """Whether the merge threads were busy most of the time lately."""
+        """Whether the merge threads have recently been busy most of the time."""
         self._num_threads = num_threads
         self._merges: deque[tuple[float, float]] = deque(maxlen=MOST)
         """When each ended, and how long it took."""

@@ -99,7 +99,7 @@ class StatusCollector(Collector):
         yield version
 
     def _learners(self) -> Iterator[Metric]:
-        step = GaugeMetricFamily("atoll_learner_step", "Steps made", labels=["learner"])
+        step = GaugeMetricFamily("atoll_learner_step", "Steps taken", labels=["learner"])
         pace = GaugeMetricFamily("atoll_learner_step_seconds", "Step time", labels=["learner"])
         text = "Loss, and figures from learner.show"
         shown = GaugeMetricFamily("atoll_learner_figure", text, labels=["learner", "figure"])

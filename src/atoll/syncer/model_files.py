@@ -30,7 +30,7 @@ class KeptFiles:
         self._kept: tuple[bytes, dict[str, str] | None] = (b"", None)
 
     def read(self) -> tuple[bytes, dict[str, str] | None]:
-        """The files as JSON, and their `conventions`; None for these if there are no files."""
+        """The files as JSON, and their `conventions`, which are None if there are no files."""
         with self._lock:
             if self._kept[1] is None:
                 files = kept_model_files(self._blobs)
@@ -39,7 +39,7 @@ class KeptFiles:
 
     def keep(self, body: bytes) -> bool:
         """Save them, unless there are some already. Returns whether it did. Raises WireError,
-        StoreError, and Refusal if they contradict those.
+        StoreError, and Refusal if they conflict with the saved ones.
         """
         files = model_files_in(body)
         with self._lock:

@@ -50,7 +50,7 @@ class OpenRun:
 
     @property
     def state(self) -> SyncerState:
-        """The core's state, only for reading."""
+        """The core's state, read-only."""
         return self.core.state
 
     def names_in_use(self) -> list[str]:
@@ -136,7 +136,7 @@ class GlobalParameters:
         return self._settings.merging(self.layout, {p: each.theta for p, each in states.items()})
 
     def merge_as(self, merging: Merging | None) -> None:
-        """That choice is on disk. Nothing was merged before."""
+        """That choice is now on disk. Nothing is merged before this."""
         if merging is not None:
             self.merging = merging
             self.mergers = mergers_of(self.layout.fragments, merging.settings)
@@ -160,7 +160,7 @@ class GlobalParameters:
             return self._states.get(fragment)
 
     def update_from(self, fragment: int, base: int | None) -> Update | None:
-        """What leads from version `base` (None: from nothing) to the newest; None before version 0.
+        """The update from version `base` (None: nothing) to the newest; None before version 0.
 
         Raises ValueError if the base was never published.
         """

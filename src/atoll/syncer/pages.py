@@ -55,12 +55,12 @@ from atoll.wire.protocol import (
 NEWEST_EVENTS = 50
 LOOK_S = 0.1
 LARGE_BODIES = 4
-"""How many layouts or model files may arrive at once. Each may have 64 MB, and more when parsed."""
+"""How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed."""
 USUAL_S, REST = 0.5, 10
 """If a large body takes more processor time than usual, its sender waits ten times the excess."""
 SMALL_BYTES = 1 << 16
 LOOKS = 100
-"""After looking this often, answer a waiting page that there is nothing new."""
+"""After this many checks, tell a waiting page that there is nothing new."""
 
 
 class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -108,7 +108,7 @@ class Pages:
         ]
 
     async def health(self, _: web.Request) -> web.Response:
-        """Whether the process works."""
+        """Whether the process is working."""
         await self._control.answer(lambda: None)
         response = web.json_response({"ok": True})
         response.force_close()  # this needs no pass, so keep no connection
@@ -120,7 +120,7 @@ class Pages:
         return web.Response(body=msgspec.json.encode(plain), content_type="application/json")
 
     async def _status(self) -> dict[str, Any]:
-        """The status. Requests at the same time share one, so that they don't delay decisions."""
+        """The status. Concurrent requests share one, so that they don't delay decisions."""
         if self._looking is None or self._looking.done():
             self._looking = self._control.ask(status_of, self._driver)
         return await asyncio.shield(asyncio.wrap_future(self._looking))
@@ -174,7 +174,7 @@ class Pages:
         return web.Response(text=text, content_type="application/toml")
 
     async def stop(self, _: web.Request) -> web.Response:
-        """End the run now, after last rounds."""
+        """End the run now, after its last rounds."""
         await self._control.answer(self._driver.stop_asked, "stopped by the operator")
         return web.Response(status=202)
 
@@ -184,7 +184,7 @@ class Pages:
         return web.Response(status=202)
 
     async def revoke(self, request: web.Request) -> web.Response:
-        """Throw out the learner `?name=`, and revoke its passes."""
+        """Remove the learner `?name=`, and revoke its passes."""
         await self._control.answer(self._driver.revoke_asked, request.query.get("name", ""))
         return web.Response(status=202)
 
@@ -242,11 +242,11 @@ class Pages:
         return web.Response(body=body, content_type="application/json")
 
     async def put_model_files(self, request: web.Request) -> web.Response:
-        """201: saved; 200: the run already has some; 409: they contradict those."""
+        """201: saved; 200: the run already has some; 409: they conflict with those."""
         run, keep = self._driver.run, self._files.keep
         if request[PASS].is_guest and run is not None and run.state.phase != INITIAL:
             # A guest that comes later has no say in the export. Its files are only compared, and
-            # not even that if they are much larger: reading 64 MB stops the syncer for seconds.
+            # not even that if they are much larger: reading 64 MB stalls the syncer for seconds.
             ours, conventions = await self._work(self._files.read)
             if conventions is None or (request.content_length or 0) > 2 * len(ours) + SMALL_BYTES:
                 return web.Response(status=200)

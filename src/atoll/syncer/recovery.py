@@ -66,7 +66,7 @@ def recover(
 ) -> tuple[OpenRun, dict[int, Held]] | None:
     """The run, and the versions that were read; None if it has no layout yet.
 
-    `set_clock` gets the time of the restored core, because that must not go back.
+    `set_clock` gets the time of the restored core, because time must not run backwards.
     """
     recovered, found = read_parameters(blobs, recovered)
     for note in recovered.notes:

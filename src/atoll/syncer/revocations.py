@@ -1,7 +1,7 @@
 """Refuses passes that were revoked, or have expired.
 
-Revoking a name cancels all passes that it got until now. So it can get a new one later, and nobody
-has to keep a list of passes.
+Revoking a name cancels all passes issued to it so far. It can get a new one later, and nobody has
+to keep a list of passes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Revocations(dict[str, int]):
     """When each name's passes were revoked, in ms. Written by the control thread."""
 
     def check(self, pass_: Pass, learner: str) -> None:
-        """Raise Refusal if a pass isn't valid any more, or not for this learner, if any."""
+        """Raise Refusal if a pass is no longer valid, or isn't for `learner` (if given)."""
         if 0 < pass_.ends < time.time():
             ended = time.strftime("%d %b %Y %H:%M %Z", time.localtime(pass_.ends))
             raise Refusal(403, "expired", f"this invite expired on {ended}; {_ANOTHER}")

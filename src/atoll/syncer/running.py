@@ -45,7 +45,7 @@ LASTS_S = 10.0
 
 class RequestLog(logging.LoggerAdapter[logging.Logger]):
     """Limits what aiohttp logs about failed requests, because anybody can send bad ones: each kind
-    once a minute, and in one line if it isn't valid HTTP. Our own mistakes keep their traceback.
+    once a minute, and in one line if it isn't valid HTTP. Our own bugs keep their traceback.
     """
 
     def __init__(self, logger: logging.Logger) -> None:
@@ -109,7 +109,7 @@ class Running:
         self._sweeping = asyncio.create_task(self._sweep())
 
     async def _sweep(self) -> None:
-        """Every second: drop uploads that have stopped, and update history and log."""
+        """Every second: drop uploads that have stalled, and update the history and log."""
         context = self.driver.context
         idle_s = context.settings.service.upload_idle_s
         while True:
@@ -128,7 +128,7 @@ class Running:
                 log.info("dropped the upload of %s, fragment %d: it had stopped", *place)
 
     def _say(self, health: dict[str, Any]) -> None:
-        """Log a problem if it lasts, and when it is over."""
+        """Log a problem if it persists, and again when it ends."""
         state, why = health["state"], health["why"]
         wrong = state in (DEGRADED, STOPPED)
         text = f"{state}: {why}".replace("\n", "\n  ") if wrong else ""
@@ -142,7 +142,7 @@ class Running:
             log.log(logging.WARNING if wrong else logging.INFO, "the run is %s", text or state)
 
     def stop(self, snapshot: bool, has_ended: bool) -> None:
-        """Stop everything, in the opposite order of the start."""
+        """Stop everything, in reverse order of startup."""
         context = self.driver.context
         if self._runner is not None:
             ending = self._end(self._runner, snapshot)

@@ -5,7 +5,7 @@
     workers          hashing, decoding, merging, snapshots
 
 Start: take over the run, read its log, then listen. Stop: stop listening, say goodbye, let the
-workers finish, write a snapshot, close the log. Without TLS it only listens to this machine.
+workers finish, write a snapshot, close the log. Without TLS it only accepts local connections.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ class SyncerOptions:
     """How to start a syncer, apart from the run's settings. The run is stored in `root`.
 
     `new`: start a new run. `after_entry`: take over only if the log still ends with this entry (0:
-    in any case). `tapes`: a folder for a recording of all decisions. `run_file`: its text, for
-    learners. `layout`: of the model; by default the first learner sends it. `letters`: learners can
-    reach the store, but not this machine.
+    unconditionally). `tapes`: a folder for a recording of all decisions. `run_file`: its text, for
+    learners. `layout`: the model's layout; by default the first learner sends it. `letters`:
+    learners can reach the store, but not this machine.
     """
 
     root: Path | str
@@ -219,7 +219,7 @@ class SyncerService:
         return blobs, recovered, writer
 
     def _fail(self, error: Exception) -> None:
-        """Stop the service after an error; from any thread."""
+        """Stop the service after an error. Call it from any thread."""
         if self.error is None:
             self.error = error
             if isinstance(error, Fenced) and error.by_rollback:

@@ -72,7 +72,7 @@ class ServiceSettings:
     max_hours: float = 0.0
     """End the run after this many hours of training; 0: no limit."""
     price_per_gb: float = 0.0
-    """The price of a GB that leaves the syncer's machine, or the bucket. The page shows the sum."""
+    """The price per GB that leaves the syncer's machine or the bucket. The page shows the total."""
     max_cost: float = 0.0
     """End the run when its traffic has cost this much; 0: no limit."""
     merge_threads: int = 1
@@ -259,7 +259,7 @@ def from_table(
 ) -> T:
     """Settings from a table that a user wrote. SettingsError if something in it is wrong.
 
-    With `strict=False` whole numbers can be written as 12e9.
+    With `strict=False` integers can be written as 12e9.
     """
     refuse_unknown(kind, table, where)
     try:

@@ -1,7 +1,7 @@
 """Writes snapshots of the run.
 
 A snapshot is the state after a certain entry of the log. The control thread applies the facts of
-each entry in order. So right after an entry, the core in memory has exactly that state. It is
+each entry in order, so right after an entry, the core in memory has exactly that state. It is
 copied then, and a worker writes the copy while the run continues.
 """
 
@@ -57,7 +57,7 @@ class Snapshots:
         self._context = context
         self._recent: dict[int, deque[str]] = {}
         self._full: dict[int, Version] = {}
-        """For each fragment, a version that is completely in the store."""
+        """For each fragment, a version that is stored in full."""
         self._num_merges = 0
         self._under_way = False
         self._last_s = 0.0

@@ -1,8 +1,8 @@
 """HTTP handlers for fragments: learners upload contributions and version 0, and download versions.
 
-**Uploads** come in parts, followed by a commit. Memory is only taken once name and size are
-checked. 202 means that the core has the contribution, or that version 0 is on disk. Workers do the
-hashing, decoding and writing.
+**Uploads** come in parts, followed by a commit. Memory is only allocated once the name and size
+have been checked. 202 means that the core has the contribution, or that version 0 is on disk.
+Workers do the hashing, decoding and writing.
 
 **Downloads** are sent straight from memory, in slices, and every slice has a deadline. With `Range`
 and `If-Match` a client gets bytes of a single version.
@@ -62,9 +62,9 @@ SLICE_S = 60.0
 
 @dataclass(frozen=True)
 class UploadTarget:
-    """An upload, and how far it is. Version 0 counts as cut 0 of the life that was asked for it.
+    """An upload and its progress. Version 0 counts as cut 0 of the life that was asked for it.
 
-    `is_done`: it is merged, or on disk, so the bytes aren't needed any more.
+    `is_done`: it is merged, or on disk, so the bytes are no longer needed.
     """
 
     cut: CutId

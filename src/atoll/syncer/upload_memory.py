@@ -1,10 +1,10 @@
 """Memory for uploads: parcels (contributions and version 0) that arrive in parts.
 
-Layout and codec give the exact size of a parcel before it takes any memory. All contributions share
-one limit. Version 0 doesn't count, because it comes first, and the run needs three times as much
-memory later anyway. Each part is checked in its own memory before it is copied into the parcel, so
-a broken one does no harm. While a worker uses a parcel, it is pinned, and its memory isn't reused.
-Safe for threads.
+The layout and codec give the exact size of a parcel before it takes any memory. All contributions
+share one limit. Version 0 doesn't count, because it comes first, and the run needs three times as
+much memory later anyway. Each part is checked in its own memory before it is copied into the
+parcel, so a broken one does no harm. While a worker uses a parcel, it is pinned, and its memory
+isn't reused. Thread-safe.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from atoll.wire.protocol import part_at
 FATES_KEPT = 4096
 MERGED = "merged"
 MOST_PARTS = 16
-"""Per learner at a time. It sends six, and perhaps the same six again after a lost connection."""
+"""The limit per learner at a time. It sends six, and may resend them after a lost connection."""
 
 UploadKey = tuple[CutId, int]
 """A cut, and the fragment's number."""
@@ -41,7 +41,7 @@ class UploadBuffer:
 
     place: UploadKey
     body: memoryview
-    """All bytes. Only use them with a pin."""
+    """All bytes. Only use them while pinned."""
     touched_s: float = field(default_factory=time.monotonic)
     claims: dict[int, int] = field(default_factory=dict)
     crcs: dict[int, int] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class UploadMemory:
     # ------------------------------------------------------------ memory
 
     def _take(self, num_bytes: int) -> memoryview:
-        """Memory of this size, reused if possible. The caller has the lock."""
+        """Memory of this size, reused if possible. The caller holds the lock."""
         if self.used_bytes + num_bytes > self.limit_bytes:
             text = f"{self.used_bytes} of {self.limit_bytes} bytes for uploads are in use"
             raise Refusal(503, "memory", f"{text}: try again", 1)
@@ -74,7 +74,7 @@ class UploadMemory:
         if kept := self._free.get(num_bytes):
             self._free_bytes -= num_bytes
             return kept.pop()
-        if self.used_bytes + self._free_bytes > self.limit_bytes:  # kept pieces make room
+        if self.used_bytes + self._free_bytes > self.limit_bytes:  # release cached pieces
             self._free, self._free_bytes = {}, 0
         return _fresh(num_bytes)
 
@@ -108,7 +108,7 @@ class UploadMemory:
             return self._parcels.get(place)
 
     def open(self, place: UploadKey, num_bytes: int) -> UploadBuffer:
-        """The parcel at this place, a new one if necessary. That replaces unfinished uploads of
+        """The parcel at this place, created if necessary. A new one replaces unfinished uploads of
         older cuts of the same learner and fragment. Raises Refusal if there is no room.
         """
         cut, fragment = place
@@ -204,7 +204,7 @@ class UploadMemory:
             return self._fates.get(place, ("", ""))
 
     def forget_idle(self, before_s: float) -> list[UploadKey]:
-        """Drop uploads that have stopped. Returns which."""
+        """Drop stalled uploads, and return which ones they were."""
         with self._lock:
             idle = [
                 place
@@ -228,7 +228,7 @@ class UploadMemory:
 
 
 def _fresh(num_bytes: int) -> memoryview:
-    """Not filled with zeros, which takes long: all of it is written before it is read."""
+    """Uninitialised memory: zeroing is slow, and all of it is written before it is read."""
     return byte_view(torch.empty(num_bytes, dtype=torch.uint8))
 
 

@@ -26,7 +26,7 @@ BUFFER_BYTES = 64 << 10
 FLUSH_S = 1.0
 FILE_BYTES = 64 << 20
 KEPT_BYTES = 8 * FILE_BYTES
-"""The most space for all files of a party."""
+"""The space limit for all of a party's files."""
 _CANNOT = (OSError, RecordError, msgspec.MsgspecError, UnicodeError, OverflowError, TypeError)
 
 log = logging.getLogger("atoll.tape")

@@ -1,7 +1,8 @@
 """`atoll verify`: replays the tapes of a run, and checks the rules of `checks.py`.
 
-The recorded events go through the cores again, which have to decide the same as before. The report
-mentions torn and missing tapes, because a killed process leaves them. Damaged ones are an error.
+The recorded events go through the cores again, which have to make the same decisions as before. The
+report mentions torn and missing tapes, because a killed process leaves them. Damaged ones are an
+error.
 """
 
 from __future__ import annotations

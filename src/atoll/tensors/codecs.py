@@ -13,7 +13,7 @@ per value (int8) or 0.25 (int4).
 The last `num_exact` values are the model's buffers. They are always sent in fp32: a variance may be
 a millionth of its neighbour, and must not become negative.
 
-`encode` refuses infinite and NaN values. `is_finite` finds them in what others sent. The size
+`encode` refuses infinite and NaN values. `is_finite` finds them in received payloads. The size
 depends only on the number of values (`encoded_bytes`). Decoding is a single float32 multiplication
 with a result that is zero or normal, so every device gets the same bits.
 """
@@ -33,7 +33,7 @@ Payload = Tensor | bytes | bytearray | memoryview
 
 LARGEST_CODE: dict[Codec, int] = {"int8": 127, "int4": 7}
 LARGEST_BY_USUAL = 3
-"""The largest value of a block, relative to the root mean square, if values are normal."""
+"""A block's largest value relative to its root mean square, for normally distributed values."""
 
 SMALLEST_SCALE = torch.finfo(torch.float32).tiny
 """A block below this counts as zero, because some devices flush subnormal numbers."""
@@ -115,7 +115,7 @@ def is_finite(codec: Codec, payload: Payload, numel: int, num_exact: int = 0) ->
 
 @torch.no_grad()
 def strength(codec: Codec, payload: Payload, numel: int) -> float:
-    """Roughly the norm of the values, from the blocks' scales, so without decoding."""
+    """Estimate the norm of the values from the blocks' scales, without decoding."""
     values = split(codec, payload, numel)[0]
     found = float(torch.linalg.vector_norm(values, dtype=torch.float32))
     if codec in ("fp32", "bf16"):
@@ -126,7 +126,7 @@ def strength(codec: Codec, payload: Payload, numel: int) -> float:
 def sections(
     codec: Codec, payload: Payload, numel: int, num_exact: int
 ) -> tuple[tuple[Codec, Payload, int], ...]:
-    """Split a payload into the part in this codec, and the exact values behind it."""
+    """Split a payload into the part in this codec, and the exact values after it."""
     if not num_exact:
         return ((codec, payload, numel),)
     raw, num_coded = _as_uint8(payload), numel - num_exact

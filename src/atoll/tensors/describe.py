@@ -82,7 +82,7 @@ def canonical_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def specs_of_tensors(
     tensors: Mapping[str, Tensor], embeddings: Sequence[str] = ()
 ) -> list[TensorSpec]:
-    """As `describe`, for given tensors. All of them are merged."""
+    """Like `describe`, for the given tensors. All of them are merged."""
     unknown = [name for name in embeddings if name not in tensors]
     if unknown:
         raise ValueError(f"embeddings has {unknown[0]!r}, which isn't one of the tensors")
@@ -162,7 +162,7 @@ def is_quantized(tensor: Tensor) -> bool:
 
 
 def _identity(tensor: Tensor) -> object:
-    """Equal for tensors with the same memory and shape. Without memory, each is its own."""
+    """Equal for tensors with the same memory and shape. Without memory, each is unique."""
     place = tensor.data_ptr()
     return (place, tuple(tensor.shape), tensor.stride(), tensor.dtype) if place else id(tensor)
 

@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 QUANTIZED = "quantized"
-"""Instead of a frozen tensor's digest: equal to any other."""
+"""Stands in for a frozen tensor's digest, and matches any other digest."""
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Which tensors are merged, and how they are split. Equal for everybody in a run."""
+    """Which tensors are merged, and how they are split. The same throughout a run."""
 
     tensors: tuple[TensorSpec, ...]
     fragments: tuple[FragmentLayout, ...]
@@ -92,7 +92,7 @@ class Layout:
         return hashlib.sha256(text.encode()).hexdigest()
 
     def beside(self, run: Layout) -> Layout:
-        """This layout for a comparison with the run's: quantized tensors count as equal."""
+        """This layout, for comparison with the run's: quantized tensors count as equal."""
         theirs = run.frozen_digests
         frozen = {
             name: theirs.get(name, mine) if QUANTIZED in (mine, theirs.get(name)) else mine

@@ -32,9 +32,9 @@ from atoll.tensors.settings import MergeSettings, OuterSettings, Rule
 from atoll.tensors.trust import Displacement, Strengths, believed
 
 CHEAP = 128
-"""How many directions are changed one by one: in small matrices all of them."""
+"""How many directions are adjusted individually. In small matrices, that is all of them."""
 SHARE = 4
-"""In large matrices one direction in four."""
+"""In large matrices, one direction in four is adjusted."""
 FADING = 0.75**0.5
 """The mean of values that fall evenly to zero, relative to their root mean square."""
 WEAKEST = 0.01
@@ -87,7 +87,7 @@ class FragmentMerger:
         """Version 0, from flat fp32 values."""
         assert theta.shape == (self.fragment.numel,) and theta.dtype == torch.float32
         if not is_finite("fp32", theta.contiguous(), theta.numel()):
-            raise ValueError("the first weights have infinite or NaN values: check the model")
+            raise ValueError("the initial weights have infinite or NaN values: check the model")
         return FragmentState(theta.clone(), torch.zeros_like(theta), first_version(theta))
 
     @torch.no_grad()
@@ -100,8 +100,8 @@ class FragmentMerger:
 
             m' = (mu * m + moved / lr) / (1 + mu)
 
-        The first m is unknown. With each version the error shrinks by mu / (1 + mu), so to less
-        than half.
+        The first m is unknown. With each version the error shrinks by mu / (1 + mu), that is, to
+        less than half.
         """
         fragment, momentum = self.fragment, torch.zeros_like(published.values)
         codec, first = self.settings.downlink_codec, published.version - len(increments) + 1
@@ -153,8 +153,9 @@ def average(
     result is always between theta and these values, and a variance stays positive.
 
     With `rule = "isotropic"`, each matrix of the mean is then made about equally strong in all
-    directions. Embeddings, vectors and buffers aren't. If a matrix is split over several fragments,
-    each part counts as its own matrix, and so does each matrix of a stack, such as experts.
+    directions. Embeddings, vectors and buffers are left as they are. If a matrix is split over
+    several fragments, each part counts as its own matrix, and so does each matrix of a stack, such
+    as experts.
     """
     displacement = _mean(fragment, theta, contributions)
     if rule == "mean" or not is_finite("bf16", displacement, fragment.numel):
@@ -214,7 +215,7 @@ def isotropic(matrix: Tensor, num_leading: int = 0) -> Tensor:
     iteration that starts with evenly spaced rows, so nothing is random.
 
     Products are in fp32. Most processors have no bf16 instructions, and torch is 3 to 50 times
-    slower with bf16 there. The result may differ between machines, or with another number of
+    slower with bf16 there. The result may differ between machines, or with a different number of
     threads. That doesn't matter, because everybody else reads it from the log.
     """
     num_rows, num_columns = matrix.shape

@@ -4,8 +4,8 @@ It uses only names and shapes, so every learner gets the same fragments. Ties ar
 order of the tensors, then by row, then by the bin's number.
 
 * `balanced`: tensors with more than N/P elements are split along their first dimension. Then the
-  largest piece goes into the smallest bin, again and again. Embeddings get their own fragments if
-  the largest bin stays below 4/3 of N/P. Otherwise they are mixed with the rest.
+  largest piece repeatedly goes into the smallest bin. Embeddings get their own fragments if the
+  largest bin stays below 4/3 of N/P. Otherwise they are mixed with the rest.
 * `layer`: neighbouring layers share a fragment. `strided`: layer i goes to fragment i mod P. Both
   keep tensors whole. A layer is everything with the same name up to the first number.
 """
@@ -77,7 +77,7 @@ def partition(
 
 
 def _balanced(tensors: Sequence[TensorSpec], num_fragments: int) -> Bins:
-    """The first balanced try, or else the one whose largest bin is smallest."""
+    """The first balanced attempt, or else the one whose largest bin is smallest."""
     mean_numel = sum(spec.numel for spec in tensors) / num_fragments
     target_numel = max(mean_numel, *(spec.row_numel for spec in tensors)) * 4 / 3
     tries: list[Bins] = []
@@ -136,8 +136,8 @@ def _split(index: int, spec: TensorSpec, limit_numel: float) -> list[Rows]:
 
 
 def _largest_first(parts: Sequence[Rows], num_bins: int) -> Bins:
-    """Put the largest part into the smallest bin, again and again. The largest bin gets at most 4/3
-    of the best possible size.
+    """Repeatedly put the largest part into the smallest bin. The largest bin gets at most 4/3 of
+    the best possible size.
     """
     bins: Bins = [[] for _ in range(num_bins)]
     loads = [(0, number) for number in range(num_bins)]

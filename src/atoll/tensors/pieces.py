@@ -62,7 +62,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class FragmentLayout:
-    """What is merged at a time: pieces in the order of the model, as one flat fp32 vector."""
+    """The unit of merging: pieces in model order, as one flat fp32 vector."""
 
     pieces: tuple[Piece, ...]
 
@@ -72,10 +72,10 @@ class FragmentLayout:
 
     @property
     def num_exact(self) -> int:
-        """How many values at the end are buffers. They always travel in fp32, so exactly."""
+        """How many values at the end are buffers. They are always sent losslessly, in fp32."""
         return sum(piece.numel for piece in self.pieces if piece.is_buffer)
 
     @property
     def first_buffer(self) -> int:
-        """Where the buffers begin, behind all parameters."""
+        """Where the buffers begin, after all parameters."""
         return self.numel - self.num_exact

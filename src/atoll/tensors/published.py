@@ -25,7 +25,7 @@ from atoll.wire.protocol import KEPT_INCREMENTS, sends_increments
 
 
 class DigestMismatchError(ValueError):
-    """The local copy isn't what was published. It has to be downloaded completely."""
+    """The local copy isn't what was published. It has to be downloaded in full."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ out."""
 
 @dataclass(frozen=True, slots=True)
 class OuterSettings:
-    """The outer optimizer: Nesterov's momentum over merges."""
+    """The outer optimizer: Nesterov momentum over merges."""
 
     lr: float = 2.4
     momentum: float = 0.8
@@ -42,7 +42,7 @@ class OuterSettings:
                 raise ValueError(f"outer {name} is {getattr(self, name)}: use 0 or more")
 
     def at(self, version: int) -> OuterSettings:
-        """The values for the merge that makes `version`. The first one makes version 1."""
+        """The values for the merge that produces `version`. The first one produces version 1."""
         assert version >= 1, "no outer step makes version 0"
         if version <= self.ramp_merges:
             share = (version - 1) / self.ramp_merges
@@ -74,7 +74,7 @@ class MergeSettings:
     rule: Rule = "isotropic"
     """How the changes of matrices are averaged."""
     outer: OuterSettings = field(default_factory=OuterSettings, metadata=INTERNAL)
-    """Its own table in a run file."""
+    """Has its own table in a run file."""
     downlink_codec: Codec = "int4"
     """How new versions are sent."""
 

@@ -67,7 +67,7 @@ def _local_fragment(fragment: FragmentLayout, boxes: Boxes) -> FragmentLayout:
 
 
 def _held(fragment: FragmentLayout, boxes: Boxes) -> Iterator[tuple[Piece, Box, int, int]]:
-    """The pieces of which a process has something, with its box, and the first and last row."""
+    """The pieces that a process holds part of, each with its box and its first and last row."""
     for piece in fragment.pieces:
         box, first, stop = boxes[piece.name], piece.row_start, piece.row_stop
         if box.shape:
@@ -104,7 +104,7 @@ def _parts(layout: Layout, fragment: int, boxes: Boxes, flat: Tensor) -> Iterato
 
 
 def givers(layout: Layout, boxes: Sequence[Boxes]) -> list[list[int]]:
-    """For each fragment, the processes that together have all of it, without further copies.
+    """For each fragment, the processes that together have all of it, without duplicates.
 
     Raises ValueError if something is missing.
     """

@@ -37,8 +37,8 @@ def start_of(layout: Layout, version_0: Mapping[int, Tensor]) -> tuple[Start, st
         return "adapter", f"{len(layout.frozen_digests)} of its tensors are frozen"
     if any(_are_constant(layout, version_0, norms=False)):
         return "new", "it has no norms, and some of its tensors have their initial values"
-    # It may be new or trained. The settings for trained models suit both: a new one gets as good as
-    # with data-parallel training. Those for new models would spoil a trained one.
+    # It may be new or trained. The settings for trained models suit both: a new one does as well as
+    # with data-parallel training. Those for new models would damage a trained one.
     return "unknown", "it has no norms, and all of its tensors look random or trained"
 
 

@@ -3,7 +3,7 @@
 Each byte is a token, and each document ends with a zero byte. Windows don't overlap, so a range of
 indices is an exact part of the data, and can be leased.
 
-Some documents are held out for evaluations. Which ones only depends on the documents themselves, or
+Some documents are held out for evaluations. The choice depends only on the documents themselves, or
 on the position in a single long file. So it is the same on every machine.
 
 The library `datasets` (an extra) reads JSON, CSV and Parquet from a folder or from the Hub. To use
@@ -186,7 +186,7 @@ def _read_text(settings: DataSettings) -> tuple[bytes, bytes]:
 
 
 def _rows(settings: DataSettings) -> Iterator[tuple[bytes, bytes]]:
-    """The texts of a data set. Equal texts are either all held out, or none of them."""
+    """The texts of a data set. Identical texts always land on the same side of the split."""
     try:
         from datasets import load_dataset
     except ImportError as error:

@@ -57,7 +57,7 @@ class MuonWithAdamW(torch.optim.Optimizer):
     @overload
     def step(self, closure: Callable[[], float]) -> float: ...
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
-        """Make a step with both optimizers."""
+        """Take a step with both optimizers."""
         loss = None
         if closure is not None:
             with torch.enable_grad():

@@ -1,7 +1,7 @@
 """The settings of the built-in trainer.
 
 This module doesn't import torch or numpy, so that reading a run file only takes milliseconds. The
-types have the limits, which are checked when a run file is read.
+types carry the limits, which are checked when a run file is read.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class ModelSettings:
 
     @classmethod
     def preset(cls, name: str, **changes: Any) -> ModelSettings:
-        """The preset `name`, with single fields changed."""
+        """The preset `name`, with individual fields changed."""
         if name not in PRESETS:
             raise SettingsError(f"there is no preset {name!r}: use one of {', '.join(PRESETS)}")
         return replace(PRESETS[name], **changes)
@@ -155,7 +155,7 @@ class TrainSettings:
     budget_tokens: Count = 1_000_000
     """The budget of the run, from [run]."""
     seed: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
-    """Seed for the first weights, and for the order of the data."""
+    """Seed for the initial weights, and for the order of the data."""
     device: str = "cpu"
     """`cpu`, `cuda`, `cuda:1` or `mps`."""
     num_evaluation_batches: Count = 8

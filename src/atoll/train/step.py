@@ -97,7 +97,7 @@ def _forward(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
 @functools.cache
 def _compiled() -> Callable[[nn.Module, Tensor, Tensor], Tensor]:
     """The compiled forward pass. torch compiles it again for each new shape of model or batch."""
-    from torch._dynamo import config  # late: it takes a second
+    from torch._dynamo import config  # deferred: it takes a second
 
     config.recompile_limit = 64  # above this limit, torch doesn't compile, and only warns
     return torch.compile(_forward, dynamic=False)

@@ -15,7 +15,7 @@ from typing import Any
 from atoll.core.ids import is_name
 
 LARGEST = (1 << 53) - 1
-"""The largest whole number that every JSON reader holds exactly."""
+"""The largest integer that every JSON reader holds exactly."""
 LONGEST_TEXT = 2000
 MOST_ITEMS = 1 << 16
 MOST_FIGURES = 32

@@ -33,7 +33,7 @@ CODE = (
 )
 """Keys under which libraries look for code. The implementations can be kernels on the Hub."""
 PATHS = ("_file", "_files")
-"""The ends of keys that name a file on the machine that loads the model."""
+"""Suffixes of keys that name a file on the machine that loads the model."""
 _MODEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]*\Z")
 # sentence-transformers imports what modules.json names.
 _NAME = re.compile(r"(?!(?i:modules)\.json)[A-Za-z0-9][A-Za-z0-9_-]{0,63}\.(json|txt|jinja)\Z")
@@ -45,7 +45,7 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     texts: dict[str, str] = {}
     """The text of each file, by its name."""
     names: dict[str, str] = {}
-    """For tensors that have another name in the library's files: that name, by the run's name."""
+    """Maps a tensor's name in the run to its name in the library's files, where they differ."""
 
     @property
     def is_adapter(self) -> bool:
@@ -81,7 +81,7 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return found
 
     def misfit(self, conventions: Mapping[str, str]) -> str:
-        """If the same number means something else in the run: that, and the fix."""
+        """A message with the fix, if the same number means something else in the run."""
         for what, meaning in self.conventions.items():
             if conventions.get(what, meaning) != meaning:
                 return (
@@ -117,7 +117,7 @@ def _cleaned(plain: Any) -> Any:
         return {
             key: _cleaned(value)
             for key, value in plain.items()
-            # With a number, it is a word of the vocabulary, or a label.
+            # If the value is a number, the key is a vocabulary word or a label.
             if type(value) is int or not (key in CODE or key.endswith(PATHS))
         }
     return [_cleaned(each) for each in plain] if isinstance(plain, list) else plain
