@@ -171,7 +171,7 @@ class Lockstep:
                 mean = self.rule(mean.view(piece.row_stop - piece.row_start, -1))
             parts.append(mean.flatten())
         merger = self.mergers[number]
-        self.states[number], _ = merger.replay(self.states[number], torch.cat(parts))
+        self.states[number], _ = merger.apply(self.states[number], torch.cat(parts))
 
     def _install(self, number: int) -> None:
         self.bases[number] = self.states[number].published.values

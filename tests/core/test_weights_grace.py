@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from atoll.core.arithmetic import median, smooth
-from atoll.core.contributions import contribution_of, covered
+from atoll.core.contributions import contribution_of, with_room_left
 from atoll.core.effects import Contribution
 from atoll.core.ids import Cut, CutId
 from atoll.core.quorum import fewest_steps, grace_s
@@ -40,8 +40,8 @@ def test_work_of_many_rounds_is_scaled_down(steps: int, scale: float) -> None:
 def test_merge_is_scaled_by_its_share_of_the_weight() -> None:
     parts = [part(800, 8), part(400, 8)]
     inside = parts[0].weight + parts[1].weight
-    assert [each.scale for each in covered(parts, 0.0)] == [1.0, 1.0]
-    halved = covered(parts, inside)
+    assert [each.scale for each in with_room_left(parts, 0.0)] == [1.0, 1.0]
+    halved = with_room_left(parts, inside)
     assert [each.scale for each in halved] == [0.5, 0.5]
     assert [each.weight for each in halved] == [each.weight for each in parts]
 

@@ -87,8 +87,10 @@ def test_planned_memory_is_that_of_states_and_increments() -> None:
 @pytest.mark.parametrize(("step_s", "snapshot_s"), [(0.5, 200.0), (3.0, 600.0)])
 def test_planned_disk_traffic_includes_all_snapshots(step_s: float, snapshot_s: float) -> None:
     plan = Plan(Ask(1000, (Site("a", step_s),)), 8, 16, "int4", "int4")
-    assert plan.disk_bytes_s == pytest.approx(2000 / (16 * step_s) + 12000 / snapshot_s)
-    assert plan.disk_bytes - KEPT_BYTES == pytest.approx(3 * snapshot_s * plan.disk_bytes_s)
+    changes = encoded_bytes(plan.downlink, 1000) / (16 * step_s)
+    assert plan.disk_bytes_s == pytest.approx(changes + 4000 / snapshot_s)
+    for_restart = 3 * snapshot_s * plan.disk_bytes_s
+    assert plan.disk_bytes - KEPT_BYTES == pytest.approx(for_restart + 10 * 4000)
 
 
 def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:

@@ -115,9 +115,9 @@ def test_jump_of_the_loss_is_reported_with_the_fix(tmp_path: Path) -> None:
         num_snapshots = service.counts.snapshots
         merger.round()  # the damage
         until(lambda: service.counts.snapshots > num_snapshots, "a snapshot with the damage")
-        spoilt = judged(9.0)
-        assert int(spoilt.partition("--to ")[2].partition("`")[0]) <= good
-        assert "rose from 2 to 9" in spoilt and "atoll rollback RUN --to" in spoilt
+        ruined = judged(9.0)
+        assert int(ruined.partition("--to ")[2].partition("`")[0]) <= good
+        assert "rose from 2 to 9" in ruined and "atoll rollback RUN --to" in ruined
         assert "held-out" not in judged(2.1)
         client.leave()
 

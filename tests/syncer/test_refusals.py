@@ -333,7 +333,7 @@ def test_a_cut_that_cannot_be_merged_is_refused_with_the_syncers_reason(
     stranger = Cut(CutId("nobody", 1, 1), 0, 0, 0, 100, 1, 0, 1)
     body = bytes_of(encode("bf16", torch.ones(128)))
     part = http.ask("PUT", f"{place(stranger)}/parts/0", body, crc_of(body))
-    assert (part.status, part.code) == (409, "stale")
+    assert (part.status, part.code) == (409, "stale_incarnation")
 
 
 def test_cut_is_refused_if_a_newer_one_starts_during_its_check(

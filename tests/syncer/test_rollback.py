@@ -74,8 +74,8 @@ def test_rollback_makes_an_older_model_the_next_version(tmp_path: Path, budget: 
         for _ in range(3):
             merger.round()
         merger.client.leave()
-    then, spoilt = values(tmp_path, early), values(tmp_path)
-    assert not torch.equal(spoilt[0], then[0])
+    then, ruined = values(tmp_path, early), values(tmp_path)
+    assert not torch.equal(ruined[0], then[0])
     tokens = roll_back(blobs_of(tmp_path, RUN), early)
     assert all(map(torch.equal, values(tmp_path), then))
     with serving(tmp_path, settings) as service:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import encode, is_finite
-from atoll.tensors.merge import FragmentMerger, FragmentState, MergeError
+from atoll.tensors.merge import FragmentMerger, FragmentState, MergeError, average
 from atoll.tensors.published import Update, apply_update
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import CODECS, Codec, MergeSettings, OuterSettings
@@ -66,24 +66,20 @@ def assert_same(mine: FragmentState, theirs: FragmentState) -> None:
 
 
 @pytest.mark.parametrize("downlink", CODECS)
-def test_replay_of_the_log_gives_identical_versions(
+def test_increments_give_a_follower_identical_versions(
     fragment: FragmentLayout, downlink: Codec
 ) -> None:
     merger = merger_of(fragment, downlink=downlink)
-    state, log, updates = start(merger), [], []
+    state, updates = start(merger), []
     for round_number in range(4):
         each = [contribution(f"l{i}", fragment, "int8", 10 * round_number + i) for i in (1, 2)]
         result = merger.merge(state, each)
-        log.append(bytes(byte_view(result.delta)))
         state = result.state
         published, body = state.published, (byte_view(result.increment),)
         updates.append(Update(published.version, published.digest, "increments", body))
-    restarted, follower = start(merger), start(merger).published
-    for logged, each_update in zip(log, updates, strict=True):
-        restarted, _ = merger.replay(restarted, logged)
-        assert restarted.published.digest == each_update.digest
+    follower = start(merger).published
+    for each_update in updates:
         follower = apply_update(follower, each_update, downlink, fragment.numel, fragment.num_exact)
-    assert_same(restarted, state)
     assert torch.equal(follower.values, state.published.values)
 
 
@@ -91,7 +87,6 @@ def test_order_of_arrival_does_not_change_bits(fragment: FragmentLayout) -> None
     merger = merger_of(fragment)
     state, arrived = start(merger), contributions(fragment)
     one, other = merger.merge(state, arrived), merger.merge(state, arrived[::-1])
-    assert torch.equal(one.delta, other.delta)
     assert_same(one.state, other.state)
 
 
@@ -99,10 +94,12 @@ def test_order_of_arrival_does_not_change_bits(fragment: FragmentLayout) -> None
 def test_merges_follow_the_formula_with_every_codec(fragment: FragmentLayout, codec: Codec) -> None:
     merger = merger_of(fragment, PLAIN)
     state = start(merger)
-    result = merger.merge(state, contributions(fragment, codec, num=1))
-    expected = state.theta + 0.7 * result.delta.float()
+    arrived = contributions(fragment, codec, num=1)
+    result = merger.merge(state, arrived)
+    delta = average(fragment, state.theta, arrived, merger.settings.rule)
+    expected = state.theta + 0.7 * delta.float()
     assert torch.allclose(result.state.theta[:-6], expected[:-6])
-    assert result.delta.abs().max() > 1e-3
+    assert delta.abs().max() > 1e-3
     assert result.state.version == 1
 
 
@@ -160,7 +157,8 @@ def test_codecs_may_be_mixed(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
     mixed = [contribution(f"l{i}", fragment, codec, 1) for i, codec in enumerate(CODECS)]
     same = [contribution(f"l{i}", fragment, "fp32", 1) for i in range(4)]
-    one, other = (merger.merge(start(merger), each).delta.float() for each in (mixed, same))
+    theta, rule = start(merger).theta, merger.settings.rule
+    one, other = (average(fragment, theta, each, rule).float() for each in (mixed, same))
     assert float((one - other).norm() / other.norm()) < 0.06
 
 
@@ -175,7 +173,7 @@ def test_work_far_stronger_than_the_others_is_left_out(
     one = merger.merge(start(merger), [broken, *arrived[1:]])
     other = merger.merge(start(merger), arrived[1:])
     assert one.strays == (broken.name,)
-    assert torch.equal(one.delta, other.delta)
+    assert_same(one.state, other.state)
     assert merger.merge(start(merger), arrived).strays == ()
     fresh = merger_of(fragment)
     assert fresh.merge(start(fresh), [broken]).strays == (), "nothing says yet what is usual"
@@ -226,7 +224,7 @@ def test_a_contribution_that_is_not_finite_changes_nothing(
     merger = merger_of(fragment)
     state, arrived = start(merger), contributions(fragment)
     before = [tensor.clone() for tensor in tensors_in(state)]
-    arrived[1] = contribution("spoilt", fragment, codec)
+    arrived[1] = contribution("ruined", fragment, codec)
     body = codec, _tensor(arrived[1]), fragment.numel, fragment.num_exact
     assert is_finite(*body)
     body[1][where] = 255
@@ -246,7 +244,7 @@ def test_merge_with_an_infinite_result_is_refused(fragment_of: MakeFragment) -> 
     with pytest.raises(MergeError, match="work has infinite"):
         merger.merge(state, [replace(huge, scale=10.0)])
     with pytest.raises(ValueError, match="disagree"):
-        merger.replay(state, bytearray(7))
+        merger.apply(state, torch.zeros(7, dtype=torch.bfloat16))
 
 
 def test_version_zero_is_checked(fragment: FragmentLayout) -> None:

@@ -95,7 +95,7 @@ def test_recovery_uses_the_learning_rate_of_each_version(fragment_of: MakeFragme
     """The version is enough to know the learning rate, so a snapshot and the log are too."""
     outer = OuterSettings(lr=2.4, momentum=0.8, ramp_merges=3, steady_merges=4)
     fragment = fragment_of(("matrix", 64))
-    merger = FragmentMerger(fragment, MergeSettings(outer=outer))
+    merger = FragmentMerger(fragment, MergeSettings(outer=outer, downlink_codec="fp32"))
     generator = torch.Generator().manual_seed(1)
     state = merger.initial(torch.zeros(64))
     states, log = [state], []
@@ -103,10 +103,8 @@ def test_recovery_uses_the_learning_rate_of_each_version(fragment_of: MakeFragme
         body = torch.randn(64, generator=generator).bfloat16()
         merged = merger.merge(states[-1], [Displacement("a", "bf16", body, 1.0)])
         states.append(merged.state)
-        log.append(merged.delta)
-    recovered = states[2]
-    for delta in log[2:]:
-        recovered, _ = FragmentMerger(fragment, MergeSettings(outer=outer)).replay(recovered, delta)
+        log.append(merged.increment)
+    recovered = merger.resumed(states[-1].published, log)
     assert recovered.version == 6
-    assert torch.equal(recovered.theta, states[-1].theta)
-    assert torch.equal(recovered.momentum, states[-1].momentum)
+    assert torch.allclose(recovered.theta, states[-1].theta, atol=1e-4)
+    assert torch.allclose(recovered.momentum, states[-1].momentum, atol=1e-4)

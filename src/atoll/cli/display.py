@@ -102,7 +102,7 @@ def show_report(console: Console, report: Report) -> None:
     """Print the report as a table."""
     table = Table(title=f"run '{report.run}'", title_justify="left", show_header=False)
     ratio = 2 * report.bytes_data_parallel / max(1, report.bytes_up + report.bytes_down)
-    worse = f", WORSE than its best, {report.loss_best:.3f}" * report.is_spoilt
+    worse = f", WORSE than its best, {report.loss_best:.3f}" * report.is_ruined
     rows = [
         (
             "held-out loss",

@@ -11,7 +11,7 @@ as b, and the merge takes 2/3 of what a changed and 1/3 of what b changed.
 **Scale.** Say that c is as fast as a, but missed this round. Under `unmerged = "carry"` its work
 comes with a later one. If a and b now got the full weight, c's share would count twice: now, as
 part of theirs, and again when c's work comes. So the merge is scaled by the share of the weight
-that is in it, here (2 + 1) / (2 + 1 + 2) = 3/5 (`covered`).
+that is in it, here (2 + 1) / (2 + 1 + 2) = 3/5 (`with_room_left`).
 
 **After a long outage** of the syncer, the learners are far from the last version. The outer step is
 longer than the work that it merges: with lr = 2.4 and momentum 0.8, it is 2.4 * (1 + 0.8) = 4.3
@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING
 from atoll.core.arithmetic import median
 from atoll.core.effects import Contribution
 from atoll.core.ids import Cut
-from atoll.core.reasons import Reason
+from atoll.core.reasons import STALE, Reason
 from atoll.core.roster import Member
 from atoll.core.settings import ProtocolSettings, RunSettings
 
@@ -70,7 +70,7 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
     if not good or min(cut.base, cut.call) < 0 or cut.id.number <= 0:
         return Reason("malformed", f"the counters of {cut.id} contradict each other")
     if cut.id.incarnation != member.incarnation:
-        return Reason("stale_incarnation", f"{cut.id} is from an earlier start of this learner")
+        return Reason(STALE, f"{cut.id} is from an earlier start of this learner")
     if fragment.final:
         return Reason("closed", f"fragment {fragment.number} is finished")
     version, staleness = fragment.version, fragment.version - cut.base
@@ -178,7 +178,7 @@ def weight_of(steps: float, tokens_per_step: float) -> float:
     return steps * tokens_per_step * tokens_per_step
 
 
-def covered(parts: list[Contribution], weight_to_come: float) -> tuple[Contribution, ...]:
+def with_room_left(parts: list[Contribution], weight_to_come: float) -> tuple[Contribution, ...]:
     """The parts, scaled by their share of all the weight, including what is still to come."""
     inside = 0.0
     for part in parts:

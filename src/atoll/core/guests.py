@@ -1,7 +1,7 @@
 """Guests: learners whose claims the syncer doesn't take on trust.
 
 The syncer can't watch anybody train. Speed, steps and tokens are only claims, and they decide a
-lot. Say that a, b and c make one step per second, and x claims fifty. If x is believed, it sets the
+lot. Say that a, b and c take one step per second, and x claims fifty. If x is believed, it sets the
 pace, and rounds close before the others can answer. Three merges in four then contain only what x
 has sent, with nothing to compare it to.
 

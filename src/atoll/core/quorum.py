@@ -53,8 +53,8 @@ THIN = "thin"
 ABANDONED = "abandoned"
 
 LATE_SHARE = 0.4
-"""How much of its work a learner gets merged, roughly, if its cuts always miss their round.
-docs/decisions/0025 has measured shares."""
+"""Roughly how much of its work a learner gets merged if its cuts always just miss their round. The
+value isn't critical: 0.2 gives the same results in `benchmarks/unlike_islands.py`."""
 
 
 @dataclass(slots=True)
@@ -154,10 +154,10 @@ def new_round(
     live: list[Member],
     number: int,
     now_s: float,
-    quorum_s: float,
+    to_quorum_s: float,
     merge_s: float,
 ) -> Round:
-    """A round that begins now. `quorum_s` and `merge_s`: how long these have taken so far."""
+    """A round that begins now. `to_quorum_s` and `merge_s` are the usual durations."""
     step_s = pacing_step_s(settings, live)
     sync_s = merge_s + median([member.said.fetch_s for member in live])
     tau = settings.tau
@@ -171,7 +171,7 @@ def new_round(
         # boundary. The step time is only a claim, so it counts for `first_round_s` at most.
         needs_s = [2 * each.arrive_s + min(each.pace_s, limit_s) for each in live]
         limit_s = max(settings.min_round_s, *needs_s)
-    grace = grace_s(settings, tau, step_s, quorum_s + sync_s)
+    grace = grace_s(settings, tau, step_s, to_quorum_s + sync_s)
     longest = grace_s(settings, tau, step_s, 0.0)
     return Round(number, now_s, now_s + limit_s, grace, longest, tau=tau)
 
@@ -180,6 +180,9 @@ def worth_waiting_s(settings: ProtocolSettings, live: list[Member]) -> float:
     """How long to wait after a call so that the most work is merged; 0 if nothing is measured.
 
     The example at the top shows how this is weighed.
+
+    Under `keep`, waiting overwrites nothing, but it still delays everybody's next version. So the
+    same rule applies. Waiting for everybody instead changed the merged total by two points at most.
     """
     period_s = settings.H * pacing_step_s(settings, live)
     known = [each for each in live if each.arrive_s > 0 and each.pace_s > 0]

@@ -44,7 +44,7 @@ FINISHED = "finished"
 log = logging.getLogger("atoll.syncer")
 
 
-def is_spoilt(loss: float, best: float) -> bool:
+def is_ruined(loss: float, best: float) -> bool:
     """Whether the model has become worse than it was, by its held-out losses."""
     return 0 < JUMP * best < loss
 

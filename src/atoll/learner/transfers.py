@@ -102,14 +102,17 @@ class Transfers:
             with kept.lock:
                 if not kept.wanted:
                     raise GivenUpError("this cut isn't needed any more")
-                payload = self.encoded(kept)
+                try:
+                    payload = self.encoded(kept)
+                except ValueError as error:
+                    return ev.UploadFailed(cut.id, f"not sent: {error}", True, NON_FINITE)
                 again, kept.tried = kept.tried, True
             parcel = parcel_of(cut.fragment, self.terms.codecs.uplink, payload, cut)
             began_s = time.monotonic()
             self._up.send(own, parcel, lambda: kept.wanted, again)
             self._uplink.sent(parcel.body.nbytes, began_s, time.monotonic())
-        except ValueError as error:
-            return ev.UploadFailed(cut.id, f"not sent: {error}", True, NON_FINITE)
+        except ValueError as error:  # a garbled answer, not a broken model
+            return ev.UploadFailed(cut.id, f"not sent: {error}", False)
         except RefusedError as error:
             return ev.UploadFailed(cut.id, error.sentence, is_final(error), error.code)
         except LinkError as error:

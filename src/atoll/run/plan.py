@@ -21,7 +21,7 @@ from typing import Annotated, Any, Final
 from msgspec import Meta
 
 from atoll.core.settings import ProtocolSettings, SettingsError, usual_H
-from atoll.syncer.settings import from_table
+from atoll.syncer.settings import ServiceSettings, from_table
 from atoll.tape.record import KEPT_BYTES
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
@@ -147,8 +147,9 @@ BUSY: Final = 0.7
 """Links, cores and disks may be busy for this share of the time. The rest is for catching up, for
 new learners, and for other traffic."""
 STATE_BYTES = 12
-"""Bytes per parameter in the syncer's memory and in a snapshot: value, momentum and published
-version."""
+"""Bytes per parameter in the syncer's memory: value, momentum and published version."""
+SNAPSHOT_BYTES = 4
+"""A snapshot has only the published version."""
 SNAPSHOT_EVERY_S, SNAPSHOT_EVERY_MERGES = 600.0, 200
 """The syncer writes a snapshot after this time or this many merges, whichever comes first."""
 SNAPSHOTS = 3
@@ -269,13 +270,16 @@ class Plan:
 
     @property
     def disk_bytes_s(self) -> float:
-        """What the syncer writes per second: snapshots, and versions with 2 bytes per value."""
-        return self.ask.params * (2 / self.round_s + STATE_BYTES / self.snapshot_s)
+        """What the syncer writes per second: snapshots, and the change of every version."""
+        params = self.ask.params
+        changes = encoded_bytes(self.downlink, params) / self.round_s
+        return changes + SNAPSHOT_BYTES * params / self.snapshot_s
 
     @property
     def disk_bytes(self) -> float:
-        """The disk space that the run needs, including the tapes."""
-        return SNAPSHOTS * self.snapshot_s * self.disk_bytes_s + KEPT_BYTES
+        """The disk space that the run needs, including the tapes and the snapshots for rollback."""
+        for_rollback = ServiceSettings().keep_snapshots * SNAPSHOT_BYTES * self.ask.params
+        return SNAPSHOTS * self.snapshot_s * self.disk_bytes_s + for_rollback + KEPT_BYTES
 
     @property
     def learner_bytes(self) -> int:

@@ -3,9 +3,7 @@
     average, rounded to bf16 -> outer step -> next published version
 
 The core has already decided what is merged, and with which weight. A merge returns a new state and
-never changes the old one, so an error does no harm. It depends on nothing but the rounded average:
-with that, `replay` gives the same bits on any machine. The order of the contributions doesn't
-matter.
+never changes the old one, so an error does no harm. The order of the contributions doesn't matter.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ from atoll.tensors.trust import Displacement, Strengths, believed
 
 CHEAP = 128
 """How many directions are adjusted individually. In small matrices, that is all of them."""
-SHARE = 4
+ONE_IN = 4
 """In large matrices, one direction in four is adjusted."""
 FADING = 0.75**0.5
 """The mean of values that fall evenly to zero, relative to their root mean square."""
@@ -62,12 +60,9 @@ class FragmentState:
 
 @dataclass(frozen=True, slots=True)
 class MergeResult:
-    """The next state, the average (`delta`, bf16), and the increment for learners with the last
-    version.
-    """
+    """The next state, and the increment for learners with the previous version."""
 
     state: FragmentState
-    delta: Tensor
     increment: Tensor
     strays: tuple[str, ...] = ()
     """Contributions that are far too strong: left out, or scaled down if there is no other."""
@@ -119,16 +114,14 @@ class FragmentMerger:
         known = state.theta, state.momentum
         kept, strays = believed(self.fragment, known, ordered, outer, self._lately)
         delta = average(self.fragment, state.theta, kept, self.settings.rule)
-        following, increment = self.replay(state, delta)
-        return MergeResult(following, delta, increment, strays)
+        return MergeResult(*self.apply(state, delta), strays)
 
-    def replay(self, state: FragmentState, delta: Payload) -> tuple[FragmentState, Tensor]:
-        """Apply an average (bf16 values or their bytes)."""
-        (values,) = split("bf16", delta, self.fragment.numel)
-        if not is_finite("bf16", values, values.numel()):
+    def apply(self, state: FragmentState, delta: Tensor) -> tuple[FragmentState, Tensor]:
+        """Take the outer step with an average in bf16. Returns the next state and its increment."""
+        if not is_finite("bf16", delta, self.fragment.numel):
             raise MergeError("the averaged work has infinite or NaN values")
         outer, codec = self.settings.outer.at(state.version + 1), self.settings.downlink_codec
-        theta, momentum = outer_step(outer, self.fragment, state.theta, state.momentum, values)
+        theta, momentum = outer_step(outer, self.fragment, state.theta, state.momentum, delta)
         try:
             published, increment = publish(state.published, theta, codec, self.fragment.num_exact)
         except ValueError as error:
@@ -227,7 +220,7 @@ def isotropic(matrix: Tensor, num_leading: int = 0) -> Tensor:
     # Scale by a power of two, which is exact, so that no product can overflow.
     unit = 2.0 ** max(-100, frexp(largest)[1] - 1)
     dtype, matrix = matrix.dtype, matrix.float().div_(unit)
-    count = num_leading or min(num_rows, max(CHEAP, num_rows // SHARE))
+    count = num_leading or min(num_rows, max(CHEAP, num_rows // ONE_IN))
     sample = matrix[torch.arange(count) * num_rows // count]
     basis = torch.linalg.qr(matrix @ sample.T).Q  # [num_rows, count]
     leading = basis.T @ matrix  # [count, num_columns]

@@ -44,16 +44,16 @@ from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.settings import Codec, OuterSettings
 
 IDLE = 0.01
-"""Work that is so much weaker than usual is only weight decay."""
+"""Work that is this much weaker than usual is only weight decay."""
 STRAY = 10
-"""Work that is so many times as strong as usual is an error."""
+"""Work that is this many times stronger than usual is an error."""
 USUAL_SHARE = 0.01
 """A merge may change a fragment by this share without any doubt."""
 AGAINST = 0.75
 """The strongest disagreement, as a share of the usual agreement. The opposite of honest work has 1.
 The highest value of an honest learner was 0.63, once."""
 ROOM = 20.0
-"""Work that agrees completely with the others may be so much stronger."""
+"""Work that agrees completely with the others may be this much stronger."""
 GUEST_ROOM = 1.5
 """The same for a guest. It needs some room, because late work has the steps of two rounds."""
 RECENT, LEAST_AGREEMENT = 8, 1 / 3
@@ -61,14 +61,14 @@ RECENT, LEAST_AGREEMENT = 8, 1 / 3
 MOST_GUESTS = 4096
 """How many guests' agreements are remembered."""
 BOLD = 4
-"""Work with more than so many times the usual weight has to agree with the others."""
+"""Work with more than this many times the usual weight has to agree with the others."""
 NOISE = 0.1
 """Agreement up to this may be chance. If sites with very different data agree no more than that,
 nobody can tell whose work is wrong."""
 FEWEST = 3
 """With two learners, nobody can tell which one is wrong."""
 LOOKS = 8
-"""One in so many chunks of a large fragment is compared."""
+"""One in this many chunks of a large fragment is compared."""
 
 
 @dataclass(frozen=True, slots=True)
