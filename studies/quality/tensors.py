@@ -247,6 +247,7 @@ class TensorPayload(Payload):
                 part.weight,
                 part.scale,
                 is_guest=part.is_guest,
+                is_backed=part.is_backed,
             )
             for part in order.parts
         ]

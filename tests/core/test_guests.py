@@ -123,8 +123,13 @@ def test_guest_with_eight_gpus_counts_in_full_if_its_invite_says_so() -> None:
     assert not run.world.syncer.core.status()["remark"]
 
 
-def test_guest_goes_on_at_the_usual_pace_while_the_trusted_learner_hangs() -> None:
+@pytest.mark.parametrize("hides_its_pace", [False, True])
+def test_guest_goes_on_at_the_usual_pace_while_the_trusted_learner_hangs(
+    hides_its_pace: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = Run(FAST, "a")
+    if hides_its_pace:
+        monkeypatch.setattr(run.x, "_pace", lambda: None)
     run.world.run_for(60.0)
     before = run.state.fragments[0].version
     run.world.learners["a"].stall(250.0)
@@ -145,6 +150,45 @@ def test_guest_cannot_use_up_the_shared_data(is_guest: bool) -> None:
     run.world.run_for(200.0)
     one_share = 200 * learner_node.ITEMS_PER_STEP
     assert (run.state.leases.next_index < 6 * one_share) == is_guest
+
+
+def test_guest_with_tiny_steps_does_not_lock_out_later_guests() -> None:
+    run = Run(replace(X, joins_at_s=100.0), "ab")
+    run.world.learners["b"].island = Island("b", link=LINK, is_guest=True)
+    run.world.learners["a"].boast = run.x.boast = 100
+    run.world.run_for(300.0)
+    assert run.influence["x"] > 5
+
+
+def test_guest_that_read_alone_still_gets_data_when_others_join() -> None:
+    late = replace(X, joins_at_s=300.0)
+    run = Run(late, "a", are_guests=True, dataset_items=10**6, lease_items=40)
+    run.world.run_for(300.0)
+    before = run.state.leases.next_index
+    run.world.run_for(100.0)
+    assert run.state.leases.next_index - before > 1.9 * 100 * learner_node.ITEMS_PER_STEP
+
+
+def test_joining_again_does_not_reset_a_guests_share_of_the_data() -> None:
+    run = Run(FAST, dataset_items=10**6, lease_items=40)
+    run.world.run_for(200.0)
+    run.x.leave()
+    run.world.run_for(5.0)
+    run.x.revive()
+    run.world.run_for(2.0)
+    assert run.state.roster.members["x"].num_leases > 10
+
+
+@pytest.mark.parametrize("is_guest", [True, False])
+def test_guests_position_in_a_stream_is_not_passed_on(is_guest: bool) -> None:
+    run = Run(replace(X, is_guest=is_guest), "a", num_streams=8)
+    run.world.run_for(30.0)
+    x, book = run.state.roster.members["x"], run.state.leases
+    lease = book.grant("x", x.incarnation)
+    assert lease is not None
+    lease.safe = "poison"
+    run.state.forget(x)
+    assert any(each.start == "poison" for each in book.free) != is_guest
 
 
 def test_trusted_learners_win_a_tie() -> None:

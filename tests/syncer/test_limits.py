@@ -6,7 +6,7 @@ import json
 import resource
 import socket
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ import torch
 import words
 from atoll.access.passes import Role, issue
 from atoll.core.ids import CutId
+from atoll.core.messages import Standing
 from atoll.core.reasons import Reason
 from atoll.run_log.folder import blobs_of
 from atoll.run_log.reader import read_run
@@ -22,6 +23,7 @@ from atoll.syncer import allowance
 from atoll.syncer.driver import LONGEST_LINE, MOST_LINES
 from atoll.syncer.errors import Refusal
 from atoll.syncer.pages import LARGE_BODIES
+from atoll.syncer.recovery import RunSetup, new_run
 from atoll.syncer.upload_memory import UploadMemory
 from atoll.tensors.codecs import encode
 from atoll.wire.protocol import (
@@ -42,6 +44,7 @@ from syncer.client import (
     begun,
     bytes_of,
     crc_of,
+    layout_of,
     serving,
     settings_of,
     until,
@@ -238,6 +241,50 @@ def test_guest_that_asks_too_much_is_refused_and_others_are_not(
         until(lambda: service.counts.refused.get("rate"), "a refusal")
         merger.round()
         merger.client.leave()
+
+
+def test_all_names_of_an_invite_have_one_share_of_the_memory() -> None:
+    memory = UploadMemory(100)
+    first = memory.open((CutId("gpu-1", 1, 1), 0), 30, "gpu-*")
+    with memory.pinned(first):
+        memory.drop_unfinished("gpu-*")
+        with pytest.raises(Refusal, match="its share"):  # a stalled part still holds the memory
+            memory.open((CutId("gpu-2", 2, 1), 0), 30, "gpu-*")
+    assert memory.used_bytes == 0
+    with memory.scratch("gpu-1", 20, "gpu-*"), pytest.raises(Refusal, match="too many parts"):
+        memory.scratch("gpu-2", 20, "gpu-*").__enter__()
+
+
+def test_revoked_guest_cannot_keep_memory_by_sending_slowly(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        port, memory = service.address.port, service._running.driver.context.memory
+        client, operator = begun(port, "x"), Http(port, role=Role.OPERATOR)
+        part = f"PUT {ROOT}/contributions/x.{client.incarnation}.1/0/parts/0"
+        with closing(client), closing(operator), announce(port, part, PART, "x") as slow:
+            until(lambda: memory.sizes()["arriving"], "that it has memory")
+            operator.ask("POST", f"{ROOT}/revoke?name=x")
+            until(lambda: not memory.sizes()["arriving"], "that its upload is dropped")
+            slow.sendall(b"0")
+            assert b"409" in slow.recv(100) and memory.used_bytes == 0
+
+
+def test_pattern_does_not_cover_a_learner_with_another_invite(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        port = service.address.port
+        own, guest = begun(port, "gpu-own"), Http(port, name="gpu-*")
+        mine = Client(port, "gpu-1", pass_=issue(SECRET, "gpu-*"))
+        mine.hello()
+        with closing(own), closing(guest), closing(mine):
+            for each, status in [(own, 503), (mine, 200)]:
+                path = f"{ROOT}/contributions/{each.name}.{each.incarnation}.1/0/parts"
+                assert guest.ask("GET", path).status == status
+
+
+def test_learner_counts_towards_its_invite_before_its_join_is_on_disk() -> None:
+    layout = layout_of()
+    run = new_run(RunSetup(settings_of(), time.monotonic), layout, 1)
+    run.core.handle(0.0, Standing("gpu-1", "p", layout.fingerprint(), 1))
+    assert run.names_in_use() == ["gpu-1"]
 
 
 def test_role_in_the_invite_decides_who_is_a_guest(tmp_path: Path) -> None:

@@ -130,6 +130,21 @@ def test_guest_that_agrees_on_purpose_is_limited(num_honest: int, strength: floa
     assert kept == others and guest.scale * strength < 1.7
 
 
+def test_guest_that_is_merged_alone_cannot_escalate() -> None:
+    lately = Strengths()
+    judged(given_by(**honest(3)), lately=lately)
+    for doubling in range(10):
+        (alone,) = given_by(x=work(0, 2.0**doubling))
+        (kept,), _ = judged([replace(alone, is_guest=True, is_backed=False)], lately=lately)
+        assert kept.scale * 2.0**doubling < 2.5
+
+
+def test_work_whose_strength_overflows_is_left_out_even_as_the_majority() -> None:
+    huge = torch.full((4096,), 1e30)
+    made = given_by(a=work(0), x=huge, y=huge, z=huge)
+    assert judged(made) == (made[:1], ("x", "y", "z"))
+
+
 def test_guest_cannot_hide_its_strength_in_the_codec() -> None:
     """The scales of int4 only show the largest value of a block, and here all are that large."""
     plain = work(0)

@@ -52,6 +52,7 @@ class Contribution:
     weight: float
     scale: float
     is_guest: bool = False
+    is_backed: bool = True
 
 
 @dataclass(frozen=True, slots=True)

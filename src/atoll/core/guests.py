@@ -58,6 +58,18 @@ def _majority(among: Collection[str], guests: Container[str]) -> int:
     return (len(among) + 1 + has_trusted) // 2
 
 
+def backed_step(members: Mapping[str, Member], guests: Guests) -> tuple[float, float] | None:
+    """The usual tokens and seconds per step; None until a guest has been merged.
+
+    A median won't do: a guest could pull it down, and make newcomers look like liars.
+    """
+    merged = {name: each for name, each in members.items() if each.step_tokens > 0}
+    if not any(name in guests for name in merged):
+        return None
+    speed = most({name: 1 / each.pace_s for name, each in merged.items() if each.pace_s}, guests)
+    return most({name: each.step_tokens for name, each in merged.items()}, guests), 1 / speed
+
+
 def token_limits(members: Mapping[str, Member], guests: Guests) -> dict[str, float]:
     """The most tokens per step that count for each guest."""
     claims = {

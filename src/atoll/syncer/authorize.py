@@ -171,10 +171,11 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     return bytes(body)
 
 
-async def fill(request: web.Request, scratch: memoryview) -> None:
-    """Read a body into this memory. Raises Refusal if it is incomplete."""
+async def fill(request: web.Request, scratch: memoryview, check: Callable[[], None]) -> None:
+    """Read a body into this memory. Raises Refusal if it is incomplete, or `check` objects."""
     filled = 0
     async for chunk in _chunks(request, scratch.nbytes):
+        check()
         scratch[filled : filled + len(chunk)] = chunk
         filled += len(chunk)
 

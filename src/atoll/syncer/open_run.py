@@ -54,9 +54,10 @@ class OpenRun:
         return self.core.state
 
     def names_in_use(self) -> list[str]:
-        """Learners that take part, or have just left and still have work waiting for a merge."""
+        """Learners that are joining, take part, or have just left with work still to be merged."""
         since_s, members = self.clock() - self.core.run.lease_s, self.state.roster.members
-        return [name for name, m in members.items() if m.state != LEFT or m.since_s > since_s]
+        present = [name for name, m in members.items() if m.state != LEFT or m.since_s > since_s]
+        return [*present, *self.state.asking]
 
     def tell(self, event: ev.SyncerEvent) -> list[fx.Effect]:
         """Handle an event, and carry out its effects. Returns them."""

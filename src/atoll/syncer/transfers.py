@@ -103,12 +103,13 @@ class FragmentHandlers:
         index, size, crc = part_of(request, upload.num_bytes)
         if not upload.is_done:
             place = (upload.cut, upload.fragment)
+            guest = request[PASS].name if request[PASS].is_guest else ""
             try:
                 # Take this before the parcel. Otherwise parcels alone could fill the memory.
-                with memory.scratch(upload.cut.learner, size) as scratch:
-                    parcel = upload.parcel or memory.open(place, upload.num_bytes)
+                with memory.scratch(upload.cut.learner, size, guest) as scratch:
+                    parcel = upload.parcel or memory.open(place, upload.num_bytes, guest)
                     with memory.pinned(parcel):
-                        await fill(request, scratch)
+                        await fill(request, scratch, parcel.check_wanted)
                         self._driver.carried(learner_of(request), received=size)
                         await self._work(memory.keep, parcel, index, scratch, crc)
                         parcel.touched_s = time.monotonic()
@@ -214,6 +215,8 @@ class FragmentHandlers:
             is_done = parcel is None and await self._control.answer(
                 self._driver.is_merged, cut, fragment
             )
+            if not is_done:
+                self._driver.check_invite(cut.learner, request[PASS])
         else:
             codec, is_done = "fp32", parameters.state(fragment) is not None
             life = 0

@@ -42,12 +42,19 @@ class UploadBuffer:
     place: UploadKey
     body: memoryview
     """All bytes. Only use them while pinned."""
+    owner: str
+    """Whose share it counts towards: its learner, or a guest's invite, which may have many."""
     touched_s: float = field(default_factory=time.monotonic)
     claims: dict[int, int] = field(default_factory=dict)
     crcs: dict[int, int] = field(default_factory=dict)
     sealed: bool = False
     dropped: bool = False
     pins: int = 0
+
+    def check_wanted(self) -> None:
+        """Raise Refusal if it was dropped, so that a slow sender can't hold on to its memory."""
+        if self.dropped:
+            raise Refusal(409, "stale", "this upload was dropped: start again")
 
 
 class UploadMemory:
@@ -62,6 +69,9 @@ class UploadMemory:
         self._free: dict[int, list[memoryview]] = {}
         self._free_bytes = 0
         self._num_parts = Counter[str]()
+        self._guests_scratch = Counter[str]()
+        self._allocated: set[UploadBuffer] = set()
+        """Contributions that hold memory, including dropped ones that are still pinned."""
 
     # ------------------------------------------------------------ memory
 
@@ -84,13 +94,16 @@ class UploadMemory:
         self._free_bytes += len(buffer)
 
     @contextmanager
-    def scratch(self, learner: str, num_bytes: int) -> Iterator[memoryview]:
-        """Memory for one part, taken before the part arrives."""
+    def scratch(self, learner: str, num_bytes: int, guest: str = "") -> Iterator[memoryview]:
+        """Memory for one part, taken before it arrives. `guest` is the name in its invite."""
         with self._lock:
             if self._num_parts[learner] >= MOST_PARTS:
                 text = f"{learner} is already sending {MOST_PARTS} parts, the limit per learner"
                 raise Refusal(503, "share", f"{text}: finish them first", 1)
+            if guest and self._guests_scratch[guest] > self.limit_bytes / 8:
+                raise Refusal(503, "share", f"{guest} is sending too many parts: try again", 1)
             buffer = self._take(num_bytes)
+            self._guests_scratch[guest] += num_bytes
             self._num_parts[learner] += 1
         try:
             yield buffer
@@ -98,6 +111,7 @@ class UploadMemory:
             with self._lock:
                 self._num_parts[learner] -= 1
                 self._num_parts += Counter()  # forgets learners without parts
+                self._guests_scratch[guest] -= num_bytes
                 self._give(buffer)
 
     # ------------------------------------------------------------ parcels
@@ -107,7 +121,7 @@ class UploadMemory:
         with self._lock:
             return self._parcels.get(place)
 
-    def open(self, place: UploadKey, num_bytes: int) -> UploadBuffer:
+    def open(self, place: UploadKey, num_bytes: int, guest: str = "") -> UploadBuffer:
         """The parcel at this place, created if necessary. A new one replaces unfinished uploads of
         older cuts of the same learner and fragment. Raises Refusal if there is no room.
         """
@@ -118,29 +132,27 @@ class UploadMemory:
                     is_theirs = (older.learner, of) == (cut.learner, fragment)
                     if is_theirs and _age(older) < _age(cut):
                         self.drop((older, of), "replaced", f"its learner now sends {cut}")
-                if not _is_initial(place):
-                    self._check_share(cut.learner, num_bytes)
-                body = _fresh(num_bytes) if _is_initial(place) else self._take(num_bytes)
-                self._parcels[place] = UploadBuffer(place, body)
+                owner = guest or cut.learner
+                if _is_initial(place):
+                    self._parcels[place] = UploadBuffer(place, _fresh(num_bytes), owner)
+                else:
+                    self._check_share(owner, num_bytes)
+                    self._parcels[place] = UploadBuffer(place, self._take(num_bytes), owner)
+                    self._allocated.add(self._parcels[place])
             return self._parcels[place]
 
-    def _check_share(self, learner: str, num_bytes: int) -> None:
-        """Limit the unfinished uploads of one learner. A single one is always allowed."""
-        mine = sum(
-            len(each.body)
-            for place, each in self._parcels.items()
-            if place[0].learner == learner and not each.sealed and not _is_initial(place)
-        )
+    def _check_share(self, owner: str, num_bytes: int) -> None:
+        """Limit the unfinished uploads of one owner. A single one is always allowed."""
+        mine = sum(len(e.body) for e in self._allocated if e.owner == owner and not e.sealed)
         if mine and mine + num_bytes > self.limit_bytes / 2:
-            text = f"{learner} is already sending {mine} bytes, which is its share"
+            text = f"{owner} is already sending {mine} bytes, which is its share"
             raise Refusal(503, "share", f"{text}: finish them first", 1)
 
     @contextmanager
     def pinned(self, parcel: UploadBuffer) -> Iterator[None]:
         """Keep its memory while it is read or written."""
         with self._lock:
-            if parcel.dropped:
-                raise Refusal(409, "stale", "this upload was dropped: start again")
+            parcel.check_wanted()
             parcel.pins += 1
         try:
             yield
@@ -151,6 +163,7 @@ class UploadMemory:
 
     def _give_unused(self, parcel: UploadBuffer) -> None:
         if parcel.dropped and parcel.pins == 0 and not _is_initial(parcel.place):
+            self._allocated.remove(parcel)
             self._give(parcel.body)
 
     def keep(self, parcel: UploadBuffer, index: int, body: memoryview, crc: int) -> None:
@@ -197,6 +210,13 @@ class UploadMemory:
                 self._fates[place] = (code, sentence)
                 while len(self._fates) > FATES_KEPT:
                     self._fates.popitem(last=False)
+
+    def drop_unfinished(self, name: str) -> None:
+        """Drop the unfinished uploads of a revoked learner or invite."""
+        with self._lock:
+            for place, each in list(self._parcels.items()):
+                if not each.sealed and name in (each.owner, place[0].learner):
+                    self.drop(place)
 
     def fate(self, place: UploadKey) -> tuple[str, str]:
         """What became of a dropped parcel; an empty code if that is unknown."""

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import fsum, hypot
+from math import fsum, hypot, inf
 from statistics import median_high, median_low
 
 import torch
@@ -58,6 +58,10 @@ GUEST_ROOM = 1.5
 """The same for a guest. It needs some room, because late work has the steps of two rounds."""
 RECENT, LEAST_AGREEMENT = 8, 1 / 3
 """Over its last merges, at most this many, a guest needs this share of the usual agreement."""
+GROWTH = 1.05
+"""How fast guests can raise the usual strength per merge, while the others evaluate or are away."""
+ABSURD = 1e15
+"""Stronger work is left out even if it is the majority, because its squares would overflow."""
 MOST_GUESTS = 4096
 """How many guests' agreements are remembered."""
 BOLD = 4
@@ -83,6 +87,8 @@ class Displacement:
     rounds: float = 1.0
     """How many rounds of steps are in it."""
     is_guest: bool = False
+    is_backed: bool = True
+    """False if the merge has only guests, and they are a minority of the run."""
 
     @property
     def learner(self) -> str:
@@ -108,13 +114,19 @@ class Strengths:
 
     def keep(self, fragment: FragmentLayout, usual: float, sizes: dict[str, float]) -> None:
         """Remember the usual strength in a merge, and how much of each learner's counted."""
-        self._merges = {**self._merges, fragment: (usual, sizes)}  # others may read it meanwhile
+        if usual < ABSURD:  # a new dict, because other merges may be reading this one
+            self._merges = {**self._merges, fragment: (usual, sizes)}
 
     def typical(self, fragment: FragmentLayout) -> float:
         """The usual strength in the whole model, for a fragment of this size."""
         whole = fsum(usual**2 for usual, _ in self._merges.values())
         numel = sum(each.numel for each in self._merges)
         return (whole / numel * fragment.numel) ** 0.5 if numel else 0.0
+
+    def last(self, fragment: FragmentLayout) -> float:
+        """The usual strength in the fragment's last merge; infinite before the run's first."""
+        usual, _ = self._merges.get(fragment, (0.0, {}))
+        return max(usual, self.typical(fragment)) or inf
 
     def spared(self, learner: str, fragment: FragmentLayout) -> float:
         """How much less than usual a learner changed the other fragments, as a sum of squares."""
@@ -157,6 +169,8 @@ def believed(
     if not (usual or typical):
         lately.keep(fragment, usual, counted)
         return kept, strays
+    # With nobody to compare to, a guest could double its strength at every merge.
+    ceiling = inf if kept[0].is_backed else lately.last(fragment)
     found: list[Displacement] = []
     can_compare = len(kept) >= FEWEST
     agreements = _agreements(fragment, kept, strengths, usual) if can_compare else [0.0] * len(kept)
@@ -179,8 +193,11 @@ def believed(
         room = max(usual, typical) ** 2 + lately.spared(each.learner, fragment)
         earned = usual * (1 + ROOM * max(0.0, agreement)) if can_compare else size
         limit = max(room**0.5, min(earned, GUEST_ROOM * backed) if each.is_guest else earned)
+        limit = min(limit, GUEST_ROOM * ceiling)
         counted[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
+    if ceiling < inf:  # nor may it drop to zero, which would remove the ceiling
+        usual = max(ceiling / GROWTH, min(usual, GROWTH * ceiling))
     lately.keep(fragment, usual, counted)
     return found or [replace(kept[0], scale=0.0)], strays
 
@@ -201,7 +218,7 @@ def _agreements(
         coded = sections(each.codec, each.payload, fragment.numel, fragment.num_exact)[0]
         parts.append((each.codec, split(*coded)))
     bounds = chunk_bounds(fragment.first_buffer)
-    first = int(fsum(strengths) * 1e6) % LOOKS if len(bounds) > LOOKS else 0
+    first = int(min(ABSURD, fsum(strengths)) * 1e6) % LOOKS if len(bounds) > LOOKS else 0
     step = LOOKS if len(bounds) > LOOKS else 1
     num = len(contributions)
     products = torch.zeros(num, num, dtype=torch.float64)
@@ -227,7 +244,7 @@ def _strays(
     """
     found = {each.name: _strength(fragment, each) / max(1.0, each.rounds) for each in contributions}
     usual = max(typical, median_low(found.values()) if len(found) > 1 else 0.0)
-    if max(found.values()) <= STRAY * usual:
+    if max(found.values()) <= min(STRAY * usual, ABSURD):
         return ()
     theta, momentum = known
     before = float(torch.linalg.vector_norm(momentum))
@@ -235,7 +252,7 @@ def _strays(
     room = USUAL_SHARE * float(torch.linalg.vector_norm(parameters))
     if not usual and not before:
         return ()  # the first merge: there is nothing to compare with
-    limit = STRAY * max(usual, before, room)
+    limit = min(STRAY * max(usual, before, room), ABSURD)
     return tuple(name for name, size in found.items() if size > limit)
 
 
