@@ -24,7 +24,7 @@ after 30 s both ends give up on the connection (`STALL_S`), so a longer time wou
 """
 MANY = 0.1
 """A link is lossy if more than this share of packets had to be sent again. On the internet, usually
-less than 1 % are."""
+less than 1% are."""
 LEAST_PACKETS = 100
 RECENT_PACKETS = 5000
 """After this many packets, older ones count half."""
