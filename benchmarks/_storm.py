@@ -21,7 +21,7 @@ from _picture import draw
 from _syncer import busy_cores_s
 
 from atoll.chaos.campaign import Campaign
-from atoll.chaos.plan import FaultPlan, StormSettings, faults_of, read_plan
+from atoll.chaos.fault_plan import FaultPlan, StormSettings, faults_of, read_plan
 from atoll.cli.train import show_run
 from atoll.run.run_file import RunFile, read_run_file
 

@@ -22,7 +22,7 @@ from atoll.access.invite import Invite, invite_to
 from atoll.access.passes import Role, new_secret
 from atoll.access.private import write_private
 from atoll.access.tls import make_certificate, write_credentials
-from atoll.chaos.links import Links
+from atoll.chaos.network import Links
 from atoll.chaos.proxy import Shape
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of

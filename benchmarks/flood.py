@@ -38,9 +38,9 @@ import atoll
 from atoll.access.invite import Invite
 from atoll.access.passes import Role
 from atoll.core.messages import Standing
+from atoll.links import LinkError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
-from atoll.links.errors import LinkError
 from atoll.train.data import load_batch, load_sources
 from atoll.train.model import build_model
 from atoll.train.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings

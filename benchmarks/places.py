@@ -31,7 +31,7 @@ from atoll.access.passes import new_secret
 from atoll.blobs.bucket import BucketBlobs
 from atoll.blobs.interface import ANY, Body
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.run.status import fetch_status
+from atoll.run.watcher import fetch_status
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, SyncerSettings
 from simulator.blobs import MemoryBlobs
@@ -92,7 +92,7 @@ def measure(delay_ms: int | None, step_s: float, seconds: float) -> str:
         stores.append(FarBlobs(inner, (delay_ms or 0) / 1000))
         return stores[-1]
 
-    places = ("atoll.links.conversation.store_at", "atoll.run_log.folder.store_at")
+    places = ("atoll.links.conversation.store_at", "atoll.run_log.reader.store_at")
     patched = [mock.patch(each, open_store) for each in places if delay_ms is not None]
     for patch in patched:
         patch.start()

@@ -35,8 +35,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.chaos.campaign import Campaign
+from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck
-from atoll.chaos.plan import PlannedFault
 from atoll.core.effects import Merge
 from atoll.core.events import Boundary, Merged
 from atoll.run.run_file import read_run_file, write_resolved

@@ -13,9 +13,9 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.learner.attach import attach as attach
     from atoll.learner.join import IslandOptions as IslandOptions
     from atoll.learner.join import join as join
-    from atoll.learner.schedule import lr_by_progress as lr_by_progress
-    from atoll.learner.schedule import lr_lambda as lr_lambda
-    from atoll.links.errors import LinkError as LinkError
+    from atoll.learner.learning_rate import lr_by_progress as lr_by_progress
+    from atoll.learner.learning_rate import lr_lambda as lr_lambda
+    from atoll.links import LinkError as LinkError
     from atoll.run.begin import begin as begin
     from atoll.run.follow import follow as follow
 
@@ -23,7 +23,7 @@ __version__: Final = "0.2.0"
 
 _PUBLIC: Final[dict[str, str]] = {
     "IslandOptions": "atoll.learner",
-    "LinkError": "atoll.links.errors",
+    "LinkError": "atoll.links",
     "attach": "atoll.learner",
     "begin": "atoll.run.begin",
     "follow": "atoll.run.follow",

@@ -26,8 +26,8 @@ from atoll.tensors.layout import Layout
 from atoll.tensors.merge import isotropic, mergers_of
 from atoll.train.data import TokenSource, load_batch, load_sources
 from atoll.train.model import build_model
-from atoll.train.schedule import learning_rate_at
 from atoll.train.settings import ModelSettings
+from atoll.train.step import learning_rate_at
 from configuration import BATCH_SIZE, NUM_STEPS, decoupled
 from judging import part_of
 from tables import TUNING_SEEDS

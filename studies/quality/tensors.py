@@ -35,9 +35,8 @@ from atoll.tensors.settings import Codec, MergeSettings
 from atoll.tensors.trust import Displacement
 from atoll.train.data import Batch, Sources, load_batch
 from atoll.train.model import Decoder, build_model
-from atoll.train.schedule import learning_rate_at
 from atoll.train.settings import TrainSettings
-from atoll.train.step import build_optimizer, set_learning_rate, train_step
+from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
 from judging import Diverged
 from simulator.payload import Payload
 

@@ -10,9 +10,14 @@ from atoll.core.settings import ProtocolSettings
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.train.data import Sources, load_batch, load_sources
 from atoll.train.model import build_model
-from atoll.train.schedule import learning_rate_at
 from atoll.train.settings import DataSettings, ModelSettings, TrainSettings
-from atoll.train.step import build_optimizer, evaluate, set_learning_rate, train_step
+from atoll.train.step import (
+    build_optimizer,
+    evaluate,
+    learning_rate_at,
+    set_learning_rate,
+    train_step,
+)
 from training import (
     Context,
     Look,

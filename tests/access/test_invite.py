@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from atoll.access import AccessError
 from atoll.access.addresses import Address, is_loopback, parse_address, refuse_plain_listener
-from atoll.access.errors import AccessError
 from atoll.access.invite import Invite, invite_to, read_invite, write_invite
 from atoll.access.passes import new_secret
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.access.errors import AccessError
+from atoll.access import AccessError
 from atoll.access.passes import Pass, Role, Secret, claimed, issue, new_secret, presented, read_pass
 
 SECRET = Secret("A" * 43)

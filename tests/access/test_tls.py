@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from atoll.access.errors import AccessError
+from atoll.access import AccessError
 from atoll.access.tls import (
     Credentials,
     client_context,

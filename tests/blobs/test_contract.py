@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from atoll.blobs import StoreError
 from atoll.blobs.bucket import BucketBlobs
-from atoll.blobs.errors import StoreError
 from atoll.blobs.folder import FolderBlobs
 from atoll.blobs.interface import Blobs, Body
 from atoll.blobs.places import check_store

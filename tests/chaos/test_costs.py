@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck
-from atoll.chaos.plan import PlannedFault
 from atoll.run.report import Fault, heal
 from atoll.tape.read import read_tapes
 from simulator.world import World

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck, Targets
 from atoll.chaos.injector import Injector
-from atoll.chaos.links import Links
-from atoll.chaos.plan import PlannedFault
+from atoll.chaos.network import Links
 from atoll.run.child import Child
 
 LIMIT_S = 20.0

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.blobs.errors import DiskFull
+from atoll.blobs import DiskFull
 from atoll.blobs.folder import TEMPORARY, FolderBlobs
 from atoll.chaos.faults import tear_log, tear_snapshot
 from atoll.chaos.orders import DISK_FULL, DiskOnOrders, clock_order

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from atoll.chaos.campaign import HEAL_S, WARM_ROUNDS, run_for
-from atoll.chaos.kinds import KINDS, SYNCER
-from atoll.chaos.plan import (
+from atoll.chaos.fault_plan import (
     FaultPlan,
     PlannedFault,
     StormSettings,
@@ -17,6 +16,7 @@ from atoll.chaos.plan import (
     parse_plan,
     read_plan,
 )
+from atoll.chaos.kinds import KINDS, SYNCER
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import read_run_file
 

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from atoll.chaos.links import Links
+from atoll.chaos.network import Links
 from atoll.chaos.proxy import CREDIT_S, Direction, Shape
 
 LIMIT_S = 20.0

@@ -14,8 +14,8 @@ from pathlib import Path
 import forked
 from atoll.access.addresses import Address, parse_address
 from atoll.cli import main
-from atoll.run.folder import RunFolder
 from atoll.run.run_file import read_run_file
+from atoll.run.run_folder import RunFolder
 
 SRC = Path(__file__).resolve().parents[2] / "src"
 LIMIT_S = 120.0

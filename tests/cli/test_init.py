@@ -13,8 +13,8 @@ from atoll.access.addresses import Address
 from atoll.access.invite import read_invite, read_secret
 from atoll.access.passes import presented
 from atoll.access.tls import client_context, server_context
-from atoll.run.folder import RunFolder
 from atoll.run.run_file import parse, read_run_file
+from atoll.run.run_folder import RunFolder
 from atoll.run.template import BUDGETS, run_file_text
 from cli.served import atoll, command, free_port, served
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from atoll import cli
-from atoll.cli import island
+from atoll.cli import training
 from atoll.learner import IslandOptions, JoinError
 
 RUN = """
@@ -35,8 +35,8 @@ def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> I
         seen.append(options)
         raise JoinError("as far as this goes")
 
-    monkeypatch.setattr(island, "join", join)
-    monkeypatch.setattr(island, "fetch_run_file", lambda *_: RUN)
+    monkeypatch.setattr(training, "join", join)
+    monkeypatch.setattr(training, "fetch_run_file", lambda *_: RUN)
     assert cli.main(["learner", "--invite", str(tmp_path / "run.invite"), *more]) == 2
     return seen[0]
 
@@ -55,7 +55,7 @@ def test_learner_options_reach_join(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def refused(monkeypatch: pytest.MonkeyPatch, text: str, *more: str) -> int:
-    monkeypatch.setattr(island, "fetch_run_file", lambda *_: text)
+    monkeypatch.setattr(training, "fetch_run_file", lambda *_: text)
     return cli.main(["learner", "--invite", "run.invite", *more])
 
 

@@ -11,8 +11,8 @@ from cryptography import x509
 
 from atoll.access.addresses import Address
 from atoll.access.invite import read_invite
-from atoll.run.folder import RunFolder
 from atoll.run.run_file import read_run_file
+from atoll.run.run_folder import RunFolder
 from cli.served import command, free_port, served
 
 

@@ -10,7 +10,7 @@ from atoll.access.addresses import Address
 from atoll.access.invite import invite_to, write_invite
 from atoll.access.private import write_private
 from atoll.cli.quantities import in_short, in_time
-from atoll.run.folder import RunFolder
+from atoll.run.run_folder import RunFolder
 from cli.served import command
 from syncer.client import RUN, SECRET, Merger, begun, serving, settings_of
 

@@ -13,9 +13,9 @@ from atoll.access.addresses import Address
 from atoll.access.invite import invite_to, read_invite, write_invite
 from atoll.access.passes import new_secret
 from atoll.cli.watch import is_over, summary, view
-from atoll.run.folder import RunFolder
-from atoll.run.status import Look, Watcher
+from atoll.run.run_folder import RunFolder
 from atoll.run.template import run_file_text
+from atoll.run.watcher import Look, Watcher
 from atoll.syncer.status import keep_status
 from cli.served import command, free_port, served
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from atoll.run.folder import RunFolder
+from atoll.run.run_folder import RunFolder
 from atoll.run.template import run_file_text
 from cli.served import LIMIT_S, environment, free_port, served
 

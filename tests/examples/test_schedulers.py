@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from atoll.access.invite import read_invite
-from atoll.run.folder import RunFolder
-from atoll.run.status import fetch_status
+from atoll.run.run_folder import RunFolder
 from atoll.run.template import run_file_text
+from atoll.run.watcher import fetch_status
 from cli.served import LIMIT_S, environment, free_port, served
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"

@@ -21,7 +21,7 @@ from atoll.access.invite import invite_to
 from atoll.learner import JoinError
 from atoll.learner.data import draw_own_order
 from atoll.learner.model_files import files_of
-from atoll.run.folder import RunFolder
+from atoll.run.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of
 from cli.served import LIMIT_S, command, environment, served
 from examples.test_examples import EXAMPLES, run_file, wait_until

@@ -28,7 +28,7 @@ from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
 from atoll.run.parameters import from_syncer
 from atoll.run.starter import Process
-from atoll.run.status import fetch_status
+from atoll.run.watcher import fetch_status
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather

@@ -14,10 +14,10 @@ import pytest
 from atoll.access.addresses import Address
 from atoll.core import events as ev
 from atoll.learner.run_terms import FirstContact
+from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Destination, Endpoint, endpoint_of
-from atoll.links.errors import LinkBrokenError
 from learner.scripted_syncer import ScriptedSyncer
 
 LIMIT_S = 20.0

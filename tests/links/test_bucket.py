@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from atoll.blobs.errors import BucketFailed
+from atoll.blobs import BucketFailed
 from atoll.blobs.places import check_store, store_at
 from cli.served import atoll, environment, free_port
 

@@ -9,9 +9,9 @@ from contextlib import closing
 from atoll.access.addresses import Address
 from atoll.access.invite import invite_to
 from atoll.access.passes import new_secret
+from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import STALL_S, endpoint_of
-from atoll.links.errors import LinkBrokenError
 
 
 def test_request_on_a_half_open_connection_fails_when_control_is_back() -> None:

@@ -19,9 +19,9 @@ from atoll.access.tls import (
     server_context,
     write_credentials,
 )
+from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import Endpoint
-from atoll.links.errors import LinkBrokenError
 
 STALL_S = 1.5
 SIP_BYTES = 16 << 10

@@ -21,7 +21,7 @@ from atoll.learner.follower import follow_run
 from atoll.links.endpoint import find_invite
 from atoll.links.letters import IN, TO, Asked, Letter, Postbox, seal
 from atoll.links.relay import MOST_PROCESSES
-from atoll.run.status import ask_to_revoke, fetch_status
+from atoll.run.watcher import ask_to_revoke, fetch_status
 from atoll.syncer import pages
 from atoll.tensors.describe import tensors_of
 from atoll.wire.protocol import HISTORY

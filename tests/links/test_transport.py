@@ -13,9 +13,9 @@ import pytest
 import torch
 
 from atoll.core.ids import Cut, CutId
+from atoll.links import GivenUpError, LinkBrokenError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import Endpoint, endpoint_of
-from atoll.links.errors import GivenUpError, LinkBrokenError, RefusedError
 from atoll.links.over_network import BadCopyError, Downloader, Uploader, is_final, parcel_of
 from atoll.links.transfer_threads import TransferThreads
 from atoll.tensors import FragmentLayout, Piece

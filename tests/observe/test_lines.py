@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli.island import Output
+from atoll.cli.training import Output
 from atoll.observe.lines import Lines
 from full_disk import no_room
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import forked
 from atoll.access.invite import Invite, read_invite
-from atoll.run.folder import RunFolder
 from atoll.run.run_file import read_run_file, with_leases, write_resolved
+from atoll.run.run_folder import RunFolder
 from atoll.run.starter import Process
-from atoll.run.status import fetch_status
+from atoll.run.watcher import fetch_status
 from atoll.tape.verify import VerifyReport, verify
 from cli.served import prepare
 

@@ -19,9 +19,9 @@ from typing import Any
 
 import pytest
 
-from atoll.run.folder import RunFolder
 from atoll.run.processes import LocalRun
 from atoll.run.run_file import RunFile, parse
+from atoll.run.run_folder import RunFolder
 from atoll.tensors.layout import Layout
 from atoll.train.model import build_model
 from simulator.network import Island, Link

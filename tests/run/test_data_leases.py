@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from atoll.core.settings import SettingsError
-from atoll.run.folder import RunFolder
 from atoll.run.run_file import RunFile, parse, read_run_file, with_leases, with_leases_or_why
+from atoll.run.run_folder import RunFolder
 from atoll.train.data import load_sources
 
 

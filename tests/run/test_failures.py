@@ -23,9 +23,9 @@ import pytest
 from atoll.access.addresses import Address
 from atoll.access.invite import read_invite, write_invite
 from atoll.chaos.orders import DISK_FULL, make_obey
-from atoll.run.folder import RunFolder
 from atoll.run.processes import LocalRun
 from atoll.run.run_file import read_run_file, with_leases
+from atoll.run.run_folder import RunFolder
 from atoll.tape.verify import verify
 from leftovers import processes_of
 from run.real_run import RUN, SRC
@@ -235,7 +235,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "learner/run_terms.py": "shown",
         "chaos/orders.py": "for faults on purpose",
         "dashboard/history.py": "shown: when something happened",
-        "run/status.py": "shown: whether a syncer still writes; by its changes, too",
+        "run/watcher.py": "shown: whether a syncer still writes; by its changes, too",
         "run/processes.py": "shown: the same in the terminal",
         "syncer/driver.py": "shown: when each phase began",
         "syncer/status.py": "shown: since when a site is missing",

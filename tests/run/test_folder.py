@@ -11,9 +11,9 @@ import pytest
 
 from atoll.cli import main
 from atoll.core.settings import SettingsError
-from atoll.run.folder import RunFolder
 from atoll.run.run_file import RunFile, parse, read_run_file, to_plain, with_leases
-from atoll.run_log.folder import blobs_of
+from atoll.run.run_folder import RunFolder
+from atoll.run_log.reader import blobs_of
 from atoll.run_log.writer import begin_run
 from full_disk import no_room
 from run.real_run import RUN

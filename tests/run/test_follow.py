@@ -11,7 +11,7 @@ from torch import nn
 
 import atoll
 from atoll.run.parameters import from_syncer
-from atoll.run.status import ask_to_stop, fetch_status
+from atoll.run.watcher import ask_to_stop, fetch_status
 from syncer.client import Merger, begun, operators_invite, serving, settings_of, until
 
 

@@ -12,8 +12,8 @@ import torch
 
 from atoll.learner import JoinError, join
 from atoll.learner.join import fetch_run_file
-from atoll.run.folder import RunFolder
 from atoll.run.run_file import parse, read_run_file
+from atoll.run.run_folder import RunFolder
 from cli.served import atoll, command, free_port, served
 
 

@@ -14,9 +14,9 @@ import pytest
 
 from atoll.run import processes as module
 from atoll.run.child import Child
-from atoll.run.folder import RunFolder
 from atoll.run.processes import LaunchError, LocalRun
 from atoll.run.run_file import read_run_file, with_leases
+from atoll.run.run_folder import RunFolder
 from leftovers import processes_of
 from run.real_run import RUN
 from run.test_whole_run import atoll, has_stepped, needs_proc, run_file, wait_until
@@ -97,7 +97,7 @@ def test_stopped_syncer_is_reported_and_restarted(local: LocalRun) -> None:
 
 SLOW = """
 import json, pathlib, sys, time
-from atoll.run_log.folder import blobs_of
+from atoll.run_log.reader import blobs_of
 from atoll.run_log.writer import begin_run
 go = pathlib.Path(sys.argv[2])
 writer = begin_run(blobs_of(pathlib.Path(sys.argv[1]), "shore"), "shore", {})

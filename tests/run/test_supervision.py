@@ -9,12 +9,11 @@ import pytest
 
 from atoll.access.invite import read_invite, write_invite
 from atoll.access.passes import Role, new_secret
-from atoll.run.folder import RunFolder
 from atoll.run.processes import LaunchError, LocalRun
 from atoll.run.run_file import RunFile, read_run_file, with_leases
-from atoll.run_log.errors import Fenced
-from atoll.run_log.folder import blobs_of
-from atoll.run_log.reader import read_run
+from atoll.run.run_folder import RunFolder
+from atoll.run_log import Fenced
+from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.writer import take_over
 from run.real_run import RUN
 

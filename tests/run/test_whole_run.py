@@ -14,7 +14,7 @@ import pytest
 
 import forked
 from atoll.dashboard.history import kept_history
-from atoll.run.folder import RunFolder
+from atoll.run.run_folder import RunFolder
 from atoll.run_log.reader import read_run
 from atoll.run_log.snapshots import Kept
 from leftovers import processes_of

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from atoll.blobs.interface import Body
+from atoll.run_log import Fenced, RunExists
 from atoll.run_log.entries import Stopped
-from atoll.run_log.errors import Fenced, RunExists
 from atoll.run_log.moving import move_run, moved_to
 from atoll.run_log.reader import read_run
 from atoll.run_log.writer import begin_run, take_over

@@ -8,10 +8,10 @@ import json
 
 import pytest
 
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
+from atoll.run_log import Fenced, RunExists, RunNotFound
 from atoll.run_log.entries import Decided, Stopped
-from atoll.run_log.errors import Fenced, RunExists, RunNotFound
 from atoll.run_log.reader import Cursor, Recovered, Trimmed, read_run
 from atoll.run_log.retention import Retention, remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, write_snapshot

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from atoll.blobs import DiskFailed
 from atoll.blobs.disk import Disk
-from atoll.blobs.errors import DiskFailed
 from atoll.blobs.folder import FolderBlobs
 from atoll.run_log.entries import Decided
 from atoll.run_log.reader import read_run

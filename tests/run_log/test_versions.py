@@ -9,8 +9,8 @@ import torch
 
 from atoll.blobs.folder import FolderBlobs
 from atoll.core.effects import Merge
+from atoll.run_log import LogDamaged
 from atoll.run_log.entries import LaidOut, NewVersion
-from atoll.run_log.errors import LogDamaged
 from atoll.run_log.names import ALL, STEP, VersionName, steps_to
 from atoll.run_log.reader import read_run
 from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot

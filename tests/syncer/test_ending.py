@@ -10,8 +10,7 @@ import words
 from atoll.access.passes import Role
 from atoll.blobs.disk import Disk
 from atoll.run_log.entries import Stopped
-from atoll.run_log.folder import blobs_of
-from atoll.run_log.reader import read_run
+from atoll.run_log.reader import blobs_of, read_run
 from atoll.syncer.status import kept_status
 from syncer.client import ROOT, RUN, Client, Http, Merger, begun, serving, settings_of, until
 from syncer.processes import running, syncer

@@ -17,11 +17,9 @@ from atoll.access.passes import Role, issue
 from atoll.core.ids import CutId
 from atoll.core.messages import Standing
 from atoll.core.reasons import Reason
-from atoll.run_log.folder import blobs_of
-from atoll.run_log.reader import read_run
-from atoll.syncer import allowance
+from atoll.run_log.reader import blobs_of, read_run
+from atoll.syncer import Refusal, allowance
 from atoll.syncer.driver import LONGEST_LINE, MOST_LINES
-from atoll.syncer.errors import Refusal
 from atoll.syncer.pages import LARGE_BODIES
 from atoll.syncer.recovery import RunSetup, new_run
 from atoll.syncer.upload_memory import UploadMemory

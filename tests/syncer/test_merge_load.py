@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.syncer import merge_load
-from atoll.syncer.merge_load import MergeLoad
+from atoll.syncer import health
+from atoll.syncer.health import MergeLoad
 from atoll.tensors.settings import MergeSettings
 from syncer.client import Merger, begun, serving, settings_of
 
@@ -52,11 +52,11 @@ def test_advice_for_slow_merges_fits_the_run() -> None:
 
 
 def test_run_with_slow_merges_is_degraded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(merge_load, "BUSY_SHARE", 0.0)  # any merge is too much
+    monkeypatch.setattr(health, "BUSY_SHARE", 0.0)  # any merge is too much
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)
         merger = Merger(client)
-        for _ in range(merge_load.FEWEST + 1):
+        for _ in range(health.FEWEST + 1):
             merger.round()
         status = client.http.status()
         client.leave()

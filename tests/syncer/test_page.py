@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.dashboard.history import kept_history
-from atoll.run_log.folder import blobs_of
+from atoll.run_log.reader import blobs_of
 from syncer.client import ROOT, RUN, Http, Merger, begun, serving, settings_of, until
 
 NOBODY = {"Authorization": "", "Atoll-Protocol": ""}

@@ -13,10 +13,9 @@ from websockets.exceptions import ConnectionClosed
 
 from atoll.blobs.folder import FolderBlobs
 from atoll.chaos.orders import DISK_FULL
+from atoll.run_log import Fenced
 from atoll.run_log.entries import Begun, LaidOut, Stopped
-from atoll.run_log.errors import Fenced
-from atoll.run_log.folder import blobs_of
-from atoll.run_log.reader import read_run
+from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.writer import begin_run, take_over
 from syncer.client import RUN, Client, Http, Merger, begun, settings_of, until
 from syncer.processes import running, syncer

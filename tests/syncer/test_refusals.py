@@ -15,7 +15,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection
 
 import words
-from atoll.access.errors import AccessError
+from atoll.access import AccessError
 from atoll.access.passes import Role
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
@@ -24,7 +24,7 @@ from atoll.syncer.transfers import CommitBody, check_sha
 from atoll.syncer.upload_memory import UploadBuffer
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
-from atoll.wire.errors import WireError
+from atoll.wire import WireError
 from atoll.wire.frames import encode as frame_of
 from atoll.wire.model_files import ModelFiles, model_files_in
 from atoll.wire.protocol import LEARNER_HEADER, PROTOCOL

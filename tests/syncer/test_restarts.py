@@ -12,8 +12,8 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 
 import words
-from atoll.run_log.errors import RunExists, RunNotFound
-from atoll.syncer.errors import SyncerError
+from atoll.run_log import RunExists, RunNotFound
+from atoll.syncer import SyncerError
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings, settings_from
 from atoll.tape.verify import verify

@@ -9,7 +9,7 @@ import pytest
 
 import words
 from atoll.access.passes import Role, issue
-from atoll.run.status import ask_to_revoke
+from atoll.run.watcher import ask_to_revoke
 from syncer.client import (
     SECRET,
     Client,

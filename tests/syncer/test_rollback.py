@@ -11,12 +11,10 @@ from typing import Any
 import pytest
 import torch
 
-from atoll.blobs.errors import StoreError
-from atoll.run_log import rollback
+from atoll.blobs import StoreError
+from atoll.run_log import Fenced, RunNotFound, rollback
 from atoll.run_log.entries import Revoked
-from atoll.run_log.errors import Fenced, RunNotFound
-from atoll.run_log.folder import blobs_of
-from atoll.run_log.reader import read_run
+from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.rollback import roll_back
 from atoll.run_log.snapshots import read_snapshot, snapshot_name
 from atoll.run_log.versions import read_full, read_parameters

@@ -33,8 +33,8 @@ from atoll.blobs.disk import Disk
 from atoll.blobs.folder import FolderBlobs
 from atoll.core import effects as fx
 from atoll.learner.run_terms import FirstContact
+from atoll.links import OtherServerError
 from atoll.links.endpoint import endpoint_of
-from atoll.links.errors import OtherServerError
 from atoll.syncer.model_files import KeptFiles, kept_model_files
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.service import SyncerOptions, SyncerService

@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from atoll.run_log import Fenced
 from atoll.run_log.entries import Stopped
-from atoll.run_log.errors import Fenced
-from atoll.run_log.folder import blobs_of
-from atoll.run_log.reader import read_run
+from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.writer import Writer, begin_run, take_over
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.standby import OVER, TRY, WAIT, OwnerWatch

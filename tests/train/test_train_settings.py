@@ -56,9 +56,9 @@ def test_settings_read_back_unchanged_from_a_file() -> None:
     assert msgspec.json.decode(msgspec.json.encode(settings), type=TrainSettings) == settings
 
 
-def test_settings_and_schedule_load_without_torch_or_numpy() -> None:
+def test_settings_load_without_torch_or_numpy() -> None:
     code = (
-        "import sys, atoll.train.settings, atoll.train.schedule; "
+        "import sys, atoll.train.settings; "
         "sys.exit(' '.join({'torch', 'numpy'} & set(sys.modules)))"
     )
     ended = subprocess.run(

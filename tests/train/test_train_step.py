@@ -12,7 +12,6 @@ from torch._dynamo.utils import counters
 
 from atoll.train.data import Sources, Windows, load_batch, load_sources
 from atoll.train.model import Decoder, build_model
-from atoll.train.schedule import learning_rate_at
 from atoll.train.settings import (
     DataSettings,
     ModelSettings,
@@ -20,7 +19,13 @@ from atoll.train.settings import (
     StepSettings,
     TrainSettings,
 )
-from atoll.train.step import build_optimizer, evaluate, set_learning_rate, train_step
+from atoll.train.step import (
+    build_optimizer,
+    evaluate,
+    learning_rate_at,
+    set_learning_rate,
+    train_step,
+)
 
 SMALLEST = ModelSettings(dim=32, num_layers=1, num_heads=2, context=32)
 SETTINGS = TrainSettings(model=SMALLEST, batch_size=4, budget_tokens=4 * 32 * 6)

@@ -20,8 +20,7 @@ import pytest
 import torch
 
 from atoll.core.messages import News, Standing
-from atoll.run_log.folder import blobs_of
-from atoll.run_log.reader import read_run
+from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.versions import read_parameters
 from atoll.wire.protocol import FORMAT, PROTOCOL
 from syncer.client import RUN, Client, Merger, begun, serving, settings_of

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from atoll.core import messages as msg
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
-from atoll.wire.errors import WireError
+from atoll.wire import WireError
 from atoll.wire.frames import decode, encode
 from atoll.wire.protocol import LEARNER_FRAME_BYTES, PROTOCOL, check_protocol
 from wire.samples import of_class

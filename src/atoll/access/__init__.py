@@ -2,3 +2,9 @@
 
 The run's secret is never printed, logged or sent.
 """
+
+from __future__ import annotations
+
+
+class AccessError(Exception):
+    """An invite, a pass or a certificate can't be used. The message says how to fix it."""

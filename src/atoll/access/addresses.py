@@ -9,7 +9,7 @@ import ipaddress
 import re
 from dataclasses import dataclass
 
-from atoll.access.errors import AccessError
+from atoll.access import AccessError
 
 _ADDRESS = re.compile(
     r"^(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[A-Za-z0-9._-]+)):(?P<port>[0-9]+)\Z"

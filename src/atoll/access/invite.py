@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.access import AccessError
 from atoll.access.addresses import Address, is_loopback, parse_address
-from atoll.access.errors import AccessError
 from atoll.access.passes import Pass, Role, Secret, issue, read_pass, run_id
 from atoll.access.private import read_private, write_private
 from atoll.wire.protocol import FORMAT, Formatted, other_format

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from fnmatch import fnmatchcase
 
-from atoll.access.errors import AccessError
+from atoll.access import AccessError
 
 SECRET_BYTES = 32
 MASK = "********"

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from atoll.access.errors import AccessError
+from atoll.access import AccessError
 
 OWNER_ONLY = 0o600
 MAX_BYTES = 1 << 20

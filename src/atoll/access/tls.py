@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from atoll.access import AccessError
 from atoll.access.addresses import as_ip_or_name
-from atoll.access.errors import AccessError
 from atoll.access.private import refuse_if_open, write_private
 
 VALID_DAYS = 825

@@ -12,3 +12,63 @@ Everything depends on `create`: if several processes create the same name at the
 one of them gets True. Some network file systems promise this, but don't deliver, so `places.py`
 checks it before a run uses a store.
 """
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+class StoreError(Exception):
+    """The base of all errors of a store, and of the run in it."""
+
+
+class DiskFull(StoreError):
+    """The disk is full. Nothing is lost, and the same call works once there is space."""
+
+    def __init__(self, path: Path, needed_bytes: int, free_bytes: int) -> None:
+        super().__init__(
+            f"disk full at {path}: {needed_bytes} bytes needed, {free_bytes} free. "
+            "Free some space, or move the run to a larger disk. It then continues by "
+            "itself"
+        )
+
+
+class DiskFailed(StoreError):
+    """A disk operation failed, but not because the disk is full."""
+
+    def __init__(self, path: Path, error: OSError) -> None:
+        super().__init__(
+            f"a disk operation failed at {path}: {error}; the last version is safe. Check "
+            "the disk and its permissions"
+        )
+
+
+DENIED = ("PermissionDeniedError", "UnauthenticatedError")
+"""The client's errors for missing permissions. A refused listing only has the status 403."""
+
+
+class BucketFailed(StoreError):
+    """A bucket refused a request, or can't be reached."""
+
+    def __init__(self, address: str, error: Exception) -> None:
+        said = " ".join(str(error).split())
+        if "169.254.169.254" in said:  # only the provider's own machines find keys there
+            why = (
+                "this machine has no keys for it: log in with the provider's tool, or set "
+                "its variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            )
+        elif "403 Forbidden" in said or type(error).__name__ in DENIED:
+            why = (
+                "the keys on this machine need permission to create, read, list and delete "
+                "files there"
+            )
+            if "Skewed" in said:
+                why = "this machine's clock is wrong, so its signature is refused: set the clock"
+        else:
+            why = f"{_short(said)}; does the bucket exist?"
+        super().__init__(f"{address}: {why}")
+
+
+def _short(said: str) -> str:
+    """An error message without the server's HTML page, and without the client's debug output."""
+    return said.partition(" - Server returned")[0].partition(" Debug source")[0][:300]

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from atoll.blobs.errors import BucketFailed, StoreError
+from atoll.blobs import BucketFailed, StoreError
 from atoll.blobs.interface import ANY, Body
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from atoll.blobs.errors import DiskFailed, DiskFull
+from atoll.blobs import DiskFailed, DiskFull
 
 Buffer = bytes | bytearray | memoryview
 

@@ -19,8 +19,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from atoll.blobs import StoreError
 from atoll.blobs.disk import Disk, disk_errors, read_errors, write_file
-from atoll.blobs.errors import StoreError
 from atoll.blobs.interface import ANY, Body
 
 TEMPORARY = ".new"

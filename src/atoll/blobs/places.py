@@ -7,9 +7,9 @@ import secrets
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from atoll.blobs import StoreError
 from atoll.blobs.bucket import SCHEMES, BucketBlobs
 from atoll.blobs.disk import Disk
-from atoll.blobs.errors import StoreError
 from atoll.blobs.folder import FolderBlobs
 from atoll.blobs.interface import Blobs
 

@@ -16,17 +16,17 @@ from typing import Any
 from atoll.access.addresses import Address
 from atoll.access.invite import read_invite, write_invite
 from atoll.access.passes import Role
+from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Targets
 from atoll.chaos.injector import Injector, versions_in
 from atoll.chaos.kinds import KINDS
-from atoll.chaos.links import Links
+from atoll.chaos.network import Links
 from atoll.chaos.orders import make_obey
-from atoll.chaos.plan import PlannedFault
 from atoll.core.settings import SettingsError
 from atoll.run import report
-from atoll.run.folder import LOOPBACK, RunFolder, refuse_taken
 from atoll.run.processes import LaunchError, Progress, Session
 from atoll.run.run_file import RunFile, with_leases
+from atoll.run.run_folder import LOOPBACK, RunFolder, refuse_taken
 
 TOGETHER_S = 600.0
 """How long to wait until all learners are training."""

@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.blobs.folder import TEMPORARY, FolderBlobs
+from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.kinds import KINDS
-from atoll.chaos.links import WHOLE, Links
+from atoll.chaos.network import WHOLE, Links
 from atoll.chaos.orders import DISK_FULL, clock_order, lie_order
-from atoll.chaos.plan import PlannedFault
 from atoll.chaos.proxy import Shape
 from atoll.run.child import Child
 from atoll.run.starter import Process
-from atoll.run_log.errors import LogDamaged
+from atoll.run_log import LogDamaged
 from atoll.run_log.reader import LOG
 from atoll.run_log.snapshots import SNAPSHOTS, read_snapshot
 

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck, Targets
 from atoll.chaos.kinds import SYNCER
-from atoll.chaos.plan import PlannedFault
 from atoll.run.report import KILL
 
 PATIENCE_S = 90.0

@@ -71,7 +71,7 @@ def examine(directory: Path) -> list[Finding]:
 
 def examine_place(place: str) -> Finding:
     """Check whether a run can be kept in this place, and how long requests take."""
-    from atoll.blobs.errors import StoreError
+    from atoll.blobs import StoreError
     from atoll.blobs.places import (
         check_store,  # deferred: only needed to check a bucket
         checked_place,

@@ -15,8 +15,8 @@ from rich.table import Table
 from atoll.blobs.places import address_of, copy_folder, is_bucket
 from atoll.cli.output import AsJson, Watched, page, print_json
 from atoll.core.settings import SettingsError
-from atoll.run.folder import RunFolder, invite_at, refuse_taken
 from atoll.run.run_file import parse, read_run_file
+from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
 
 if TYPE_CHECKING:
     from atoll.run.parameters import KeptSnapshot
@@ -41,7 +41,7 @@ def export(
     from atoll.learner.join import fetch_run_file  # deferred: torch takes seconds
     from atoll.run.export import write_model
     from atoll.run.parameters import parameters_at, snapshots_of
-    from atoll.run.status import run_at
+    from atoll.run.watcher import run_at
     from atoll.run_log.documents import RUN_FILE, kept
 
     if only_list:

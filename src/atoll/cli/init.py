@@ -9,13 +9,13 @@ from typing import Annotated
 
 import typer
 
+from atoll.access import AccessError
 from atoll.access.addresses import Address, as_ip_or_name, is_loopback, parse_address
-from atoll.access.errors import AccessError
 from atoll.blobs.places import checked_place
 from atoll.cli.output import AsJson, print_json
 from atoll.core.settings import SettingsError
-from atoll.run.folder import RunFolder, whole_folder
 from atoll.run.run_file import parse
+from atoll.run.run_folder import RunFolder, whole_folder
 from atoll.run.template import OWN, PORT, run_file_text
 from atoll.run_log.entries import checked_name
 

@@ -14,7 +14,7 @@ from atoll.access.invite import INVITE, read_invite, write_invite
 from atoll.access.passes import Role
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.core.settings import SettingsError
-from atoll.run.folder import RunFolder
+from atoll.run.run_folder import RunFolder
 
 DAY_S = 86_400
 LEARNERS = 8

@@ -19,7 +19,7 @@ from atoll.access.invite import INVITE
 from atoll.blobs.places import is_bucket
 from atoll.observe.lines import log_to_stderr
 from atoll.run.begin import syncer_beside
-from atoll.run.folder import RunFolder
+from atoll.run.run_folder import RunFolder
 from atoll.run_log.reader import LOG
 
 LAST_S = 60.0
@@ -97,7 +97,7 @@ def learner(
 
     With torchrun (`torchrun ... -m atoll learner ...`), all processes are one learner.
     """
-    from atoll.cli import island  # deferred: importing torch takes seconds
+    from atoll.cli import training  # deferred: importing torch takes seconds
     from atoll.learner import IslandOptions
 
     log_to_stderr("info")
@@ -108,8 +108,8 @@ def learner(
         if is_bucket(str(invite)) or (invite / LOG).is_dir():
             beside = Path(invite.name)  # other sites share the run's place, so keep it here
         checkpoint = beside.parent / f"{beside.stem}.{name or socket.gethostname()}.optimizer"
-    several = island.num_processes() > 1
-    if several and not island.is_first():
+    several = training.num_processes() > 1
+    if several and not training.is_first():
         metrics = tapes = None
     options = IslandOptions(
         proxy=proxy,
@@ -121,24 +121,24 @@ def learner(
         max_alone_s=max_alone,
     )
     standby = None if may_sync is None else syncer_beside(RunFolder(may_sync), "--standby")
-    run = island.run_to_train(invite, options)
-    run = island.at_this_site(run, device, data, batch_size, threads)
+    run = training.run_to_train(invite, options)
+    run = training.at_this_site(run, device, data, batch_size, threads)
     if several:
-        run = replace(run, train=replace(run.train, device=island.meet(run.train.device)))
-    me = island.take_part(run, (invite, name), options, island.Output(metrics, as_json), shard)
+        run = replace(run, train=replace(run.train, device=training.meet(run.train.device)))
+    me = training.take_part(run, (invite, name), options, training.Output(metrics, as_json), shard)
     if several:
-        island.part()
-        if not island.is_first():
+        training.leave_group()
+        if not training.is_first():
             return
     if standby is not None:
         with suppress(subprocess.TimeoutExpired):  # others may still need the last versions
             standby.wait(LAST_S if me.why_over else 0)
         standby.terminate()
     if me.is_alone:
-        island.say(f"this learner has stopped: {me.why_over}", sys.stderr)
+        training.say(f"this learner has stopped: {me.why_over}", sys.stderr)
         raise typer.Exit(1)
     why = f": {me.why_over}" if me.why_over else ", but the syncer hasn't confirmed it yet"
-    island.say(f"this learner has left{why}", sys.stderr)
+    training.say(f"this learner has left{why}", sys.stderr)
 
 
 def _stop_with_parent() -> None:

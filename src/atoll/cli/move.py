@@ -10,7 +10,7 @@ import typer
 from atoll.access.invite import INVITE, invite_to, text_of, write_invite
 from atoll.blobs.places import checked_place, store_at
 from atoll.cli.output import AsJson, OwnFolder, print_json
-from atoll.run.folder import RunFolder, invite_at
+from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run_log.moving import move_run
 
 

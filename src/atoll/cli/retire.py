@@ -10,7 +10,7 @@ import typer
 from atoll.cli.output import AsJson, Operated, print_json
 from atoll.cli.stop import POLL_S
 from atoll.cli.watch import first_line, summary
-from atoll.run.status import ask_to_retire, watcher_at
+from atoll.run.watcher import ask_to_retire, watcher_at
 
 
 def retire(

@@ -10,8 +10,8 @@ import typer
 
 from atoll.cli.output import AsJson, Operated, print_json
 from atoll.core.settings import SettingsError
-from atoll.run.folder import RunFolder, invite_at
-from atoll.run.status import UnreachableError, ask_to_revoke, history_of, watcher_at
+from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.watcher import UnreachableError, ask_to_revoke, history_of, watcher_at
 from atoll.syncer.revocations import revoke_in_log
 
 

@@ -9,8 +9,8 @@ import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.core.settings import SettingsError
-from atoll.run.folder import RunFolder, invite_at
-from atoll.run.status import fetch_status
+from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.watcher import fetch_status
 
 
 def rm(

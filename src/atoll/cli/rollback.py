@@ -8,7 +8,7 @@ import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.cli.quantities import in_short
-from atoll.run.folder import RunFolder
+from atoll.run.run_folder import RunFolder
 
 
 def rollback(

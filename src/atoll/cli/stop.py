@@ -8,7 +8,7 @@ import time
 from atoll.cli.headline import next_step
 from atoll.cli.output import AsJson, Operated, print_json
 from atoll.cli.watch import first_line, is_over, summary
-from atoll.run.status import ask_to_stop, watcher_at
+from atoll.run.watcher import ask_to_stop, watcher_at
 
 POLL_S = 0.5
 

@@ -14,8 +14,8 @@ from atoll.access.invite import write_invite
 from atoll.cli.headline import headline, next_step
 from atoll.core.settings import SettingsError
 from atoll.observe.lines import log_to_stderr
-from atoll.run.folder import RunFolder, invite_at
 from atoll.run.run_file import RunFile, read_run_file, what_stays, with_leases_or_why
+from atoll.run.run_folder import RunFolder, invite_at
 from atoll.syncer.standby import SILENCE_S
 from atoll.syncer.status import kept_status
 

@@ -16,12 +16,12 @@ import typer
 
 from atoll.cli.display import RunDisplay, show_report
 from atoll.cli.output import JsonLines, Opens, page, print_json
-from atoll.run.folder import RunFolder, invite_at
 from atoll.run.processes import Progress, Session
 from atoll.run.report import Report
 from atoll.run.run_file import RunFile, read_run_file, what_stays, with_leases
+from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.starter import preload
-from atoll.run.status import page_address
+from atoll.run.watcher import page_address
 
 
 def train(

@@ -19,7 +19,7 @@ from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import in_time
 from atoll.core.settings import SettingsError
 from atoll.dashboard import saved
-from atoll.run.status import Look, Watcher, history_of, page_address, watcher_at
+from atoll.run.watcher import Look, Watcher, history_of, page_address, watcher_at
 
 STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
 

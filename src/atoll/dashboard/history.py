@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.core.reasons import ENDED
 from atoll.core.roster import AWAY, BUSY, LIVE

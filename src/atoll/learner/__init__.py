@@ -15,7 +15,7 @@ from atoll.learner.errors import (
 )
 from atoll.learner.join import IslandOptions, join
 from atoll.learner.learner import Learner
-from atoll.learner.schedule import lr_by_progress, lr_lambda
+from atoll.learner.learning_rate import lr_by_progress, lr_lambda
 from atoll.learner.shards import Shard
 
 __all__ = [

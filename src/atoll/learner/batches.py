@@ -53,7 +53,7 @@ class Loop:
 
     mailbox: Mailbox
     terms: DataTerms
-    part: DataGroup
+    data_group: DataGroup
     is_on: Callable[[], bool]
     """Whether the loop should continue."""
     wait: Callable[[Callable[[], bool], float], None]
@@ -152,7 +152,7 @@ class Batches:
         The next round starts when all prefetched batches are used. So if leases are smaller than
         what is prefetched, prefetching pauses, instead of repeating items.
         """
-        num_items = batch_size * self._loop.part.num_groups
+        num_items = batch_size * self._loop.data_group.num_groups
         yield self._draw(num_items)
         while not self.has_leases or self.has(num_items):
             yield self._draw(num_items)
@@ -175,7 +175,7 @@ class Batches:
         items += [own.at(self._own_drawn + offset) for offset in range(num_own)]
         self._own_drawn += num_own
         self._drawn.append(Drawn(spans, num_own, self._own_drawn))
-        return items[self._loop.part.group :: self._loop.part.num_groups]
+        return items[self._loop.data_group.group :: self._loop.data_group.num_groups]
 
     def _look(self) -> None:
         """Take new leases, and forget those of an earlier life."""

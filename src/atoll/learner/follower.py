@@ -14,12 +14,12 @@ from contextlib import AbstractContextManager
 from torch import Tensor
 
 from atoll.access.invite import Invite
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.places import store_at
 from atoll.learner.run_terms import FirstContact, RunTerms
+from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import RateLimit
 from atoll.links.endpoint import Endpoint, endpoint_of
-from atoll.links.errors import LinkBrokenError, LinkError, RefusedError
 from atoll.links.over_network import BadCopyError, NetworkWay
 from atoll.links.transfer_threads import TransferThreads
 from atoll.run_log.versions import Following

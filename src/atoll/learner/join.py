@@ -27,7 +27,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from atoll.access.errors import AccessError
+from atoll.access import AccessError
 from atoll.access.invite import Invite
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.learner.batches import DataGroup
@@ -35,6 +35,7 @@ from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
 from atoll.learner.errors import JoinError, shortly
 from atoll.learner.learner import Learner, Membership, Processes
+from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import refuse_elsewhere
 from atoll.learner.model_access import DriversModel, ModelAccess
 from atoll.learner.model_files import files_of
@@ -42,10 +43,9 @@ from atoll.learner.one_process import OneProcess
 from atoll.learner.optimizers import CopySearch, places_of, refuse_fp16, refuse_strangers
 from atoll.learner.ranks import Alone, Ranks
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
-from atoll.learner.schedule import set_current
 from atoll.learner.together import GatheredModel, Together, reshard
+from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
-from atoll.links.errors import LinkBrokenError, LinkError, RefusedError
 from atoll.tensors import Layout, first_difference
 from atoll.tensors.describe import canonical_tensors, describe, local_part, tensors_of
 from atoll.tensors.shares import local_layout
@@ -139,8 +139,8 @@ def join(
     _replace_earlier(its_own)
     processes, access = _processes(ranks, ours, run, (name, options))
     mailbox = processes.mailbox
-    part = _part(ranks, options.same_data) if ranks.size > 1 else DataGroup()
-    who = Membership(name, run.name, run.terms, options.leave_s, part)
+    data_group = _data_group(ranks, options.same_data) if ranks.size > 1 else DataGroup()
+    who = Membership(name, run.name, run.terms, options.leave_s, data_group)
     checkpoint = None
     if options.checkpoint is not None:
         about = {
@@ -456,7 +456,7 @@ def _replace_earlier(its_own: set[object]) -> None:
                 earlier.close(why="this process is rejoining")
 
 
-def _part(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> DataGroup:
+def _data_group(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> DataGroup:
     """Which part of the data this process trains on. Only one process per part counts it."""
     peers = (
         [ranks.rank] if same_data is None else torch.distributed.get_process_group_ranks(same_data)

@@ -59,8 +59,8 @@ class Received:
         base, accepted = (None if t is None else change(t) for t in (self.base, self.accepted))
         return Received(self.rule, change(self.published), base, accepted)
 
-    def part(self, start: int, stop: int, is_buffer: bool) -> Received:
-        """The part for these values. Buffers are always set to the published values."""
+    def between(self, start: int, stop: int, is_buffer: bool) -> Received:
+        """The values from `start` to `stop`. Buffers are always set to the published values."""
         if is_buffer:
             return Received("set", self.published[start:stop])
         return self.each(itemgetter(slice(start, stop)))
@@ -229,13 +229,13 @@ class ModelAccess(DriversModel):
                 for start in range(0, piece.numel, BLOCK_NUMEL):
                     stop = min(start + BLOCK_NUMEL, piece.numel)
                     span = (piece.offset + start, piece.offset + stop)
-                    receive_(values[start:stop], received.part(*span, piece.is_buffer))
+                    receive_(values[start:stop], received.between(*span, piece.is_buffer))
         else:  # on a GPU, one kernel per piece would be slower than a copy
             fragment = self.layout.fragments[job.fragment]
             numel, first_buffer = fragment.numel, fragment.first_buffer
             theta = gather(self.layout, job.fragment, self.tensors, out=self._scratch[:numel])
-            receive_(theta[:first_buffer], received.part(0, first_buffer, is_buffer=False))
-            receive_(theta[first_buffer:], received.part(first_buffer, numel, is_buffer=True))
+            receive_(theta[:first_buffer], received.between(0, first_buffer, is_buffer=False))
+            receive_(theta[first_buffer:], received.between(first_buffer, numel, is_buffer=True))
             scatter_(self.layout, job.fragment, theta, self.tensors)
         self.held[job.fragment] = job.published
         for tensor in (received.published, received.base, received.accepted):

@@ -25,7 +25,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore
 
 from atoll.learner.errors import JoinError
-from atoll.links.errors import LinkError
+from atoll.links import LinkError
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.shares import Box, box_of
 

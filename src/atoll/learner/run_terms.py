@@ -16,13 +16,13 @@ from typing import Annotated, Any
 import msgspec
 
 from atoll.core.settings import ProtocolSettings, SettingsError, from_mapping
+from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import RateLimit, Request
 from atoll.links.endpoint import Endpoint
-from atoll.links.errors import LinkBrokenError, LinkError, RefusedError
 from atoll.links.over_store import way_to
 from atoll.tensors import Layout, Strategy, first_difference
 from atoll.tensors.settings import Codec
-from atoll.wire.errors import WireError
+from atoll.wire import WireError
 from atoll.wire.model_files import ModelFiles, model_files_in
 from atoll.wire.protocol import LAYOUT, MODEL_FILES, RUN_FILE, SETTINGS
 

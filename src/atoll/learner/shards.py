@@ -45,7 +45,7 @@ class Shard:
     With several processes, all read the same stream, and each takes every n-th item.
     """
 
-    def __init__(self, granted: Granted, incarnation: int, is_repeat: bool, part: DataGroup):
+    def __init__(self, granted: Granted, incarnation: int, is_repeat: bool, data_group: DataGroup):
         self.index = granted.stream
         self.turn = granted.turn
         self.position = "" if is_repeat else granted.position
@@ -56,7 +56,7 @@ class Shard:
         self.finished = False
         self.is_over: Callable[[], bool] = lambda: self.finished
         self._state: Callable[[], Any] | None = None
-        self._part = part
+        self._data_group = data_group
         self._told = (self.position, False)
         self._is_used = False
 
@@ -74,9 +74,12 @@ class Shard:
         if self._state is None:
             raise DataError(f"{type(stream).__name__} has no state_dict: use shard.acknowledge")
         items = iter(stream)
-        while len(turn := list(islice(items, self._part.num_groups))) == self._part.num_groups:
+        while (
+            len(turn := list(islice(items, self._data_group.num_groups)))
+            == self._data_group.num_groups
+        ):
             self._is_used = True
-            yield turn[self._part.group]
+            yield turn[self._data_group.group]
             if self.is_over():
                 return
         self.finish()
@@ -206,7 +209,7 @@ class Shards:
         return self._hold(last.granted, True, "")
 
     def _hold(self, granted: Granted, is_repeat: bool, position: str) -> Shard:
-        shard = Shard(granted, self._loop.mailbox.incarnation, is_repeat, self._loop.part)
+        shard = Shard(granted, self._loop.mailbox.incarnation, is_repeat, self._loop.data_group)
         shard.position = position
         shard.is_over = lambda: self._is_over(shard) or not self._loop.is_on()
         self._shard = shard

@@ -47,7 +47,7 @@ from atoll.learner.model_access import (
     has_passed,
 )
 from atoll.learner.ranks import EVERY_PROCESS, Ranks, Row
-from atoll.links.errors import LinkError
+from atoll.links import LinkError
 from atoll.tensors import Layout
 from atoll.tensors.published import Published
 from atoll.tensors.shares import Boxes, givers, local_layout, put_share, share_of

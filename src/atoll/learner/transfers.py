@@ -21,8 +21,8 @@ from atoll.core.ids import Cut
 from atoll.core.learner_state import NON_FINITE
 from atoll.learner.model_access import DriversModel, Staging
 from atoll.learner.run_terms import RunTerms
+from atoll.links import GivenUpError, LinkError, RefusedError
 from atoll.links.bulk_connection import RateLimit, Uplink
-from atoll.links.errors import GivenUpError, LinkError, RefusedError
 from atoll.links.over_network import BadCopyError, is_final, parcel_of
 from atoll.links.over_store import Way
 from atoll.links.transfer_threads import Connection, TransferThreads

@@ -1,1 +1,56 @@
 """How learners and the syncer talk: over the network, or through a store such as a bucket."""
+
+from __future__ import annotations
+
+import ssl
+
+
+class LinkError(Exception):
+    """The base of all errors between a learner and the syncer.
+
+    `may_pass`: trying again later may help, so this process should be restarted.
+    """
+
+    may_pass = False
+
+    def __init__(self, text: str, may_pass: bool | None = None):
+        super().__init__(text)
+        self.may_pass = self.may_pass if may_pass is None else may_pass
+
+
+class LinkBrokenError(LinkError):
+    """A connection couldn't be made, or broke."""
+
+    may_pass = True
+
+
+class OtherServerError(LinkBrokenError):
+    """Another server answers at the syncer's address. Waiting doesn't change that."""
+
+    may_pass = False
+
+
+def words_of(error: Exception) -> str:
+    """Why a connection couldn't be made, for an error message."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return (
+            "a server answers, but not this run's syncer. The invite may be old or from another "
+            "run, or a proxy inspects the traffic"
+        )
+    plain = None if isinstance(error, ssl.SSLError) else getattr(error, "strerror", None)
+    return plain or str(error) or type(error).__name__
+
+
+class RefusedError(LinkError):
+    """The syncer refused a request."""
+
+    def __init__(self, status: int, code: str, sentence: str):
+        super().__init__(f"{sentence} ({status} {code})")
+        self.status = status
+        self.code = code
+        self.sentence = sentence
+        self.may_pass = status in (408, 412, 425, 429) or status >= 500
+
+
+class GivenUpError(LinkError):
+    """The transfer was cancelled, because its result is no longer needed."""

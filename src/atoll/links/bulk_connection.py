@@ -22,14 +22,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from atoll.access.addresses import Address
-from atoll.links.endpoint import Endpoint
-from atoll.links.errors import (
+from atoll.links import (
     GivenUpError,
     LinkBrokenError,
     OtherServerError,
     RefusedError,
     words_of,
 )
+from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
 from atoll.wire.protocol import LAYOUT_BYTES
 

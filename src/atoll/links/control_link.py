@@ -24,9 +24,9 @@ from websockets.sync.client import ClientConnection, connect
 
 from atoll.access.addresses import Address
 from atoll.core import events as ev
+from atoll.links import words_of
 from atoll.links.bulk_connection import Answer, ask_for_bbr, break_off, refusal_in
 from atoll.links.endpoint import Endpoint
-from atoll.links.errors import words_of
 from atoll.links.forks import keep_from_children
 from atoll.wire.protocol import CONTROL, SYNCER_FRAME_BYTES
 

@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import store_at
 from atoll.core import events as ev
+from atoll.links import GivenUpError, LinkBrokenError
 from atoll.links.bulk_connection import Answer, Request, refusal_in
 from atoll.links.endpoint import Endpoint
-from atoll.links.errors import GivenUpError, LinkBrokenError
 from atoll.links.letters import NOBODY, Asked, Letter, Postbox, Reply, open_letter, seal
 
 GAP_S = 1.0

@@ -18,9 +18,9 @@ from atoll.access.addresses import Address
 from atoll.access.invite import INVITE, Invite, invite_in, read_invite
 from atoll.access.passes import Pass
 from atoll.access.tls import client_context
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.places import address_of, is_bucket, store_at
-from atoll.links.errors import LinkBrokenError, LinkError
+from atoll.links import LinkBrokenError, LinkError
 from atoll.wire.protocol import LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
 
 log = logging.getLogger("atoll.learner")

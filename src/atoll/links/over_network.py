@@ -19,10 +19,10 @@ import msgspec
 from torch import Tensor
 
 from atoll.core.ids import Cut
+from atoll.links import GivenUpError, LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Answer, BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Endpoint
-from atoll.links.errors import GivenUpError, LinkBrokenError, LinkError, RefusedError
 from atoll.links.transfer_threads import Connection, TransferThreads
 from atoll.tensors import FragmentLayout
 from atoll.tensors.published import DigestMismatchError, Published, Update, apply_update

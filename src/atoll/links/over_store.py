@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
+from atoll.links import GivenUpError, LinkBrokenError
 from atoll.links.bulk_connection import Answer, RateLimit, Request
 from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint
-from atoll.links.errors import GivenUpError, LinkBrokenError
 from atoll.links.letters import LONGEST_BYTES
 from atoll.links.over_network import Announced, BadCopyError, NetworkWay, Parcel, commit_of
 from atoll.links.transfer_threads import Connection, TransferThreads

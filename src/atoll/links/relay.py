@@ -22,13 +22,13 @@ from zlib import crc32
 
 from atoll.access.addresses import Address
 from atoll.access.passes import Secret, claimed, run_id
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.core import events as ev
+from atoll.links import LinkError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Endpoint
-from atoll.links.errors import LinkError, RefusedError
 from atoll.links.letters import (
     IN,
     LONGEST_BYTES,

@@ -20,9 +20,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Protocol
 
+from atoll.links import LinkError
 from atoll.links.bulk_connection import Answer, Request
 from atoll.links.endpoint import Endpoint
-from atoll.links.errors import LinkError
 
 
 class Connection(Protocol):

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from atoll.core.settings import SettingsError
-from atoll.run.folder import RunFolder, free_port
+from atoll.run.run_folder import RunFolder, free_port
 
 GOODBYE_S = 10.0
 

@@ -13,9 +13,9 @@ from typing import Any
 
 from safetensors.torch import save_file
 
-from atoll.run.folder import whole_folder
 from atoll.run.parameters import Parameters
 from atoll.run.run_file import RunFile
+from atoll.run.run_folder import whole_folder
 from atoll.train.model import build_model, to_hf_config, to_hf_state
 from atoll.train.settings import ModelSettings
 

@@ -19,9 +19,9 @@ from torch import nn
 
 from atoll.access.invite import Invite
 from atoll.learner.follower import Follower, follow_run
-from atoll.links.errors import LinkBrokenError, LinkError
-from atoll.run.folder import invite_at
-from atoll.run.status import UnreachableError, Watcher, ask_to_stop, tell_evaluation
+from atoll.links import LinkBrokenError, LinkError
+from atoll.run.run_folder import invite_at
+from atoll.run.watcher import UnreachableError, Watcher, ask_to_stop, tell_evaluation
 from atoll.tensors.describe import describe
 
 POLL_S = 1.0

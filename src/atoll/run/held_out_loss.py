@@ -10,10 +10,10 @@ import torch
 
 from atoll.access.invite import read_invite
 from atoll.learner.follower import Follower, follow_run
-from atoll.links.errors import LinkError
+from atoll.links import LinkError
 from atoll.observe.lines import Lines
-from atoll.run.folder import RunFolder
 from atoll.run.run_file import RunFile
+from atoll.run.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of
 from atoll.train.data import load_sources
 from atoll.train.model import build_model

@@ -16,19 +16,18 @@ import torch
 from torch import Tensor
 
 from atoll.access.invite import Invite
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.core.reasons import ENDED
 from atoll.core.syncer_state import FINISHING, INITIAL
 from atoll.learner.follower import follow_run
 from atoll.learner.run_terms import OTHER_INVITE, FirstContact
+from atoll.links import LinkError, RefusedError
 from atoll.links.endpoint import endpoint_of
-from atoll.links.errors import LinkError, RefusedError
-from atoll.run.folder import RunFolder, invite_at
 from atoll.run.run_file import read_run_file
-from atoll.run.status import fetch_status, run_at
-from atoll.run_log.folder import read_run_in
-from atoll.run_log.reader import read_run
+from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.watcher import fetch_status, run_at
+from atoll.run_log.reader import read_run, read_run_in
 from atoll.run_log.snapshots import Kept, read_snapshot, snapshot_name
 from atoll.run_log.versions import read_full, read_parameters
 from atoll.syncer.model_files import kept_model_files

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.access.invite import read_invite
 from atoll.run.child import Child
-from atoll.run.folder import RunFolder
 from atoll.run.report import KILL, Fault, Report, build_report, heal
 from atoll.run.run_file import RunFile
-from atoll.run.status import fetch_status, page_address, tell_evaluation
-from atoll.run_log.folder import blobs_of
+from atoll.run.run_folder import RunFolder
+from atoll.run.watcher import fetch_status, page_address, tell_evaluation
+from atoll.run_log.reader import blobs_of
 from atoll.syncer.health import DEGRADED, HEALTHY, STOPPED
 from atoll.syncer.standby import OVER, WAIT, OwnerWatch
 from atoll.tape.read import read_tapes

@@ -6,7 +6,7 @@ so a new version of a document gets the next number, and the older ones are dele
 
 from __future__ import annotations
 
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs, Body
 from atoll.run_log.entries import number_in
 

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from atoll.core.effects import Merge
-from atoll.run_log.errors import LogDamaged, OtherVersion
+from atoll.run_log import LogDamaged, OtherVersion
 from atoll.tensors.settings import Merging
 from atoll.wire.protocol import FORMAT, Formatted, other_format
 

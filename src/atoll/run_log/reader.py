@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 import msgspec
 
+from atoll.blobs.disk import Disk
 from atoll.blobs.interface import Blobs
-from atoll.run_log.entries import Entry, entry_name, number_in, unseal
-from atoll.run_log.errors import LogDamaged, RunNotFound
+from atoll.blobs.places import is_bucket, store_at
+from atoll.run_log import LogDamaged, OtherVersion, RunNotFound
+from atoll.run_log.entries import Entry, checked_name, entry_name, number_in, unseal
 from atoll.run_log.snapshots import SNAPSHOTS, Snapshot, read_snapshot
 
 LOG = "log"
@@ -142,3 +145,29 @@ def _newest_snapshot(blobs: Blobs, before: int) -> tuple[Snapshot | None, LogDam
         if snapshot is not None:
             return snapshot, damage
     return None, damage
+
+
+def blobs_of(root: Path | str, run: str, disk: Disk | None = None) -> Blobs:
+    """The store of a run, which may be new. Raises OtherVersion if an older version wrote it."""
+    address = f"{root}/{checked_name(run)}"
+    if not is_bucket(address) and any(Path(address).glob("manifest-*.json")):
+        fix = "continue with the version that wrote it, or start a new run in another folder"
+        raise OtherVersion(address, f"was written by an older version of Atoll: {fix}")
+    return store_at(address, disk)
+
+
+def has_begun(blobs: Blobs) -> bool:
+    """Whether the run has started."""
+    return bool(blobs.names(LOG))
+
+
+def read_run_in(root: Path | str, run: str, disk: Disk | None = None) -> tuple[Blobs, Recovered]:
+    """Read a run, without taking it over."""
+    blobs = blobs_of(root, run, disk)
+    try:
+        return blobs, read_run(blobs)
+    except RunNotFound:
+        raise RunNotFound(
+            f"run {run!r} isn't in {root}: check the folder and the name, or start a new "
+            "run with `atoll init`"
+        ) from None

@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from atoll.blobs.interface import Blobs
+from atoll.run_log import LogDamaged
 from atoll.run_log.entries import entry_name, number_in
-from atoll.run_log.errors import LogDamaged
 from atoll.run_log.names import VERSIONS, read_name
 from atoll.run_log.reader import LOG
 from atoll.run_log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, snapshot_name

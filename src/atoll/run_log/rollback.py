@@ -11,8 +11,8 @@ from atoll.blobs.interface import Blobs
 from atoll.core.effects import Merge
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import SyncerState
+from atoll.run_log import RunNotFound
 from atoll.run_log.entries import NewVersion, Stopped
-from atoll.run_log.errors import RunNotFound
 from atoll.run_log.names import ALL, VersionName
 from atoll.run_log.reader import read_run
 from atoll.run_log.snapshots import Snapshot, read_snapshot, snapshot_name

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from atoll.blobs.interface import Blobs
+from atoll.run_log import LogDamaged, RunNotFound
 from atoll.run_log.entries import Begun, Entry, LaidOut, NewVersion
-from atoll.run_log.errors import LogDamaged, RunNotFound
 from atoll.run_log.names import ALL, read_name
 from atoll.run_log.reader import Recovered, Trimmed, read_from_older, read_run
 from atoll.run_log.snapshots import Version

@@ -9,8 +9,9 @@ from typing import Any
 
 import msgspec
 
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
+from atoll.run_log import Fenced, RunExists
 from atoll.run_log.entries import (
     Begun,
     Entry,
@@ -22,7 +23,6 @@ from atoll.run_log.entries import (
     this_process,
     unseal,
 )
-from atoll.run_log.errors import Fenced, RunExists
 from atoll.run_log.reader import LOG, Cursor, Recovered, read_run
 from atoll.run_log.snapshots import SNAPSHOTS
 

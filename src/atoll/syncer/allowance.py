@@ -14,7 +14,7 @@ import asyncio
 import time
 
 from atoll.access.passes import Pass
-from atoll.syncer.errors import Refusal
+from atoll.syncer import Refusal
 
 MOST_CONNECTIONS = 32
 """Per learner of an invite. Each needs seven, and seven more after its link is cut."""

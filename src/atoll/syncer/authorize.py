@@ -11,14 +11,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from aiohttp import web
 
+from atoll.access import AccessError
 from atoll.access.addresses import is_loopback, parse_address
-from atoll.access.errors import AccessError
 from atoll.access.passes import Pass, Role, Secret, presented
+from atoll.syncer import Refusal
 from atoll.syncer.accept import Connections
 from atoll.syncer.allowance import CHEAP_S, DEAR_S, Allowance
 from atoll.syncer.context import Context
-from atoll.syncer.errors import Refusal
-from atoll.wire.errors import WireError
+from atoll.wire import WireError
 from atoll.wire.protocol import (
     CONTROL,
     HISTORY,

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 from atoll.core.events import NEVER
-from atoll.syncer.errors import Refusal, starting
+from atoll.syncer import Refusal, starting
 
 T = TypeVar("T")
 

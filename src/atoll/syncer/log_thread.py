@@ -18,13 +18,13 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from itertools import count
 
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs, Body
+from atoll.run_log import Fenced
 from atoll.run_log.entries import Fact, Stopped
-from atoll.run_log.errors import Fenced
 from atoll.run_log.names import VersionName
 from atoll.run_log.writer import Writer
-from atoll.syncer.errors import Refusal, starting
+from atoll.syncer import Refusal, starting
 from atoll.tensors.published import Published
 
 IDLE_S = 1.0

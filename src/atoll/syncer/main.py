@@ -24,14 +24,14 @@ import sys
 import threading
 from dataclasses import dataclass, replace
 
+from atoll.access import AccessError
 from atoll.access.addresses import refuse_plain_listener
-from atoll.access.errors import AccessError
-from atoll.blobs.errors import DiskFailed, DiskFull, StoreError
+from atoll.blobs import DiskFailed, DiskFull, StoreError
 from atoll.core.settings import SettingsError
-from atoll.run_log.errors import Fenced, OtherVersion, RunExists, RunNotFound
-from atoll.run_log.folder import blobs_of
+from atoll.run_log import Fenced, OtherVersion, RunExists, RunNotFound
+from atoll.run_log.reader import blobs_of
+from atoll.syncer import SyncerError
 from atoll.syncer.accept import listen
-from atoll.syncer.errors import SyncerError
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import LOOK_S, OVER, TRY, WAIT, OwnerWatch, Turn

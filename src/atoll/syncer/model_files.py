@@ -8,8 +8,8 @@ import msgspec
 
 from atoll.blobs.interface import Blobs
 from atoll.run_log import documents
-from atoll.syncer.errors import Refusal
-from atoll.wire.errors import WireError
+from atoll.syncer import Refusal
+from atoll.wire import WireError
 from atoll.wire.model_files import ModelFiles, model_files_in
 
 

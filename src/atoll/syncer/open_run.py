@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
+from safetensors import SafetensorError
+from safetensors.torch import load_file
 from torch import Tensor
 
 from atoll.core import effects as fx
@@ -18,10 +20,13 @@ from atoll.core import events as ev
 from atoll.core.roster import LEFT
 from atoll.core.syncer import SyncerCore
 from atoll.core.syncer_state import SyncerState
+from atoll.syncer import SyncerError
 from atoll.syncer.settings import SyncerSettings
 from atoll.tape.format import Header
 from atoll.tape.record import TapeWriter
 from atoll.tensors import Layout
+from atoll.tensors.canonical_names import canonical_names
+from atoll.tensors.flat import gather
 from atoll.tensors.merge import FragmentState, mergers_of
 from atoll.tensors.published import Chain, Update
 from atoll.tensors.settings import Merging
@@ -173,3 +178,27 @@ class GlobalParameters:
         """All newest states, by fragment."""
         with self._lock:
             return dict(self._states)
+
+
+def check_initial_file(path: str) -> None:
+    """Raise SyncerError if the file is missing."""
+    if path and not Path(path).is_file():
+        raise SyncerError(f"initial_file = {path!r} doesn't exist: use a safetensors file")
+
+
+def states_in_file(path: str, parameters: GlobalParameters) -> list[tuple[int, FragmentState]]:
+    """Version 0 of every fragment that has none yet. Raises SyncerError if the file doesn't fit."""
+    layout = parameters.layout
+    missing = [p for p in range(layout.num_fragments) if parameters.state(p) is None]
+    if not missing:
+        return []
+    try:
+        loaded = load_file(path)
+    except (OSError, SafetensorError) as error:
+        raise SyncerError(f"can't read the initial weights from {path}: {error}") from error
+    names = list(loaded)
+    tensors = {new: loaded[old] for old, new in zip(names, canonical_names(names), strict=True)}
+    try:
+        return [(p, parameters.mergers[p].initial(gather(layout, p, tensors))) for p in missing]
+    except ValueError as error:
+        raise SyncerError(f"the initial weights in {path} don't fit: {error}") from error

@@ -20,15 +20,15 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 
 from atoll import dashboard
 from atoll.access.passes import ANYBODY
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.core.causes import ANOTHER_MODEL
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import INITIAL
 from atoll.dashboard.history import History
 from atoll.run_log.entries import LaidOut
+from atoll.syncer import Refusal
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.errors import Refusal
 from atoll.syncer.metrics import StatusCollector
 from atoll.syncer.model_files import (
     KeptFiles,
@@ -36,7 +36,7 @@ from atoll.syncer.model_files import (
 from atoll.syncer.recovery import RunSetup, layout_refusal, new_run
 from atoll.syncer.status import status_of
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
-from atoll.wire.errors import WireError
+from atoll.wire import WireError
 from atoll.wire.model_files import MODEL_FILES_BYTES
 from atoll.wire.protocol import (
     EVALUATION,

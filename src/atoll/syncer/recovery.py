@@ -16,7 +16,7 @@ from atoll.run_log.entries import Begun, Chosen, Decided, Fact, NewVersion, Revo
 from atoll.run_log.reader import Recovered
 from atoll.run_log.snapshots import Snapshot
 from atoll.run_log.versions import Held, read_parameters
-from atoll.syncer.errors import SyncerError
+from atoll.syncer import SyncerError
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.revocations import Revocations
 from atoll.syncer.settings import SyncerSettings

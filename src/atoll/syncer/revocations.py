@@ -14,7 +14,7 @@ from atoll.run_log.entries import Revoked, Stopped
 from atoll.run_log.moving import moved_to
 from atoll.run_log.reader import read_run
 from atoll.run_log.writer import take_over
-from atoll.syncer.errors import Refusal
+from atoll.syncer import Refusal
 from atoll.syncer.standby import LOOK_S, SILENCE_S, WAIT, OwnerWatch
 
 

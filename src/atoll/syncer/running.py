@@ -21,11 +21,11 @@ from atoll.access.addresses import Address
 from atoll.access.passes import Secret
 from atoll.core.syncer_state import TRAINING
 from atoll.dashboard.history import History
+from atoll.syncer import Refusal
 from atoll.syncer.accept import IDLE_S, Connections, listen
 from atoll.syncer.authorize import guard
 from atoll.syncer.control_socket import ControlSocket
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.errors import Refusal
 from atoll.syncer.health import DEGRADED, STOPPED
 from atoll.syncer.pages import Pages
 from atoll.syncer.recovery import RunSetup

@@ -25,20 +25,18 @@ from atoll.blobs.folder import FolderBlobs
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import check_store
 from atoll.links.relay import Relay
-from atoll.run_log import documents
+from atoll.run_log import Fenced, documents
 from atoll.run_log.entries import LaidOut
-from atoll.run_log.errors import Fenced
-from atoll.run_log.folder import blobs_of, read_run_in
 from atoll.run_log.moving import moved_to
-from atoll.run_log.reader import Recovered
+from atoll.run_log.reader import Recovered, blobs_of, read_run_in
 from atoll.run_log.writer import Writer, begin_run, take_over
+from atoll.syncer import Refusal, SyncerError
 from atoll.syncer.accept import listen
 from atoll.syncer.context import Context, Counts, make_workers
 from atoll.syncer.control_thread import ControlThread
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.errors import Refusal, SyncerError
-from atoll.syncer.initial_file import check_initial_file
 from atoll.syncer.log_thread import LogThread
+from atoll.syncer.open_run import check_initial_file
 from atoll.syncer.recovery import RunSetup, layout_refusal, new_run, recover, revocations_in
 from atoll.syncer.running import Running
 from atoll.syncer.settings import SyncerSettings

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args, get_type_hints
 
 import msgspec
 
+from atoll.access import AccessError
 from atoll.access.addresses import parse_address
-from atoll.access.errors import AccessError
 from atoll.core.settings import (
     INTERNAL,
     ProtocolSettings,

@@ -16,7 +16,7 @@ from functools import partial
 
 import msgspec
 
-from atoll.blobs.errors import DiskFull, StoreError
+from atoll.blobs import DiskFull, StoreError
 from atoll.run_log.names import ALL
 from atoll.run_log.retention import make_room, remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot

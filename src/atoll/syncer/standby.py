@@ -10,10 +10,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
+from atoll.run_log import RunNotFound
 from atoll.run_log.entries import Entry, Moved, Stopped
-from atoll.run_log.errors import RunNotFound
 from atoll.run_log.reader import Cursor, Trimmed, read_run
 
 SILENCE_S = 5.0

@@ -23,14 +23,14 @@ import msgspec
 from aiohttp import web
 
 from atoll.access.passes import Pass
-from atoll.blobs.errors import StoreError
+from atoll.blobs import StoreError
 from atoll.core import events as ev
 from atoll.core.contributions import MISCOUNTED
 from atoll.core.ids import Cut, CutId
 from atoll.core.reasons import Reason
+from atoll.syncer import Refusal, starting
 from atoll.syncer.authorize import PASS, check_name, fill, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.errors import Refusal, starting
 from atoll.syncer.log_thread import PATIENCE_S
 from atoll.syncer.open_run import GlobalParameters
 from atoll.syncer.upload_memory import UploadBuffer

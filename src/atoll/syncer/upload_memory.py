@@ -20,7 +20,7 @@ from zlib import crc32
 import torch
 
 from atoll.core.ids import CutId
-from atoll.syncer.errors import Refusal
+from atoll.syncer import Refusal
 from atoll.tensors.raw_bytes import byte_view
 from atoll.wire.protocol import part_at
 

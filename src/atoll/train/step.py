@@ -1,4 +1,4 @@
-"""A training step, and an evaluation.
+"""A training step, its learning rate, and an evaluation.
 
 A step doesn't wait for the device: it returns the loss as a tensor. Evaluations always use the same
 windows.
@@ -115,3 +115,23 @@ def _products(device: torch.device, settings: StepSettings) -> Iterator[None]:
             # With a lower precision, torch's fused attention takes twice as long on CPUs.
             stack.enter_context(sdpa_kernel(SDPBackend.MATH))
         yield
+
+
+FINAL_SHARE = 0.1
+"""The learning rate at the end of the run, as a share of the highest one."""
+
+
+def learning_rate_factor(progress: float, settings: OptimizerSettings) -> float:
+    """The learning rate at `progress`, as a share of the highest: warm-up, then a cosine."""
+    if not 0.0 <= progress <= 1.0:
+        raise ValueError(f"progress = {progress}: it has to be between 0 and 1")
+    if progress < settings.warmup_share:
+        return progress / settings.warmup_share
+    elapsed = (progress - settings.warmup_share) / (1.0 - settings.warmup_share)
+    remaining = 0.5 * (1.0 + math.cos(math.pi * elapsed))
+    return FINAL_SHARE + (1.0 - FINAL_SHARE) * remaining
+
+
+def learning_rate_at(progress: float, settings: OptimizerSettings) -> float:
+    """The learning rate at this progress."""
+    return settings.learning_rate * learning_rate_factor(progress, settings)

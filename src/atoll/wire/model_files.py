@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from atoll.wire.errors import WireError
+from atoll.wire import WireError
 
 T = TypeVar("T")
 MODEL_FILES_BYTES = 64 << 20

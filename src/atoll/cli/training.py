@@ -28,9 +28,8 @@ from atoll.observe.lines import Lines
 from atoll.run.run_file import RunFile, parse
 from atoll.train.data import Batch, TokenSource, load_sources, stack
 from atoll.train.model import Layer, build_model
-from atoll.train.schedule import learning_rate_at
 from atoll.train.settings import TrainSettings
-from atoll.train.step import build_optimizer, set_learning_rate, train_step
+from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
 
 log = logging.getLogger("atoll.learner")
 
@@ -185,7 +184,7 @@ def meet(device: str) -> str:
     return device
 
 
-def part() -> None:
+def leave_group() -> None:
     """Leave the process group."""
     dist.destroy_process_group()
 

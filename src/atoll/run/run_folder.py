@@ -22,8 +22,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from atoll.access import AccessError
 from atoll.access.addresses import Address, is_loopback, parse_address
-from atoll.access.errors import AccessError
 from atoll.access.invite import (
     INVITE,
     Invite,
@@ -40,8 +40,8 @@ from atoll.blobs.disk import Disk
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import address_of, store_at
 from atoll.core.settings import BUDGET_KEYS, SettingsError
+from atoll.links import LinkError
 from atoll.links.endpoint import find_invite
-from atoll.links.errors import LinkError
 from atoll.run.run_file import (
     SYNCER_KEYS,
     RunFile,
@@ -50,7 +50,7 @@ from atoll.run.run_file import (
     tokens_of,
     write_resolved,
 )
-from atoll.run_log.folder import blobs_of, has_begun
+from atoll.run_log.reader import blobs_of, has_begun
 from atoll.tensors import Layout
 
 if TYPE_CHECKING:

@@ -22,11 +22,11 @@ from atoll.access.invite import Invite
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import store_at
 from atoll.dashboard.history import KEEP_EVERY_S, Past, kept_history
+from atoll.links import LinkError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint, endpoint_of
-from atoll.links.errors import LinkError, RefusedError
-from atoll.run.folder import RunFolder, invite_at
+from atoll.run.run_folder import RunFolder, invite_at
 from atoll.syncer.status import kept_status
 from atoll.wire.protocol import (
     EVALUATION,
