@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import signal
+import time
 from concurrent.futures import Executor
 from pathlib import Path
+
+import pytest
 
 import words
 from atoll.access.passes import Role
@@ -135,3 +138,17 @@ def test_number_of_merges_survives_a_killed_syncer(tmp_path: Path) -> None:
         http.close()
     for name in ("merges", "thin", "solo", "learners_merged"):
         assert after[name] == before[name]
+
+
+def test_max_hours_ends_a_run_but_a_clock_that_jumps_does_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with serving(tmp_path, settings_of(max_hours=1.0), new=True) as service:
+        client, driver = begun(service.address.port), service._running.driver
+        until(lambda: "training" in driver.times, "that it trains")
+        tomorrow_s = time.time() + 86_400
+        monkeypatch.setattr(time, "time", lambda: tomorrow_s)
+        assert driver.over_limit() == ""
+        driver.times["training"] -= 3600
+        assert client.expect(words.Ended).why == "it reached max_hours = 1"
+        client.leave()

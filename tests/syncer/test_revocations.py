@@ -10,7 +10,11 @@ import pytest
 import words
 from atoll.access.passes import Role, issue
 from atoll.run.watcher import ask_to_revoke
+from atoll.run_log.reader import blobs_of, read_run
+from atoll.syncer.revocations import revocations_in
+from faulty_disk import Faults, FaultyDisk
 from syncer.client import (
+    RUN,
     SECRET,
     Client,
     Http,
@@ -95,4 +99,42 @@ def test_revoked_sites_are_no_longer_missing(tmp_path: Path) -> None:
         until(lambda: len(state.missing) == 3, "the missing sites")
         ask_to_revoke(operators_invite(port), "gpu-*")
         until(lambda: [*state.missing] == ["cpu-1"], "that only one is missing")
+        client.leave()
+
+
+def test_revocation_does_not_depend_on_the_syncers_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The invite was made while the clock was an hour ahead, or on a machine whose clock is."""
+    now_s = time.time()
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: now_s + 3600)
+        early = issue(SECRET, "guest")
+    with serving(tmp_path, settings_of(), new=True) as service:
+        port = service.address.port
+        client, guest = begun(port), Client(port, "guest", pass_=early)
+        guest.hello()
+        headers = {"Authorization": early.authorization}
+        for _ in range(2):  # the second time it isn't connected, and must stay revoked
+            ask_to_revoke(operators_invite(port), "guest")
+            assert client.http.ask("GET", "/metrics", headers=headers).status == 403
+        guest.close()
+        client.leave()
+
+
+def test_revocation_that_cannot_be_saved_is_not_confirmed(tmp_path: Path) -> None:
+    disk = FaultyDisk(tmp_path / "graveyard")
+    with serving(tmp_path / "runs", settings_of(), new=True, disk=disk) as service:
+        port = service.address.port
+        client, guest = begun(port), issue(SECRET, "guest")
+        disk.faults = Faults(room_bytes=0)
+        until(lambda: client.http.status()["trouble"], "that the disk is full")
+        with pytest.raises(ValueError, match="disk full"):
+            ask_to_revoke(operators_invite(port), "guest")
+        headers = {"Authorization": guest.authorization}
+        assert client.http.ask("GET", "/metrics", headers=headers).status == 403
+        disk.faults = Faults()
+        until(
+            lambda: revocations_in(read_run(blobs_of(tmp_path / "runs", RUN))), "that it is saved"
+        )
         client.leave()

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from atoll.access.invite import read_invite
 from atoll.cli.output import AsJson, Operated, print_json
 from atoll.core.settings import SettingsError
 from atoll.run.run_folder import RunFolder, invite_at
@@ -30,12 +31,13 @@ def revoke(
     invite, folder = invite_at(run), RunFolder(run)
     is_own = folder.secret.exists()
     for name in names:
-        try:
-            ask_to_revoke(invite, name)
-        except UnreachableError:
-            if not (is_own and revoke_in_log(folder.blobs(), name)):
-                raise
         file = folder.invite_made_for(name)
+        issued_ms = read_invite(file).pass_.issued_ms if is_own and file.exists() else 0
+        try:
+            ask_to_revoke(invite, name, issued_ms)
+        except UnreachableError:
+            if not (is_own and revoke_in_log(folder.blobs(), name, issued_ms)):
+                raise
         note = "" if "*" in name or file.exists() else _note_on_return(run, name)
         if is_own and file != folder.invite and file.exists():
             file.unlink()  # so that `atoll invite` can make another one

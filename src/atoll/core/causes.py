@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from atoll.core.contributions import MISCOUNTED
-from atoll.core.reasons import Reason
+from atoll.core.reasons import OLD_COPY, Reason
 from atoll.core.roster import AWAY, LIVE
 from atoll.core.syncer_state import LOST_LINK, RIVALRY_S, Fragment, Missing, SyncerState
 
@@ -18,6 +18,8 @@ DISPUTED, STRAY, UNSENT, LOSSY = "disputed", "stray", "unsent", "lossy"
 UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
 
 CAUSES = {
+    OLD_COPY: "the syncer has an old copy of the run: {who} already saw a newer one. If that still "
+    "exists, start the syncer from there instead. If you restored a backup, restart the learners",
     DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
     "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
     STRAY: "the work of {who} disagrees with the others' work, so almost none of it is merged. "
@@ -82,9 +84,14 @@ def causes_of(
     away = {each.name: Missing(each.since_s, LOST_LINK) for each in members if each.state == AWAY}
     missed = {name: m for name, m in away.items() if now_s >= m.since_s + RECONNECTS_S}
     gone = missed | state.missing
+    ahead, rivals = (
+        [name for name, each in refused.items() if now_s <= each.refused_s + RIVALRY_S]
+        for refused in (state.ahead, state.rivals)
+    )
     missing = {
         name: f"{name} (since {clock(each.since_s)}: {_printable(each.why)})"
         for name, each in gone.items()
+        if name not in ahead
     }
     explained = [
         *blamed,
@@ -103,9 +110,8 @@ def causes_of(
         ]
         unmerged = [name for name in due if name not in merged and name not in explained]
     found: dict[str, Mapping[str, str] | Sequence[str]] = {
-        DISPUTED: [
-            name for name, each in state.rivals.items() if now_s <= each.refused_s + RIVALRY_S
-        ],
+        OLD_COPY: ahead,
+        DISPUTED: rivals,
         STRAY: sorted(name for name, why in blamed.items() if why.code == STRAY),
         **{
             code: {

@@ -14,6 +14,9 @@ STALE = "stale_incarnation"
 is over while it is still training, and it may ask for a new one.
 """
 
+OLD_COPY = "old_copy"
+"""The syncer lacks versions that the learner has seen."""
+
 
 @dataclass(frozen=True, slots=True)
 class Reason:

@@ -180,9 +180,9 @@ def ask_to_stop(invite: Invite) -> None:
     _order(invite, STOP, "end the run")
 
 
-def ask_to_revoke(invite: Invite, name: str) -> None:
-    """Revoke all invites for a name."""
-    _order(invite, f"{REVOKE}?name={quote(name)}", "revoke an invite")
+def ask_to_revoke(invite: Invite, name: str, issued_ms: int = 0) -> None:
+    """Revoke all invites for a name, including one issued at `issued_ms` by another clock."""
+    _order(invite, f"{REVOKE}?name={quote(name)}&issued={issued_ms}", "revoke an invite")
 
 
 def ask_to_retire(invite: Invite, learner: str) -> None:

@@ -29,6 +29,7 @@ from atoll.run_log.entries import LaidOut
 from atoll.syncer import Refusal
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.log_thread import PATIENCE_S
 from atoll.syncer.metrics import StatusCollector
 from atoll.syncer.model_files import (
     KeptFiles,
@@ -37,6 +38,7 @@ from atoll.syncer.recovery import RunSetup, layout_refusal, new_run
 from atoll.syncer.status import status_of
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
 from atoll.wire import WireError
+from atoll.wire.limits import LARGEST
 from atoll.wire.model_files import MODEL_FILES_BYTES
 from atoll.wire.protocol import (
     EVALUATION,
@@ -184,8 +186,17 @@ class Pages:
         return web.Response(status=202)
 
     async def revoke(self, request: web.Request) -> web.Response:
-        """Remove the learner `?name=`, and revoke its passes."""
-        await self._control.answer(self._driver.revoke_asked, request.query.get("name", ""))
+        """Remove the learner `?name=`, and revoke its passes, at least those up to `?issued=`."""
+        name, issued_ms = request.query.get("name", ""), _number(request, "issued")
+        issued_ms = int(min(LARGEST, max(0, issued_ms)))
+        saved = await self._control.answer(self._driver.revoke_asked, name, issued_ms)
+        log = self._context.log
+        try:
+            await self._work(saved.result, 0.0 if log.trouble else PATIENCE_S)
+        except TimeoutError:
+            why = log.trouble or "the disk is too slow"
+            text = f"{name} is locked out, but a restart would undo that until it is saved: {why}"
+            raise Refusal(409, "disk", text) from None
         return web.Response(status=202)
 
     async def evaluation(self, request: web.Request) -> web.Response:

@@ -12,13 +12,12 @@ from atoll.blobs.interface import Blobs
 from atoll.core import events as ev
 from atoll.core.settings import RunSettings
 from atoll.core.syncer import SyncerCore
-from atoll.run_log.entries import Begun, Chosen, Decided, Fact, NewVersion, Revoked
+from atoll.run_log.entries import Begun, Chosen, Decided, Fact, NewVersion
 from atoll.run_log.reader import Recovered
 from atoll.run_log.snapshots import Snapshot
 from atoll.run_log.versions import Held, read_parameters
 from atoll.syncer import SyncerError
 from atoll.syncer.open_run import GlobalParameters, OpenRun
-from atoll.syncer.revocations import Revocations
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.settings import Merging
@@ -101,16 +100,6 @@ def recover(
         elif isinstance(fact, NewVersion):
             run.replay(ev.MergeRecovered(fact.merge, fact.digest))
     return run, found.held
-
-
-def revocations_in(recovered: Recovered | None) -> Revocations:
-    """The revoked passes."""
-    found = Revocations()
-    if recovered is not None:
-        found.update({} if recovered.snapshot is None else recovered.snapshot.revoked)
-        facts = [fact for entry in recovered.entries for fact in entry.facts]
-        found.update({fact.name: fact.at_ms for fact in facts if isinstance(fact, Revoked)})
-    return found
 
 
 def _merging_in(snapshot: Snapshot | None, facts: list[Fact]) -> Merging | None:

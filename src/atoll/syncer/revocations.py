@@ -7,12 +7,13 @@ to keep a list of passes.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 
 from atoll.access.passes import Pass
 from atoll.blobs.interface import Blobs
 from atoll.run_log.entries import Revoked, Stopped
 from atoll.run_log.moving import moved_to
-from atoll.run_log.reader import read_run
+from atoll.run_log.reader import Recovered, read_run
 from atoll.run_log.writer import take_over
 from atoll.syncer import Refusal
 from atoll.syncer.standby import LOOK_S, SILENCE_S, WAIT, OwnerWatch
@@ -20,6 +21,13 @@ from atoll.syncer.standby import LOOK_S, SILENCE_S, WAIT, OwnerWatch
 
 class Revocations(dict[str, int]):
     """When each name's passes were revoked, in ms. Written by the control thread."""
+
+    def add(self, name: str, issued_ms: Iterable[int]) -> int:
+        """Revoke the passes issued so far, and return that time. `issued_ms` has the times of known
+        ones: they may be in the future, if they come from another clock, or this one was set back.
+        """
+        self[name] = max(int(1000 * time.time()), self.get(name, 0), *issued_ms)
+        return self[name]
 
     def check(self, pass_: Pass, learner: str) -> None:
         """Raise Refusal if a pass is no longer valid, or isn't for `learner` (if given)."""
@@ -37,7 +45,17 @@ class Revocations(dict[str, int]):
 _ANOTHER = "ask for a new one: `atoll invite FOLDER NAME` in the run's folder"
 
 
-def revoke_in_log(blobs: Blobs, name: str) -> bool:
+def revocations_in(recovered: Recovered | None) -> Revocations:
+    """The revoked passes."""
+    found = Revocations()
+    if recovered is not None:
+        found.update({} if recovered.snapshot is None else recovered.snapshot.revoked)
+        facts = [fact for entry in recovered.entries for fact in entry.facts]
+        found.update({fact.name: fact.at_ms for fact in facts if isinstance(fact, Revoked)})
+    return found
+
+
+def revoke_in_log(blobs: Blobs, name: str, issued_ms: int) -> bool:
     """Revoke the passes of a name while no syncer is running. The next one reads it in the log.
 
     Returns False if one is running, or the run hasn't started. Finding out takes a few seconds.
@@ -52,5 +70,6 @@ def revoke_in_log(blobs: Blobs, name: str) -> bool:
         return False
     last = run.entries[-1].facts if run.entries else ()
     has_ended = Stopped(has_ended=True) in last
-    take_over(blobs, run).append([Revoked(name, int(1000 * time.time())), Stopped(has_ended)])
+    at_ms = revocations_in(run).add(name, [issued_ms])
+    take_over(blobs, run).append([Revoked(name, at_ms), Stopped(has_ended)])
     return True

@@ -37,7 +37,8 @@ from atoll.syncer.control_thread import ControlThread
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.log_thread import LogThread
 from atoll.syncer.open_run import check_initial_file
-from atoll.syncer.recovery import RunSetup, layout_refusal, new_run, recover, revocations_in
+from atoll.syncer.recovery import RunSetup, layout_refusal, new_run, recover
+from atoll.syncer.revocations import revocations_in
 from atoll.syncer.running import Running
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.status import kept_status
