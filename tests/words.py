@@ -16,7 +16,7 @@ from typing import Any
 from atoll.core import messages as msg
 from atoll.core.ids import Cut, CutId, Mark
 from atoll.core.messages import Granted, News, Standing
-from atoll.core.reasons import ENDED, REPLACED, STALE
+from atoll.core.reasons import ENDED, LIFE_OVER, REPLACED
 from atoll.core.syncer_state import FINISHING, INITIAL, TRAINING
 
 __all__ = ["Granted"]
@@ -364,7 +364,7 @@ class Teller:
                 now = replace(now, **who, incarnation=word.incarnation, phase=phase)
             case Rejected():
                 who = {"learner": word.learner, "process": word.process or now.process}
-                life = word.incarnation if word.code in (STALE, REPLACED) else now.incarnation
+                life = word.incarnation if word.code in (LIFE_OVER, REPLACED) else now.incarnation
                 how = {"refused": word.code, "why": word.sentence, "final": word.final}
                 once = {**who, **how, "incarnation": life}
             case Initialise():

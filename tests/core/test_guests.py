@@ -14,6 +14,7 @@ import pytest
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.guests import are_backed, most
+from atoll.core.roster import LEFT
 from atoll.core.settings import ProtocolSettings, RunSettings
 from simulator import learner_node
 from simulator.network import Island, Link
@@ -85,19 +86,29 @@ def test_lying_guest_gets_only_its_share(
     assert guest.state.spent < 1.15 * fair.state.spent
 
 
+def leaving_out_x(run: Run, monkeypatch: pytest.MonkeyPatch) -> Run:
+    """Every merge finds that the work of x is nonsense."""
+    tell = run.world.syncer.tell
+
+    def judge(event: ev.SyncerEvent) -> None:
+        tell(replace(event, strays=("x",)) if isinstance(event, ev.Merged) else event)
+
+    monkeypatch.setattr(run.world.syncer, "tell", judge)
+    return run
+
+
+def test_work_that_is_left_out_does_not_use_up_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    without, run = Run(replace(X, joins_at_s=1e9)), leaving_out_x(Run(X), monkeypatch)
+    for each in (without, run):
+        each.world.run_for(600.0)
+    assert run.state.spent == pytest.approx(without.state.spent, rel=0.02)
+
+
 def test_rounds_do_not_wait_for_a_guest_whose_work_is_left_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     slow = replace(X, link=Link(bulk_s=2.0))
-    waits, ignores = Run(slow), Run(slow)
-    tell = ignores.world.syncer.tell
-    monkeypatch.setattr(
-        ignores.world.syncer,
-        "tell",
-        lambda event: tell(
-            replace(event, strays=("x",)) if isinstance(event, ev.Merged) else event
-        ),
-    )
+    waits, ignores = Run(slow), leaving_out_x(Run(slow), monkeypatch)
     for run in (waits, ignores):
         run.world.run_for(300.0)
     assert ignores.merged_of("a") > waits.merged_of("a") + 0.03
@@ -179,15 +190,22 @@ def test_joining_again_does_not_reset_a_guests_share_of_the_data() -> None:
     assert run.state.roster.members["x"].num_leases > 10
 
 
+@pytest.mark.parametrize("has_left", [True, False])
 @pytest.mark.parametrize("is_guest", [True, False])
-def test_guests_position_in_a_stream_is_not_passed_on(is_guest: bool) -> None:
+def test_guests_position_in_a_stream_is_not_passed_on(is_guest: bool, has_left: bool) -> None:
     run = Run(replace(X, is_guest=is_guest), "a", num_streams=8)
     run.world.run_for(30.0)
     x, book = run.state.roster.members["x"], run.state.leases
     lease = book.grant("x", x.incarnation)
     assert lease is not None
     lease.safe = "poison"
-    run.state.forget(x)
+    if has_left:  # long ago, and its last work is still waiting for a merge
+        x.state, x.since_s, x.connected = LEFT, -1000.0, False
+        run.state.schedule.remove("x")
+        run.state.life_ends.insert(0, (0.0, x.incarnation, "x"))
+        run.world.syncer.tell(ev.Tick())
+    else:
+        run.state.forget(x)
     assert any(each.start == "poison" for each in book.free) != is_guest
 
 

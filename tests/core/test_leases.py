@@ -57,7 +57,7 @@ def test_returned_lease_starts_at_its_first_unmerged_position() -> None:
     for tokens, at in ((100, "2"), (200, "5"), (300, "9")):
         leases.position(1, lease.number, tokens, at, finished=False)
     leases.settle(1, 250)
-    leases.give_back(1)
+    leases.give_back(1, guests=())
     assert free(leases) == [(0, 5, 10)]
     assert leases.repeats == 4
 
@@ -65,8 +65,8 @@ def test_returned_lease_starts_at_its_first_unmerged_position() -> None:
 def test_returned_pieces_are_granted_first() -> None:
     leases = book(items=100, size=10)
     first, second = granted(leases, 1), granted(leases, 2)
-    leases.give_back(2)
-    leases.give_back(1)
+    leases.give_back(2, guests=())
+    leases.give_back(1, guests=())
     assert piece(granted(leases, 3)) == piece(first)
     assert piece(granted(leases, 3)) == piece(second)
     assert piece(granted(leases, 3)) == (0, 20, 30)
@@ -76,7 +76,7 @@ def test_finished_but_unmerged_lease_is_returned() -> None:
     leases = book()
     lease = granted(leases, 1)
     leases.position(1, lease.number, 100, "4", finished=True)
-    leases.give_back(1)
+    leases.give_back(1, guests=())
     assert free(leases) == [(0, 0, 4)]
     assert leases.repeats == 4
 
@@ -86,7 +86,7 @@ def test_finished_and_merged_lease_is_not_returned() -> None:
     lease = granted(leases, 1)
     leases.position(1, lease.number, 100, "4", finished=True)
     leases.settle(1, 100)
-    leases.give_back(1)
+    leases.give_back(1, guests=())
     assert free(leases) == []
     assert leases.repeats == 0
 
@@ -162,7 +162,7 @@ def test_returned_stream_continues_after_its_merged_part() -> None:
     leases.position(1, first.number, 100, "file-1:70", finished=False)
     leases.position(1, first.number, 200, "file-2:10", finished=False)
     leases.settle(1, 150)
-    leases.give_back(1)
+    leases.give_back(1, guests=())
     again = granted(leases, 3)
     assert again.piece == DataPiece(0, 0, 0, "file-1:70")
     assert leases.stream_repeats == 1
@@ -187,7 +187,7 @@ def test_grant_from_the_log_removes_the_piece_from_the_free_ones() -> None:
     old = copy.deepcopy(leases)
     granted(leases, 1)
     granted(leases, 2)
-    leases.give_back(1)
+    leases.give_back(1, guests=())
     records = [copy.deepcopy(each) for each in leases.leases()]
     records.append(copy.deepcopy(granted(leases, 3)))
     for record in records:
@@ -270,7 +270,7 @@ class Model:
 
     def go(self, life: int) -> None:
         if self.workers.pop(life, None) is not None:
-            self.book.give_back(life)
+            self.book.give_back(life, guests=())
             self.records.append(("gone", life))
 
     def keep(self) -> None:
@@ -284,7 +284,7 @@ class Model:
             elif kind == "done":
                 self.book.finish(what)
             else:
-                self.book.give_back(what)
+                self.book.give_back(what, guests=())
 
     def drain(self) -> None:
         """End all lives, and let a last one finish the current pass."""

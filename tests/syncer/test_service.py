@@ -10,8 +10,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from threading import Thread
+from threading import Event, Thread
 from typing import Any
 
 import pytest
@@ -35,6 +36,7 @@ from atoll.core import effects as fx
 from atoll.learner.run_terms import FirstContact
 from atoll.links import OtherServerError
 from atoll.links.endpoint import endpoint_of
+from atoll.syncer import log_thread
 from atoll.syncer.model_files import KeptFiles, kept_model_files
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.service import SyncerOptions, SyncerService
@@ -398,3 +400,33 @@ def test_upload_in_several_parts_continues_where_it_was(tmp_path: Path) -> None:
         assert client.http.commit(place(cut), "bf16", body, cut).status == 202
         assert client.expect(words.Published, version=1).fragment == 0
         client.leave()
+
+
+@pytest.mark.parametrize("what", ["layout", "initial weights"])
+def test_request_that_is_repeated_while_the_log_hangs_is_applied_once(
+    tmp_path: Path, what: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Hanging(Disk):
+        def link(self, source: Path, target: Path) -> None:
+            if target.parent.name == "log":
+                works.wait(60)
+            super().link(source, target)
+
+    works = Event()
+    works.set()
+    with serving(tmp_path, settings_of(), new=True, disk=Hanging()) as service:
+        client, body = Client(service.address.port), bytes_of(thetas(layout_of())[0])
+        ask = client.bring_layout
+        if what != "layout":
+            client.bring_layout()
+            client.hello()
+            client.expect(words.Initialise)
+            client.http.put_parts(f"{ROOT}/initial/0", body)
+            ask = partial(client.http.commit, f"{ROOT}/initial/0", "fp32", body)
+        monkeypatch.setattr(log_thread, "PATIENCE_S", 0.1)
+        works.clear()
+        assert [ask().status, ask().status] == [507, 507]
+        works.set()
+        until(lambda: ask().status in (200, 202), "that it is saved")
+        (client.http if what == "layout" else client).close()
+    assert service.error is None

@@ -166,3 +166,9 @@ def test_guest_that_never_agrees_is_left_out_until_it_does(is_guest: bool) -> No
 
     assert [is_left_out(0.0) for _ in range(8)] == [is_guest] * 8
     assert not [is_left_out(0.5) for _ in range(4)][-1]
+
+
+def test_guest_that_sends_zeros_is_reported() -> None:
+    *others, idle = given_by(**honest(3), x=0 * work(9))
+    assert judged([*others, idle]) == (others, ())
+    assert judged([*others, replace(idle, is_guest=True)]) == (others, ("x",))

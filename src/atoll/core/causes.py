@@ -84,14 +84,14 @@ def causes_of(
     away = {each.name: Missing(each.since_s, LOST_LINK) for each in members if each.state == AWAY}
     missed = {name: m for name, m in away.items() if now_s >= m.since_s + RECONNECTS_S}
     gone = missed | state.missing
-    ahead, rivals = (
+    newer, rivals = (
         [name for name, each in refused.items() if now_s <= each.refused_s + RIVALRY_S]
-        for refused in (state.ahead, state.rivals)
+        for refused in (state.from_newer_copy, state.rivals)
     )
     missing = {
         name: f"{name} (since {clock(each.since_s)}: {_printable(each.why)})"
         for name, each in gone.items()
-        if name not in ahead
+        if name not in newer
     }
     explained = [
         *blamed,
@@ -110,7 +110,7 @@ def causes_of(
         ]
         unmerged = [name for name in due if name not in merged and name not in explained]
     found: dict[str, Mapping[str, str] | Sequence[str]] = {
-        OLD_COPY: ahead,
+        OLD_COPY: newer,
         DISPUTED: rivals,
         STRAY: sorted(name for name, why in blamed.items() if why.code == STRAY),
         **{

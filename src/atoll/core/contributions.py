@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING
 from atoll.core.arithmetic import median
 from atoll.core.effects import Contribution
 from atoll.core.ids import Cut
-from atoll.core.reasons import STALE, Reason
+from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.roster import Member
 from atoll.core.settings import ProtocolSettings, RunSettings
 
@@ -70,7 +70,7 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
     if not good or min(cut.base, cut.call) < 0 or cut.id.number <= 0:
         return Reason("malformed", f"the counters of {cut.id} contradict each other")
     if cut.id.incarnation != member.incarnation:
-        return Reason(STALE, f"{cut.id} is from an earlier start of this learner")
+        return Reason(LIFE_OVER, f"{cut.id} is from an earlier start of this learner")
     if fragment.final:
         return Reason("closed", f"fragment {fragment.number} is finished")
     version, staleness = fragment.version, fragment.version - cut.base

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 ENDED = "ended"
 REPLACED = "replaced"
-STALE = "stale_incarnation"
+LIFE_OVER = "stale_incarnation"
 """Why a learner no longer takes part: the run has ended; a newer process has its name; or its life
 is over while it is still training, and it may ask for a new one.
 """

@@ -12,7 +12,7 @@ look-ahead of 1 (the first calls go out a step early):
     step        1   3   5   7   9  11  13  15  17
     fragment    1   2   3   0   1   2   3   0   1
 
-Calls are always at least H / P steps apart. Say that nothing could be merged for an hour. Then all
+Calls stay H / P steps apart, rounded down. Say that nothing could be merged for an hour. Then all
 fragments are due at once. Without that spacing every learner would send its whole model in one
 burst, now and in every later period. Instead the fragment with the oldest call comes first, and the
 others follow one by one.

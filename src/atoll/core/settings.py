@@ -88,7 +88,7 @@ class ProtocolSettings:
     min_round_s: float = field(default=1.0, metadata=INTERNAL)
     """Shortest deadline of a round."""
     retry_s: float = field(default=1.0, metadata=INTERNAL)
-    """Pause after a failed upload, download or merge. It doubles up to 60 s."""
+    """Pause after a failed download, upload or merge. For the last two it doubles, up to 60 s."""
 
     def __post_init__(self) -> None:
         _check_protocol(self)

@@ -76,6 +76,7 @@ class LogThread:
         self._queue: queue.SimpleQueue[_Waiting | None] = queue.SimpleQueue()
         self._numbers = count(1)
         self._is_over = False
+        self._late: Future[None] | None = None
         self._thread = threading.Thread(target=self._run, name="atoll-log", daemon=True)
 
     @property
@@ -95,14 +96,20 @@ class LogThread:
             self._refuse_all()  # the thread no longer reads the queue
         return waiting.done
 
-    def keep(self, fact: Fact, then: Callable[[], None]) -> None:
-        """Like `write`, but wait for it; for workers that answer a request. Raises Refusal."""
-        if self.trouble:
-            raise Refusal(507, "disk", self.trouble, 5)
+    def wait_for(self, written: Future[None]) -> None:
+        """Wait for a `write`, on a worker that answers a request. Raises Refusal."""
         try:
-            self.write([fact], then).result(PATIENCE_S)
+            written.result(0.0 if self.trouble else PATIENCE_S)
         except TimeoutError:
-            raise Refusal(507, "disk", "the disk is too slow", 5) from None
+            self._late = written
+            raise Refusal(507, "disk", self.trouble or "the disk is too slow", 5) from None
+
+    def catch_up(self) -> None:
+        """Wait for a write that took too long for its request. It still takes effect, so a repeated
+        request must not write the same fact again. Raises Refusal.
+        """
+        if self._late is not None:
+            self.wait_for(self._late)
 
     def keep_body(self, fragment: int, published: Published, form: str, body: Body) -> str:
         """Store the bytes of a version, and return their name for a fact. Raises StoreError."""

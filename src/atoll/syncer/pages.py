@@ -29,7 +29,6 @@ from atoll.run_log.entries import LaidOut
 from atoll.syncer import Refusal
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.log_thread import PATIENCE_S
 from atoll.syncer.metrics import StatusCollector
 from atoll.syncer.model_files import (
     KeptFiles,
@@ -190,13 +189,11 @@ class Pages:
         name, issued_ms = request.query.get("name", ""), _number(request, "issued")
         issued_ms = int(min(LARGEST, max(0, issued_ms)))
         saved = await self._control.answer(self._driver.revoke_asked, name, issued_ms)
-        log = self._context.log
         try:
-            await self._work(saved.result, 0.0 if log.trouble else PATIENCE_S)
-        except TimeoutError:
-            why = log.trouble or "the disk is too slow"
-            text = f"{name} is locked out, but a restart would undo that until it is saved: {why}"
-            raise Refusal(409, "disk", text) from None
+            await self._work(self._context.log.wait_for, saved)
+        except Refusal as why:
+            text = f"{name} is locked out, but that won't survive a restart until it is saved"
+            raise Refusal(409, "disk", f"{text}: {why.sentence}") from None
         return web.Response(status=202)
 
     async def evaluation(self, request: web.Request) -> web.Response:
@@ -233,6 +230,9 @@ class Pages:
     def _take_layout(self, raw: bytes) -> bool:
         layout = _layout_in(raw)
         with self._layout_lock:
+            log = self._context.log
+            if self._driver.run is None:
+                log.catch_up()
             run = self._driver.run
             if run is not None:
                 _compare(run.parameters.layout, layout.beside(run.parameters.layout))
@@ -240,9 +240,8 @@ class Pages:
             wrong = layout_refusal(self._setup.settings, layout)
             if wrong:
                 raise Refusal(409, "layout", wrong)
-            log = self._context.log
             fresh = new_run(self._setup, layout, log.epoch)
-            log.keep(LaidOut(layout.to_dict()), partial(self._driver.begin, fresh))
+            log.wait_for(log.write([LaidOut(layout.to_dict())], partial(self._driver.begin, fresh)))
             return True
 
     # ------------------------------------------------------------ the model's files

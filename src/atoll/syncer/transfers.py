@@ -31,7 +31,6 @@ from atoll.core.reasons import Reason
 from atoll.syncer import Refusal, starting
 from atoll.syncer.authorize import PASS, check_name, fill, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.log_thread import PATIENCE_S
 from atoll.syncer.open_run import GlobalParameters
 from atoll.syncer.upload_memory import UploadBuffer
 from atoll.tensors.codecs import decode, is_finite
@@ -188,8 +187,9 @@ class FragmentHandlers:
         """Write version 0 of a fragment to disk. The first complete one wins. If its learner dies
         half-way, the next one sends the other fragments.
         """
-        parameters = self._driver.open_run().parameters
+        parameters, run_log = self._driver.open_run().parameters, self._context.log
         with self._context.initial_lock:
+            run_log.catch_up()
             if parameters.state(fragment) is not None:
                 return
             merger = parameters.mergers[fragment]
@@ -199,10 +199,9 @@ class FragmentHandlers:
                 raise Refusal(422, "non_finite", str(error)) from error
             try:
                 states = parameters.states() | {fragment: state}
-                self._driver.keep_initial_now(fragment, states).result(PATIENCE_S)
-            except (StoreError, TimeoutError) as error:
-                text = self._context.log.trouble or str(error)
-                raise Refusal(507, "disk", text, 5) from error
+                run_log.wait_for(self._driver.keep_initial_now(fragment, states))
+            except StoreError as error:
+                raise Refusal(507, "disk", str(error), 5) from error
 
     async def _upload(self, request: web.Request) -> UploadTarget:
         """The upload that the path names. Raises Refusal if it isn't needed."""

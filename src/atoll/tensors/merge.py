@@ -2,8 +2,9 @@
 
     average, rounded to bf16 -> outer step -> next published version
 
-The core has already decided what is merged, and with which weight. A merge returns a new state and
-never changes the old one, so an error does no harm. The order of the contributions doesn't matter.
+The core has chosen the contributions and their weights, but has never seen their values. So
+`trust.py` looks at those first, and may leave some out. A merge returns a new state and never
+changes the old one, so an error does no harm. The order of the contributions doesn't matter.
 """
 
 from __future__ import annotations

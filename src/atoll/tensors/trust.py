@@ -155,14 +155,15 @@ def believed(
         lone, before = contributions[0], float(torch.linalg.vector_norm(known[1]))
         usual = (1 - outer.momentum**2) * before
         return [replace(lone, scale=usual / _strength(fragment, lone))], strays
-    # Next to nothing: doesn't count. It is reported only if it claims many tokens.
+    # Next to nothing: left out. It is reported if it comes from a guest, or claims many tokens.
     usual_weight = median_low([each.weight for each in kept])
     measure = _exact_strength if any(each.is_guest for each in kept) else _strength
     sizes = [(each, measure(fragment, each)) for each in kept]
     counted = {each.learner: size for each, size in sizes}
     backed = most(counted, {each.learner for each in kept if each.is_guest})
     least = IDLE * min(backed, median_high(counted.values()))  # of two, the stronger one
-    strays += tuple(e.name for e, size in sizes if size < least and e.weight > BOLD * usual_weight)
+    idle = [each for each, size in sizes if size < least]
+    strays += tuple(e.name for e in idle if e.is_guest or e.weight > BOLD * usual_weight)
     sizes = [(each, size) for each, size in sizes if not size < least]  # NaN is refused later
     kept, strengths = [each for each, _ in sizes], [size for _, size in sizes]
     usual = median_low(strengths)
