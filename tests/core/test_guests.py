@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -214,3 +215,27 @@ def test_trusted_learners_win_a_tie() -> None:
     assert are_backed("x", "xy", guests="xy") and not are_backed("x", "xyz", guests="xyz")
     assert most({"a": 2, "b": 1, "c": 1, "x": 50}, guests="bcx") == 2
     assert most({"a": 3, "b": 2, "c": 1, "x": 50}, guests="abcx") == 3
+
+
+@pytest.mark.parametrize("is_guest", [True, False])
+def test_guest_is_not_merged_alone_while_the_others_evaluate(is_guest: bool) -> None:
+    run = Run(replace(X, is_guest=is_guest), "ab")
+    run.world.run_for(100.0)
+    for name in "ab":
+        learner = run.world.learners[name]
+        learner.stall(200.0)
+        learner.tell(ev.BusySince("evaluation"))
+        run.world.clock.at(300.0, partial(learner.tell, ev.BusyOver()))
+    run.world.run_for(10.0)
+    before = run.state.tally.merges
+    run.world.run_for(180.0)
+    assert (run.state.tally.merges == before) == is_guest
+    assert ("evaluate" in run.world.syncer.core.status()["remark"]) == is_guest
+    run.world.run_for(300.0)
+    assert run.merged_of("x") > 0.8
+
+
+def test_status_says_that_two_guests_cannot_check_each_other() -> None:
+    run = Run(X, "a", are_guests=True)
+    run.world.run_for(30.0)
+    assert "--role trusted" in run.world.syncer.core.status()["remark"]

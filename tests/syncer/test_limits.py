@@ -24,6 +24,7 @@ from atoll.syncer.pages import LARGE_BODIES
 from atoll.syncer.recovery import RunSetup, new_run
 from atoll.syncer.upload_memory import UploadMemory
 from atoll.tensors.codecs import encode
+from atoll.wire import frames
 from atoll.wire.protocol import (
     LAYOUT,
     LAYOUT_BYTES,
@@ -45,6 +46,7 @@ from syncer.client import (
     layout_of,
     serving,
     settings_of,
+    thetas,
     until,
 )
 
@@ -308,3 +310,26 @@ def test_guest_cannot_add_files_to_the_export_of_a_running_model(tmp_path: Path)
 
 def resident_bytes() -> int:
     return resource.getpagesize() * int(Path("/proc/self/statm").read_text().split()[1])
+
+
+def test_guest_can_send_large_parts_and_many_messages(tmp_path: Path) -> None:
+    """Much more than a connection has room for at first."""
+    layout = layout_of(rows=100_000)
+    with serving(tmp_path, settings_of(), new=True) as service:
+        guest = Client(service.address.port, "guest", layout=layout, pass_=issue(SECRET, "guest"))
+        guest.bring_layout()
+        guest.hello()
+        guest.expect(words.Initialise)
+        guest.initial(thetas(layout))
+        for _ in range(25):
+            guest.socket.send(frames.encode(guest.voice.now) + " " * 50_000)
+        Merger(guest).round()
+        guest.leave()
+
+
+def test_uploads_with_falling_numbers_do_not_pile_up() -> None:
+    memory = UploadMemory(1 << 20)
+    for number in (9, 8):
+        memory.open((CutId("guest", 1, number), 0), 10)
+    with pytest.raises(Refusal, match="replaced"):
+        memory.open((CutId("guest", 1, 7), 0), 10)

@@ -246,3 +246,43 @@ def test_syncer_keeps_merging_despite_random_requests(way: list[str]) -> None:
     program = Path(__file__).parents[1] / "fuzz_live.py"
     done = forked.run([str(program), "--inputs", "2000", "--seed", "1", *way], 200.0)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
+UPGRADE = (
+    b"Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n"
+    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+)
+
+
+@pytest.mark.parametrize(
+    ("name", "path", "start", "endless"),
+    [
+        ("", "POST /x", CHUNKED, b"1\r\na\r\n"),
+        ("guest", f"PUT {ROOT}/layout", CHUNKED, b"1\r\na\r\n"),
+        ("guest", f"GET {ROOT}/control", UPGRADE + b"\x01\x80\0\0\0\0", b"\x00\x80\0\0\0\0"),
+    ],
+    ids=["a stranger's chunks", "a guest's chunks", "a guest's empty frames"],
+)
+def test_endless_input_is_not_parsed(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    path: str,
+    start: bytes,
+    endless: bytes,
+) -> None:
+    parsed, parse = [], web.RequestHandler.data_received
+    with serving(tmp_path, settings_of(), new=True) as service:
+        client = begun(service.address.port)
+        monkeypatch.setattr(
+            web.RequestHandler, "data_received", lambda *a: parsed.append(len(a[1])) or parse(*a)
+        )
+        head = f"{path} HTTP/1.1\r\nHost: x\r\n{PROTOCOL_HEADER}: {PROTOCOL}\r\n"
+        head += f"Authorization: {authorization(name=name)}\r\n" if name else ""
+        with socket.create_connection(("127.0.0.1", service.address.port), 2.0) as flood:
+            flood.sendall(head.encode() + start)
+            with pytest.raises(OSError, match=r"timed out|reset|pipe"):
+                flood.sendall(endless * (10 << 20))
+        assert sum(parsed) < (2 << 20 if "control" in path else 64 << 10)
+        client.leave()

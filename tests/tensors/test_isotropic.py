@@ -121,3 +121,17 @@ def test_isotropic_keeps_nan_values(fragment_of: MakeFragment) -> None:
     values = torch.tensor([1.0, float("nan"), 2.0])
     given = [Displacement("a", "fp32", values, 1.0)]
     assert average(fragment_of(("matrix", 3)), values, given, "isotropic").isnan().any()
+
+
+def test_mean_is_used_if_the_directions_cannot_be_found(
+    fragment_of: MakeFragment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Which values cause that depends on the processor. A guest can search for some."""
+
+    def fail(_: Tensor) -> None:
+        raise torch.linalg.LinAlgError("failed to converge")
+
+    fragment, theta = fragment_of(("matrix", 100)), torch.zeros(100)
+    given = [Displacement("a", "fp32", torch.randn(100).view(torch.uint8), 1.0)]
+    monkeypatch.setattr(torch.linalg, "eigh", fail)
+    assert torch.equal(*(average(fragment, theta, given, rule) for rule in ("isotropic", "mean")))

@@ -133,10 +133,11 @@ def test_guest_that_agrees_on_purpose_is_limited(num_honest: int, strength: floa
 def test_guest_that_is_merged_alone_cannot_escalate() -> None:
     lately = Strengths()
     judged(given_by(**honest(3)), lately=lately)
-    for doubling in range(10):
-        (alone,) = given_by(x=work(0, 2.0**doubling))
+    for strength in [*(1.05**merge for merge in range(100)), 1e16]:
+        (alone,) = given_by(x=work(0, strength))
         (kept,), _ = judged([replace(alone, is_guest=True, is_backed=False)], lately=lately)
-        assert kept.scale * 2.0**doubling < 2.5
+        assert kept.scale * strength < 1.6
+    assert kept.scale == 0
 
 
 def test_work_whose_strength_overflows_is_left_out_even_as_the_majority() -> None:

@@ -11,7 +11,8 @@ learner with an invite of its own is a guest, unless its role is "trusted". Ther
     **Guests need backing: from one trusted learner, or from the majority.**
 
 It applies to what guests do (`are_backed`). Without backing they can't make a fragment due early,
-or close a round while others are still sending. And it applies to what they claim (`most`):
+close a round while others are still sending, or be merged while the others evaluate. And it
+applies to what they claim (`most`):
 
     steps per second   a   b   c   x    x counts as
     a is trusted       2   1   1   50   2, like a
@@ -28,7 +29,7 @@ import math
 from collections.abc import Collection, Container, Mapping
 from dataclasses import replace
 
-from atoll.core.roster import Member
+from atoll.core.roster import LIVE, Member, Roster
 
 Guests = Mapping[str, int]
 """The tokens per step that each guest's invite allows; 0 if it doesn't say."""
@@ -40,6 +41,16 @@ LONGER_TEXTS = 1.1
 def are_backed(names: Collection[str], among: Collection[str], guests: Container[str]) -> bool:
     """Whether these learners include a trusted one, or are the majority."""
     return any(name not in guests for name in names) or len(names) >= _majority(among, guests)
+
+
+def waits_for_backing(roster: Roster, guests: Container[str]) -> bool:
+    """Whether only a few guests are training, while the others have announced a pause.
+
+    No fragment is called until then. Otherwise each evaluation would leave the model to whoever
+    doesn't evaluate. Honest guests lose nothing: their next cuts include the work.
+    """
+    live, pausing = roster.names(LIVE), roster.pausing()
+    return bool(pausing) and not are_backed(live, [*live, *pausing], guests)
 
 
 def most(claims: Mapping[str, float], guests: Container[str]) -> float:

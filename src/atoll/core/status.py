@@ -6,7 +6,7 @@ from typing import Any
 
 from atoll.core.causes import enumerated
 from atoll.core.events import NEVER
-from atoll.core.guests import believed
+from atoll.core.guests import believed, waits_for_backing
 from atoll.core.quorum import Round
 from atoll.core.reasons import ENDED
 from atoll.core.roster import AWAY, BUSY, LIVE
@@ -29,6 +29,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "phase": state.phase,
         "why": state.why,
         "waiting": waiting,
+        "pause": pause,
         "remark": pause or _limited_guests(state) or too_few,
         "registered": len(roster.everybody()),
         "live": roster.count(LIVE),
@@ -47,13 +48,20 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 
 
 def _limited_guests(state: SyncerState) -> str:
-    """Guests that claim over 1.5 times the work that is counted. They may well be honest."""
+    """What to know about guests: that nobody checks them, or that some claim over 1.5 times the
+    work that is counted. Those may well be honest.
+    """
     claimed = state.roster.members
     names = [
         name
         for name, each in sorted(believed(claimed, state.guests).items())
         if claimed[name].tokens * each.pace_s > 1.5 * each.tokens * claimed[name].pace_s
     ]
+    if len(claimed) == 2 and all(name in state.guests for name in claimed):
+        return (
+            "both learners are guests, so neither can be checked: invite your own site with "
+            "`--role trusted`"
+        )
     if not names:
         return ""
     return (
@@ -65,7 +73,9 @@ def _limited_guests(state: SyncerState) -> str:
 def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
     """Why nothing is merged while learners evaluate or save, although nothing is wrong."""
     live, pausing = state.roster.count(LIVE), state.roster.pausing()
-    if state.phase != TRAINING or not live < settings.quorum <= live + len(pausing):
+    are_too_few = live < settings.quorum <= live + len(pausing)
+    are_guests = live >= settings.quorum and waits_for_backing(state.roster, state.guests)
+    if state.phase != TRAINING or not (are_too_few or are_guests):
         return ""
     return f"no merges while learners evaluate or save: {enumerated(pausing)}"
 

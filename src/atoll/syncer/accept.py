@@ -1,6 +1,6 @@
 """Accepts connections, and limits those that haven't shown a pass yet.
 
-`authorize.py` decides who may connect.
+`authorize.py` decides who may connect, and how much of what they send is read.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import resource
 import socket
 import ssl
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -30,6 +31,10 @@ SAID_AGAIN_S = 60.0
 PAUSE_S = 0.1
 """How long to wait when the process has no file descriptors left."""
 BACKLOG = 512
+HEAD_BYTES = 16 << 10
+"""Room for the head of a request."""
+MOST_HELD_BYTES = 4 << 20
+"""Several times what one read can bring."""
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -51,6 +56,40 @@ def listen(host: str, port: int) -> socket.socket:
     return listener
 
 
+class MeteredHandler(web.RequestHandler):
+    """Handles one connection, but only parses as many bytes as it has `room` for.
+
+    aiohttp parses whatever arrives, on the thread that also closes rounds, and before any check of
+    ours. A body in chunks of one byte, or a message in empty frames, would keep that thread busy
+    forever. So a new connection only gets room for the head of a request. The rest waits until that
+    request has been accepted.
+    """
+
+    room = HEAD_BYTES
+    _held = b""
+
+    def data_received(self, data: bytes) -> None:
+        """Parse what there is room for, and stop reading if there is more."""
+        if not data:  # aiohttp calls this itself, to continue with what it has
+            return super().data_received(data)
+        data = self._held + data
+        data, self._held = data[: self.room], data[self.room :]
+        self.room -= len(data)
+        if self._held and self.transport is not None:
+            self.transport.pause_reading()
+            if len(self._held) > MOST_HELD_BYTES:  # aiohttp has resumed reading again and again
+                self.transport.abort()
+        return super().data_received(data) if data else None
+
+    def make_room(self, num_bytes: int) -> None:
+        """From now on, parse this many more bytes."""
+        self.room, held, self._held = num_bytes, self._held, b""
+        if held and self.transport is not None:
+            if len(held) <= num_bytes:
+                self.transport.resume_reading()
+            self.data_received(held)
+
+
 class Connections:
     """Accepts connections. Anybody can open one, so those without a pass are limited: together
     they use at most half of the process's file descriptors, shared fairly between addresses.
@@ -64,7 +103,12 @@ class Connections:
         self._is_closed = False
         self._said_s = -SAID_AGAIN_S
 
-    def open(self, listener: socket.socket, tls: ssl.SSLContext | None, server: web.Server) -> None:
+    def open(
+        self,
+        listener: socket.socket,
+        tls: ssl.SSLContext | None,
+        server: Callable[[], web.RequestHandler],
+    ) -> None:
         """Start accepting. Call it on the event loop that serves the connections."""
         self._loop = asyncio.get_running_loop()
         self._listener, self._tls, self._server = listener, tls, server

@@ -26,6 +26,8 @@ LONGEST_WAIT_S = 5.0
 """Requests that would wait longer are refused, so that they don't pile up."""
 CHEAP_S = 0.004
 """The price of a message, or of a part of a fragment. With 4 MiB parts, that allows 8 Gbit/s."""
+BYTE_S = 5e-7
+"""The price of a byte in a message of more than 8 kB. Each message is also recorded on disk."""
 DEAR_S = 0.1
 """The price of everything else, such as the status, or a new connection."""
 

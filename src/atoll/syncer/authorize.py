@@ -7,7 +7,9 @@ with `{code, sentence}`, and counted.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import cast
 
 from aiohttp import web
 
@@ -15,7 +17,7 @@ from atoll.access import AccessError
 from atoll.access.addresses import is_loopback, parse_address
 from atoll.access.passes import Pass, Role, Secret, presented
 from atoll.syncer import Refusal
-from atoll.syncer.accept import Connections
+from atoll.syncer.accept import HEAD_BYTES, Connections, MeteredHandler
 from atoll.syncer.allowance import CHEAP_S, DEAR_S, Allowance
 from atoll.syncer.context import Context
 from atoll.wire import WireError
@@ -81,7 +83,11 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
                     price_s = CHEAP_S if "fragment" in request.match_info else DEAR_S
                     await request[ALLOWANCE].admit(request.transport, price_s)
                 connections.admit(request.protocol)
+                room = (request.content_length or 0) + HEAD_BYTES if pass_.is_guest else sys.maxsize
+                handler_of(request).make_room(room)
                 _check(request, pass_, context.settings.run.run)
+            else:
+                handler_of(request).make_room(HEAD_BYTES)  # for the page's next request
             return await handler(request)
         except Refusal as error:
             context.counts.refuse(error.code)
@@ -144,6 +150,11 @@ _MAY_NOT = {
         "NAME --role operator`"
     ),
 }
+
+
+def handler_of(request: web.Request) -> MeteredHandler:
+    """The request's connection."""
+    return cast(MeteredHandler, request.protocol)
 
 
 def learner_of(request: web.Request) -> str:

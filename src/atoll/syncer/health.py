@@ -92,7 +92,7 @@ class Health:
         merges = tally["merges"]
         # On a slow link a learner downloads the model for minutes before its first step.
         do_train = any(map(_steps, status.get("learners", {}).values()))
-        if status["waiting"] or not do_train:
+        if status["waiting"] or status.get("pause") or not do_train:
             self._could_s = now_s
         could_merge = self._has_merged or do_train
         if not self._rounds or status["phase"] not in (TRAINING, FINISHING) or not could_merge:

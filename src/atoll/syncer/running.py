@@ -12,6 +12,7 @@ import re
 import socket
 import ssl
 import time
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -22,7 +23,7 @@ from atoll.access.passes import Secret
 from atoll.core.syncer_state import TRAINING
 from atoll.dashboard.history import History
 from atoll.syncer import Refusal
-from atoll.syncer.accept import IDLE_S, Connections, listen
+from atoll.syncer.accept import IDLE_S, Connections, MeteredHandler, listen
 from atoll.syncer.authorize import guard
 from atoll.syncer.control_socket import ControlSocket
 from atoll.syncer.driver import SyncerDriver
@@ -99,13 +100,19 @@ class Running:
         app.add_routes(Pages(self.driver, self._setup, self._history).routes(root))
         app.add_routes(FragmentHandlers(self.driver).routes(root))
         app.router.add_route("*", "/{anything:.*}", _nothing_here)
-        times: dict[str, Any] = {"shutdown_timeout": GOODBYE_S, "keepalive_timeout": IDLE_S}
-        # Don't decompress: bodies are read to their end even without a valid pass.
-        plain: dict[str, Any] = {"auto_decompress": False, "logger": RequestLog(log)}
-        self._runner = web.AppRunner(app, access_log=None, handle_signals=False, **times, **plain)
+        self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=GOODBYE_S)
         await self._runner.setup()
         assert self._runner.server is not None, "a runner that is set up has a server"
-        self._connections.open(listener, tls, self._runner.server)
+        logs: dict[str, Any] = {"access_log": None, "logger": RequestLog(log)}
+        handler = partial(
+            MeteredHandler,
+            self._runner.server,
+            loop=self.control.loop,
+            keepalive_timeout=IDLE_S,
+            auto_decompress=False,  # a small body could grow without limit
+            **logs,
+        )
+        self._connections.open(listener, tls, handler)
         self._sweeping = asyncio.create_task(self._sweep())
 
     async def _sweep(self) -> None:

@@ -128,10 +128,17 @@ class UploadMemory:
         cut, fragment = place
         with self._lock:
             if place not in self._parcels:
-                for older, of in [at for at, each in self._parcels.items() if not each.sealed]:
-                    is_theirs = (older.learner, of) == (cut.learner, fragment)
-                    if is_theirs and _age(older) < _age(cut):
-                        self.drop((older, of), "replaced", f"its learner now sends {cut}")
+                unfinished = [
+                    other
+                    for (other, of), each in self._parcels.items()
+                    if not each.sealed and (other.learner, of) == (cut.learner, fragment)
+                ]
+                # Otherwise cuts with falling numbers would pile up. A learner sends two at most.
+                if len([other for other in unfinished if _age(other) > _age(cut)]) >= 2:
+                    raise Refusal(409, "replaced", "a newer cut has replaced it")
+                for other in unfinished:
+                    if _age(other) < _age(cut):
+                        self.drop((other, fragment), "replaced", f"its learner now sends {cut}")
                 owner = guest or cut.learner
                 if _is_initial(place):
                     self._parcels[place] = UploadBuffer(place, _fresh(num_bytes), owner)

@@ -10,6 +10,7 @@ changes the old one, so an error does no harm. The order of the contributions do
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from math import frexp, fsum
 
@@ -160,7 +161,9 @@ def average(
             columns = piece.stacked_columns
             shape = (num_rows, -1, columns) if columns else (1, num_rows, -1)
             for matrix in displacement[piece.offset : piece.stop].view(shape):
-                matrix.copy_(isotropic(matrix))
+                # With values close to underflow, `eigh` may not converge. The mean will do then.
+                with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
+                    matrix.copy_(isotropic(matrix))
     return displacement
 
 
@@ -182,12 +185,13 @@ def _mean(fragment: FragmentLayout, theta: Tensor, contributions: Sequence[Displ
         summed = torch.zeros(num_exact)
         changes = [decode(*exact).sub_(theta[-num_exact:]) for _, exact in bodies]
         # Buffers may change by any factor, so `trust.py` can't judge them, and one variance of 1e30
-        # ruins a model. So guests only vote for the median. "No change" breaks a tie.
+        # ruins a model. So guests only vote for the median. "No change" breaks a tie, and a
+        # minority of guests that is merged alone has no vote.
         tie = [torch.zeros(num_exact)] * (1 - len(changes) % 2)
         voted = torch.stack(changes + tie).median(0).values
         for each, change in zip(contributions, changes, strict=True):
             moved = voted if each.is_guest else change
-            summed.add_(moved, alpha=each.weight / total * each.scale)
+            summed.add_(moved, alpha=each.weight / total * each.scale * each.is_backed)
         # Round towards zero. Otherwise a variance close to zero could become negative.
         mean[-num_exact:] = (summed.view(torch.int32) & ~0xFFFF).view(torch.float32)
     return mean

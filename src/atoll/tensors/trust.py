@@ -58,8 +58,6 @@ GUEST_ROOM = 1.5
 """The same for a guest. It needs some room, because late work has the steps of two rounds."""
 RECENT, LEAST_AGREEMENT = 8, 1 / 3
 """Over its last merges, at most this many, a guest needs this share of the usual agreement."""
-GROWTH = 1.05
-"""How fast guests can raise the usual strength per merge, while the others evaluate or are away."""
 ABSURD = 1e15
 """Stronger work is left out even if it is the majority, because its squares would overflow."""
 MOST_GUESTS = 4096
@@ -151,10 +149,11 @@ def believed(
     kept = [each for each in contributions if each.name not in strays]
     if not kept:
         # Scale the only one down to the strength of earlier merges. If it is nonsense, it doesn't
-        # add up over many merges. If not, it does.
+        # add up over many merges. If not, it does. A liar's would too, so a guest needs backing.
         lone, before = contributions[0], float(torch.linalg.vector_norm(known[1]))
         usual = (1 - outer.momentum**2) * before
-        return [replace(lone, scale=usual / _strength(fragment, lone))], strays
+        size = max(_strength(fragment, lone), _exact_strength(fragment, lone))
+        return [replace(lone, scale=usual / size if lone.is_backed else 0.0)], strays
     # Next to nothing: left out. It is reported if it comes from a guest, or claims many tokens.
     usual_weight = median_low([each.weight for each in kept])
     measure = _exact_strength if any(each.is_guest for each in kept) else _strength
@@ -197,9 +196,8 @@ def believed(
         limit = min(limit, GUEST_ROOM * ceiling)
         counted[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
-    if ceiling < inf:  # nor may it drop to zero, which would remove the ceiling
-        usual = max(ceiling / GROWTH, min(usual, GROWTH * ceiling))
-    lately.keep(fragment, usual, counted)
+    if ceiling == inf:  # guests without backing don't get to say what is usual
+        lately.keep(fragment, usual, counted)
     return found or [replace(kept[0], scale=0.0)], strays
 
 
