@@ -66,6 +66,7 @@ nav:
   - Guide:
       - Start: README.md
       - Your loop: docs/your-loop.md
+      - How it works: docs/method.md
       - Fine-tuning: docs/fine-tuning.md
       - Several GPUs per site: docs/islands.md
       - Several machines:
@@ -78,9 +79,7 @@ nav:
           - Operating a run: docs/running.md
           - What fails and what it costs: docs/failures.md
           - Troubleshooting: docs/troubleshooting.md
-      - Background:
-          - How it works: docs/method.md
-          - Results: docs/results.md
+      - Results: docs/results.md
   - Reference:
       - Settings: docs/settings.md
       - Commands: docs/commands.md

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# One learner as a Slurm job. Before its time is up, or when it is preempted, it sends its last work and goes
+# One learner as a Slurm job. Before its time is up, or when it is preempted, it sends its remaining work and goes
 # back into the queue. When the run is over, it exits for good.
 #
 #   sbatch --job-name=site-a --time=8:00:00 --gres=gpu:8 island.sbatch run.invite

@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from atoll.access.addresses import Address
 from atoll.access.invite import invite_to, write_invite
 from atoll.access.passes import new_secret
+from atoll.core.settings import SettingsError
 from atoll.learner.model_files import files_of
 from atoll.run.export import write_model
 from atoll.run.parameters import Parameters
@@ -26,6 +27,7 @@ from atoll.train.model import Decoder, build_model, to_hf_config
 from atoll.train.step import evaluate
 from atoll.wire.model_files import ModelFiles
 from cli.served import atoll, command, served
+from full_disk import no_room
 from syncer import client
 
 RUN = """
@@ -273,3 +275,13 @@ def test_export_before_the_first_join_fails_at_once(tmp_path, capsys):
             write_invite(invite, invite_to(client.RUN, (address,), "", secret))
             assert export(invite, "--out", tmp_path / "model") == 2
             assert why in capsys.readouterr().err
+
+
+def test_export_to_a_full_disk_says_so_and_leaves_nothing(tmp_path: Path) -> None:
+    model = torch.nn.Linear(4, 4)
+    found = Parameters(
+        "reef", Layout.from_module(model, 1), tensors_of(model), (1,), "store", ModelFiles()
+    )
+    with pytest.raises(SettingsError, match="use another --out"), no_room():
+        write_model(tmp_path / "model", found, OWN)
+    assert not any(tmp_path.iterdir())

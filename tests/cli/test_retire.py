@@ -38,5 +38,5 @@ def test_lost_site_is_missing_until_it_is_retired(
         assert command("retire", invite, "ben") == 0
         assert "healthy" in capsys.readouterr().out
         assert command("retire", invite, "ben") == 2
-        assert "'ben' isn't missing" in capsys.readouterr().err
+        assert "no missing site is named 'ben'" in capsys.readouterr().err
         ann.leave()

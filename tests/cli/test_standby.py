@@ -39,7 +39,7 @@ def test_init_with_a_standby_puts_it_into_run_file_invite_and_certificate(tmp_pa
 def test_init_prints_how_to_start_the_standby(tmp_path, capsys):
     assert command("init", tmp_path / "reef", "--standby", "127.0.0.1:7421") == 0
     said = capsys.readouterr().out
-    assert "a standby with the same disk on the machine behind 127.0.0.1:7421" in said
+    assert "a standby that shares its disk on the machine at 127.0.0.1:7421" in said
     assert not read_invite(tmp_path / "reef/run.invite").has_tls
 
 
@@ -126,3 +126,13 @@ def test_run_whose_port_is_taken_can_start_at_another(tmp_path, capsys):
         assert ready["port"] == other
     log = (tmp_path / "syncer.log").read_text()
     assert f"service.port stays {other}, as when the run started, instead of 1" in log
+
+
+@pytest.mark.slow
+def test_second_syncer_at_another_port_leaves_the_run_to_the_first(tmp_path, capsys):
+    folder = tmp_path / "reef"
+    assert command("init", folder, "--address", f"127.0.0.1:{free_port()}") == 0
+    with served(folder / "reef.toml", folder):
+        assert command("syncer", folder, "--port", free_port()) == 2
+        assert "already has a syncer" in capsys.readouterr().err
+        assert command("watch", folder, "--once") == 0

@@ -200,7 +200,7 @@ def test_guests_position_in_a_stream_is_not_passed_on(is_guest: bool, has_left: 
     lease = book.grant("x", x.incarnation)
     assert lease is not None
     lease.safe = "poison"
-    if has_left:  # long ago, and its last work is still waiting for a merge
+    if has_left:  # long ago, and its remaining work is still waiting for a merge
         x.state, x.since_s, x.connected = LEFT, -1000.0, False
         run.state.schedule.remove("x")
         run.state.life_ends.insert(0, (0.0, x.incarnation, "x"))

@@ -65,7 +65,7 @@ def test_unknown_key_is_refused_with_a_similar_one(key: str, near: str) -> None:
 
 
 def test_unknown_key_without_a_similar_one_lists_all_keys() -> None:
-    assert "known are M, P, H" in unknown_key("zzzzz", ("M", "P", "H"))
+    assert "valid keys: M, P, H" in unknown_key("zzzzz", ("M", "P", "H"))
 
 
 @pytest.mark.parametrize(

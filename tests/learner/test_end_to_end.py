@@ -298,7 +298,7 @@ def test_killed_syncer_comes_back_and_merges_with_tls(world: World) -> None:
 
 
 def _leave(world: World) -> None:
-    """Let all learners leave and send their last work."""
+    """Let all learners leave and send their remaining work."""
     world.stop_file.touch()
     for name in ("ann", "bob"):
         with world.processes.pop(name) as process:

@@ -189,7 +189,7 @@ def test_another_model_is_refused_with_the_first_difference(syncer: ScriptedSync
         JoinError, match=r"1\.weight has shape \(4, 8\) in this model and \(5, 8\) in the run"
     ) as caught:
         atoll.join(tiny(), invite=syncer.invite, options=SOON)
-    assert not caught.value.may_pass, "a restart wouldn't help"
+    assert not caught.value.retryable, "a restart wouldn't help"
 
 
 def test_missing_syncer_is_an_error_with_address_and_fix(
@@ -202,7 +202,7 @@ def test_missing_syncer_is_an_error_with_address_and_fix(
     ):
         atoll.join(tiny(), invite=syncer.invite, options=IslandOptions(join_s=0.3))
     assert str(caught.value).count(syncer.address) == 1
-    assert caught.value.may_pass, "a restart may help"
+    assert caught.value.retryable, "a restart may help"
     assert "waiting for the syncer until" in caplog.text
 
 
@@ -241,7 +241,7 @@ def test_final_rejection_has_the_syncers_reason(syncer: ScriptedSyncer) -> None:
     syncer.on_message = reject
     with pytest.raises(atoll.LinkError, match="no berth is free") as caught:
         atoll.join(tiny(), invite=syncer.invite, name="ann", options=SOON)
-    assert not caught.value.may_pass, "a restart wouldn't help"
+    assert not caught.value.retryable, "a restart wouldn't help"
 
 
 def test_join_ends_at_the_deadline_without_version_0(syncer: ScriptedSyncer) -> None:
@@ -368,7 +368,7 @@ def test_nan_parameters_stop_the_loop_with_the_step_and_the_fix(
         call(syncer, 0, next(number))
         return False
 
-    with pytest.raises(LearnerOverError, match=r"NaN.* since step \d+ .* start it again"):
+    with pytest.raises(LearnerOverError, match=r"NaN.* since step \d+ .* restart it"):
         steps_until(learner, call_again)
     syncer.wait(lambda: isinstance(syncer.heard[-1], words.Leave))
 
@@ -410,7 +410,7 @@ def test_own_figures_are_reported_with_the_next_step(
     first = {"grad_norm": 0.5, "loss": 2.5}
     assert told()[:2] == [first, {**first, "rewards/mean": 1.0}]
     assert len(told()[2]) == MOST_FIGURES - 1, "broken is none that can be told"
-    assert caplog.text.count("can't show the figure") == 7, "once for each name"
+    assert caplog.text.count("can't show the metric") == 7, "once for each name"
 
 
 def test_learner_reconnects_and_continues(
@@ -485,7 +485,7 @@ def test_normal_exit_sends_the_last_work(
         sent = decode("fp32", bytearray(syncer.body_of(place)), base.numel())
         assert torch.equal(sent, last[fragment] - base)
     assert isinstance(syncer.heard[-1], words.Leave)
-    assert "can't send its last work" not in caplog.text
+    assert "can't send its remaining work" not in caplog.text
 
 
 def test_exception_leaves_at_once(syncer: ScriptedSyncer) -> None:
@@ -638,7 +638,7 @@ def test_leaving_does_not_wait_long_for_a_syncer_that_is_gone(
     began_s = time.monotonic()
     learner.close()
     assert time.monotonic() - began_s < 30.0
-    assert "can't send its last work" in caplog.text and "waiting 0.2 s" in caplog.text
+    assert "can't send its remaining work" in caplog.text and "waiting 0.2 s" in caplog.text
 
 
 def test_replaced_learner_raises_an_error(

@@ -1,4 +1,4 @@
-"""A loop with `leave_on`: SIGTERM ends it in order, and its last work is sent."""
+"""A loop with `leave_on`: SIGTERM ends it in order, and its remaining work is sent."""
 
 from __future__ import annotations
 

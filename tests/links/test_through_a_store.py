@@ -114,11 +114,11 @@ def test_revoked_learner_ends_and_cannot_join_again(tmp_path: Path) -> None:
             ask_to_revoke(operator, "site-a")
             with pytest.raises(LearnerOverError, match="was revoked") as caught:
                 until(lambda: not it.step(tokens=8), "that it is over")
-            assert not caught.value.may_pass
+            assert not caught.value.retryable
         for name, why in (("site-a", "was revoked"), ("site-b", "this invite is for site-a")):
             with pytest.raises(JoinError, match=why) as refused:
                 atoll.join(model_of(1), invite=own, name=name)
-            assert not refused.value.may_pass
+            assert not refused.value.retryable
         another = anybody.with_pass(SECRET, "site-a", Role.LEARNER)
         with joined("", "site-a", another) as it:
             train_until(it, 2)

@@ -196,14 +196,14 @@ def test_versions_that_change_during_every_download_are_retried_later(rig: Rig) 
     rig.syncer.rules += [Rule("GET", "fragments/0", 412, "changed") for _ in range(3)]
     with pytest.raises(RefusedError, match="scripted changed") as caught:
         rig.down().fetch(rig.own, 0, WHOLE, None)
-    assert caught.value.may_pass, "or a full copy is asked for, which takes longer"
+    assert caught.value.retryable, "or a full copy is asked for, which takes longer"
 
 
 def test_wrong_digest_asks_for_a_full_copy(rig: Rig) -> None:
     rig.syncer.downlink = "int8"
     rig.syncer.chains[0] = chain_of(1, "int8")
     other = first_version(values(9))
-    with pytest.raises(BadCopyError, match="full copy"):
+    with pytest.raises(BadCopyError, match="should have digest"):
         rig.down().fetch(rig.own, 0, WHOLE, other)
 
 

@@ -15,7 +15,7 @@ from atoll.tape.read import read_tapes
 from run.real_run import RealRun
 
 LEAVE_S = 60.0
-"""Sending the last work takes a second or two, but the machine may be busy."""
+"""Sending the remaining work takes a second or two, but the machine may be busy."""
 SHORT_S = 10.0
 
 

@@ -17,7 +17,7 @@ from atoll.run_log import Fenced
 from atoll.run_log.entries import Begun, LaidOut, Stopped
 from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.writer import begin_run, take_over
-from syncer.client import RUN, Client, Http, Merger, begun, settings_of, until
+from syncer.client import RUN, Client, Http, Merger, begun, serving, settings_of, until
 from syncer.processes import running, syncer
 
 
@@ -117,4 +117,26 @@ def test_only_one_process_can_start_a_run(tmp_path: Path) -> None:
             assert other.code() == 2
         http = Http(port)
         assert http.ask("GET", "/healthz").status == 200
+        http.close()
+
+
+def test_log_with_a_hole_is_refused_with_a_fix_that_works(tmp_path: Path) -> None:
+    settings, log = settings_of(), tmp_path / "runs" / RUN / "log"
+    with serving(tmp_path / "runs", settings, new=True) as service:
+        client = begun(service.address.port)
+        Merger(client).round()
+        client.leave()
+    blobs = blobs_of(tmp_path / "runs", RUN)
+    take_over(blobs, read_run(blobs)).append([])
+    sorted(log.iterdir())[-2].unlink()
+    files = sorted((tmp_path / "runs").rglob("*"))
+    with running(syncer(tmp_path, settings)) as process:
+        assert process.code() == 2, "a restart wouldn't help"
+        assert "move the run's `log` folder elsewhere" in " ".join(process.errors().split())
+    assert sorted((tmp_path / "runs").rglob("*")) == files
+    log.rename(tmp_path / "elsewhere")
+    with running(syncer(tmp_path, settings)) as process:
+        http = Http(process.ready()["port"])
+        assert http.status()["tally"]["merges"] == 1
+        assert "the log is missing; continuing from snapshot" in process.said()
         http.close()

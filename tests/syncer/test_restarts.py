@@ -166,7 +166,7 @@ def test_version_0_decides_the_merge_settings_for_good(tmp_path: Path) -> None:
         assert chosen == (
             'merges with rule = "mean", outer lr 1, momentum 0.25, and receipt = "keep": '
             "the model was trained before "
-            "(2 of its 2 norms have changed)"
+            "(2 of its 2 norm layers have changed)"
         )
         assert any(chosen in note for note in client.http.status()["notes"])
         merger = Merger(client)

@@ -163,7 +163,7 @@ def test_scale_that_overflows_is_refused() -> None:
 @pytest.mark.parametrize("off_by", [-1, 1])
 def test_wrong_length_is_refused(codec: Codec, off_by: int) -> None:
     payload = bytearray(encoded_bytes(codec, 100) + off_by)
-    with pytest.raises(ValueError, match="disagree on layout or codec"):
+    with pytest.raises(ValueError, match="bytes, not"):
         decode(codec, payload, 100)
 
 

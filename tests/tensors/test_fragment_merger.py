@@ -245,7 +245,7 @@ def test_merge_with_an_infinite_result_is_refused(fragment_of: MakeFragment) -> 
         merger.merge(state, [huge])
     with pytest.raises(MergeError, match="work has infinite"):
         merger.merge(state, [replace(huge, scale=10.0)])
-    with pytest.raises(ValueError, match="disagree"):
+    with pytest.raises(ValueError, match="bytes, not"):
         merger.apply(state, torch.zeros(7, dtype=torch.bfloat16))
 
 

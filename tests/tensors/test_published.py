@@ -121,7 +121,7 @@ def test_a_wrong_base_or_a_flipped_bit_is_a_digest_mismatch() -> None:
     update = chain.update_from(1)
     wrong = history[1].values.clone()
     wrong[17] += 1e-3
-    with pytest.raises(DigestMismatchError, match="fetch a full copy"):
+    with pytest.raises(DigestMismatchError, match="should have digest"):
         apply_update(replace(history[1], values=wrong), update, "int8", NUMEL)
     flipped = bytearray(update.body[0])
     flipped[-200] ^= 1 << 6

@@ -1,7 +1,8 @@
 """TLS with a certificate for each run, which is in its invites.
 
-Clients trust only this certificate, check the host name, and need TLS 1.2 or newer.
-Verification can't be turned off.
+Clients trust only this certificate, and need TLS 1.2 or newer. Verification can't be turned off.
+The certificate can't sign others, so only a server with the run's key passes. Checking its host
+name would add nothing, and would keep the syncer from moving to another address.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Credentials:
 
 
 def make_certificate(run: str, hosts: Sequence[str], valid_days: int = VALID_DAYS) -> Credentials:
-    """Make a run's certificate, for these host names and IP addresses. It is self-signed."""
+    """Make a run's certificate, self-signed. The hosts are for browsers and Prometheus."""
     if not hosts:
         raise AccessError("a certificate needs at least one host name or IP address")
     names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
@@ -100,7 +101,8 @@ def client_context(ca_pem: str) -> ssl.SSLContext:
         raise AccessError(
             f"can't read the certificate in the invite: {error}; copy the invite again"
         ) from error
-    assert context.check_hostname and context.verify_mode is ssl.CERT_REQUIRED
+    context.check_hostname = False
+    assert context.verify_mode is ssl.CERT_REQUIRED
     return context
 
 

@@ -28,8 +28,7 @@ class DiskFull(StoreError):
     def __init__(self, path: Path, needed_bytes: int, free_bytes: int) -> None:
         super().__init__(
             f"disk full at {path}: {needed_bytes} bytes needed, {free_bytes} free. "
-            "Free some space, or move the run to a larger disk. It then continues by "
-            "itself"
+            "Free some space, or move the run to a larger disk. Merging resumes once there is room"
         )
 
 

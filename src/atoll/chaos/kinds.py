@@ -74,5 +74,5 @@ def kind_named(name: str) -> Kind:
     if name in KINDS:
         return KINDS[name]
     near = difflib.get_close_matches(name, KINDS, n=1, cutoff=0.5)
-    hint = f"did you mean '{near[0]}'?" if near else f"known are {', '.join(KINDS)}"
+    hint = f"did you mean '{near[0]}'?" if near else f"valid faults: {', '.join(KINDS)}"
     raise SettingsError(f"unknown fault '{name}': {hint}")

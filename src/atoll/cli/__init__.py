@@ -92,7 +92,7 @@ def _report(arguments: list[str], error: Exception, message: str, fix: str) -> i
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
         print_mistake(message, fix)
-    return 1 if getattr(error, "may_pass", False) else 2
+    return 1 if getattr(error, "retryable", False) else 2
 
 
 def build_app(arguments: Sequence[str]) -> typer.Typer:

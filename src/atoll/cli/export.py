@@ -36,7 +36,7 @@ def export(
     """Save the merged model in a folder that from_pretrained loads.
 
     You can do this at any time, even during the run. Models that aren't from transformers or
-    PEFT are saved as safetensors, with their own names.
+    PEFT are saved as safetensors, under their original tensor names.
     """
     from atoll.learner.join import fetch_run_file  # deferred: torch takes seconds
     from atoll.run.export import write_model

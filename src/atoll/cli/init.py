@@ -155,9 +155,9 @@ def _print_next_steps(
         print(f"\n  {lines['standby']}")
         intro = "Anyone who can read that place also has the invite"
     else:
-        print(f"\nStart the syncer on the machine behind {addresses[0]}:\n\n  {lines['syncer']}")
+        print(f"\nStart the syncer on the machine at {addresses[0]}:\n\n  {lines['syncer']}")
         if addresses[1:]:
-            print(f"\nand a standby with the same disk on the machine behind {addresses[1]}:")
+            print(f"\nand a standby that shares its disk on the machine at {addresses[1]}:")
             print(f"\n  {lines['standby']}")
         intro = "Copy the invite to each site"
     if is_own:

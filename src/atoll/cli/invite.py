@@ -57,9 +57,9 @@ def invite(
 ) -> None:
     """Write an invite for a single learner.
 
-    `run.invite` lets anyone join under any name. Use this for sites that you don't fully trust.
-    Such a learner is a guest: it counts no more than your best trusted learner, however fast it
-    claims to be. `atoll revoke` cancels an invite.
+    Use this for sites that you don't fully trust, because `run.invite` lets anyone join under any
+    name. A learner with its own invite is a guest: it counts for no more than your best trusted
+    learner, however fast it claims to be. `atoll revoke` cancels an invite.
     """
     folder = RunFolder(run)
     expires = int(time.time() + days * DAY_S) if days else 0

@@ -32,7 +32,7 @@ LEAVE_S = 25.0
 def learner(
     invite: Annotated[Path, typer.Option(help="The run's invite, or the bucket with the run.")],
     name: Annotated[
-        str, typer.Option(help="A name that stays the same after a restart. Default: the host's.")
+        str, typer.Option(help="A name that stays the same across restarts. Default: hostname.")
     ] = "",
     device: Annotated[
         str, typer.Option(help="Device, such as cuda:1. Default: as in the run file.")
@@ -41,11 +41,11 @@ def learner(
         str,
         typer.Option(
             metavar="PATH",
-            help="File or folder to train on. The run can't choose one on your machine.",
+            help="File or folder to train on. The run file can't set this for you.",
         ),
     ] = "",
     batch_size: Annotated[
-        int, typer.Option(metavar="N", help="Windows per step; 0: as in the run file.")
+        int, typer.Option(metavar="N", help="Sequences per step; 0: as in the run file.")
     ] = 0,
     threads: Annotated[
         int, typer.Option(metavar="N", help="Torch threads; 0: as in the run file.")
@@ -71,7 +71,7 @@ def learner(
     ] = False,
     leave_s: Annotated[
         float,
-        typer.Option(metavar="S", help="Seconds allowed after SIGTERM to send the last work."),
+        typer.Option(metavar="S", help="Seconds allowed after SIGTERM to send the remaining work."),
     ] = LEAVE_S,
     max_alone: Annotated[
         float,
@@ -93,7 +93,7 @@ def learner(
     """Train a built-in model as one learner of a run.
 
     The learner gets its settings from the syncer, and exits when the run is over. On SIGTERM or
-    Ctrl-C it sends its last work and exits with code 0; a second signal ends it immediately.
+    Ctrl-C it sends its remaining work and exits with code 0; a second signal ends it immediately.
 
     With torchrun (`torchrun ... -m atoll learner ...`), all processes are one learner.
     """

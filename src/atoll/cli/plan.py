@@ -26,7 +26,7 @@ def plan(
     step_s: Annotated[
         float, typer.Option(help="Seconds per optimizer step. Required without a file.")
     ] = 0.0,
-    step_tokens: Annotated[str, typer.Option(help="Tokens per step and site.")] = "1M",
+    step_tokens: Annotated[str, typer.Option(help="Tokens per step per site.")] = "1M",
     up_mbit_s: Annotated[float, typer.Option(help="Upload speed of a site; 0: no limit.")] = 1000,
     down_mbit_s: Annotated[float, typer.Option(help="Download speed; 0: same as upload.")] = 0.0,
     latency_ms: Annotated[
@@ -163,7 +163,7 @@ def _show(plan: Plan) -> None:
         ),
         "traffic per learner": (
             _rates(plan.up_bytes_s, plan.down_bytes_s),
-            f"up / down; fills {plan.fullness(fullest):.0%} of the link of {fullest.name}",
+            f"up / down; fills {plan.fullness(fullest):.0%} of {fullest.name}'s link",
         ),
         "syncer traffic": (
             _rates(len(ask.sites) * plan.down_bytes_s, len(ask.sites) * plan.up_bytes_s),

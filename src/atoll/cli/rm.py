@@ -20,7 +20,7 @@ def rm(
 ) -> None:
     """Delete a run: its folder, and its files in a bucket.
 
-    Exported models stay. Stop the run first.
+    Exported models are kept. Stop the run first.
     """
     folder = RunFolder(run)
     folder.own_secret()  # only the run's owner may delete it

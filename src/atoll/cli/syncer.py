@@ -16,6 +16,7 @@ from atoll.core.settings import SettingsError
 from atoll.observe.lines import log_to_stderr
 from atoll.run.run_file import RunFile, read_run_file, what_stays, with_leases_or_why
 from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.watcher import fetch_status
 from atoll.syncer.standby import SILENCE_S
 from atoll.syncer.status import kept_status
 
@@ -68,6 +69,8 @@ def syncer(
             print(why_not, file=sys.stderr)
         _begin(folder, run, host or service.host, standby)
     else:
+        if (host or port) and not (standby or folder.is_shared):
+            _refuse_second_syncer(folder)
         requested, run = run, folder.resume(run)
         for sentence in what_stays(run, requested, ("train", "local", "service")):
             print(sentence, file=sys.stderr)
@@ -98,6 +101,15 @@ def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
     raise SettingsError(
         f"{directory} has no run: prepare one with `atoll init FOLDER`, and use the run file there"
     )
+
+
+def _refuse_second_syncer(folder: RunFolder) -> None:
+    """At another address, this one would take the run from a syncer that the learners can reach."""
+    invite = invite_at(folder.root)
+    if fetch_status(invite):
+        raise SettingsError(
+            f"run {invite.run!r} already has a syncer: stop that one first, or add --standby"
+        )
 
 
 def _standby_port(run: RunFile) -> int:

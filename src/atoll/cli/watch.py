@@ -40,7 +40,7 @@ def watch(
 ) -> None:
     """Show how a run is doing, and what to do if something is wrong.
 
-    It only looks. It ends with the run, or with Ctrl-C.
+    This is read-only. It exits when the run ends, or on Ctrl-C.
     """
     watcher = watcher_at(run)
     if save is not None:

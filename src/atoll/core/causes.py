@@ -29,9 +29,9 @@ CAUSES = {
     ANOTHER_MODEL: "can't join: {who}",
     UNSENT: "nothing is merged from {who}, because large packets get lost on the way. That is "
     "usually a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280` there",
-    LOSSY: "the link of {who} loses more than one packet in ten, so work arrives late or not at "
+    LOSSY: "the link to {who} is losing over one packet in ten, so work arrives late or not at "
     "all. Check the cable, Wi-Fi or VPN there",
-    UNMERGED: "{who} trains, but none of that work is merged. The log there says why",
+    UNMERGED: "{who} is training, but none of that work is being merged. The log there says why",
     MISSING: "missing {who}. Check the log and the machine there. If it won't come back: "
     "atoll retire RUN {first}",
     DISK: "{who} can't save the optimizer's state, so it would be lost in a restart. Free some "

@@ -225,7 +225,7 @@ def unknown_key(key: str, known: tuple[str, ...]) -> str:
     """The message for an unknown key, with the nearest known one."""
     folded = {name.lower(): name for name in known}
     near = difflib.get_close_matches(key.lower(), list(folded), n=1, cutoff=0.5)
-    hint = f"did you mean '{folded[near[0]]}'?" if near else f"known are {', '.join(known)}"
+    hint = f"did you mean '{folded[near[0]]}'?" if near else f"valid keys: {', '.join(known)}"
     return f"unknown setting '{key}': {hint}"
 
 

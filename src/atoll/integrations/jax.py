@@ -41,9 +41,9 @@ def join(
 ) -> tuple[JaxLearner, Params]:
     """Join a run. Returns the learner and the run's current parameters.
 
-    `to_run` turns your parameters into the run's names and shapes, for example those of a PyTorch
-    model. It may transpose, reshape, split and join arrays, but not change any value. Atoll works
-    out the reverse by itself. Save the optimizer's state yourself.
+    `to_run` maps your parameters to the names and shapes that the run uses, for example those of a
+    PyTorch model. It may transpose, reshape, split and join arrays, but not change any value. Atoll
+    works out the inverse mapping automatically. Save the optimizer's state yourself.
     """
     arrays = to_run(params)  # without jit, which would sort the names
     back = _from_run(to_run, params, arrays)
@@ -91,7 +91,7 @@ class JaxLearner:
             loss = float(loss) if loss.is_ready() else self._loss
         self._loss, self._params, self._touched = loss, params, ()
         is_on = self.learner.step(tokens=tokens, loss=loss)
-        # Kept, because `close` reads the last work from them.
+        # Kept, because `close` reads the remaining work from them.
         self._params = self.with_copies(params, self._touched)
         return self._params, is_on
 

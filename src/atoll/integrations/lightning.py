@@ -89,6 +89,6 @@ class AtollCallback(Callback):
         self._pause.enter_context(self.learner.busy("saving"))
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Send the last work, and leave."""
+        """Send the remaining work, and leave."""
         self._pause.close()
         self.learner.close()

@@ -117,7 +117,7 @@ class AtollCallback(TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, *_: object, **__: object
     ) -> None:
-        """Send the last work, and leave."""
+        """Send the remaining work, and leave."""
         if not self.learner.why_over:
             text = "%s: the Trainer stopped after %d steps, but the run is only at %.0f %%"
             if state.global_step >= state.max_steps:  # otherwise somebody wanted it to stop earlier
@@ -126,8 +126,8 @@ class AtollCallback(TrainerCallback):
                 )
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
-        # The Trainer has loaded its best model, but the last work is read from this learner's own
-        # model, so the best one is put back afterwards.
+        # The Trainer has loaded its best model, but the remaining work is read from this learner's
+        # own model, so the best one is put back afterwards.
         with self.learner.merged() if best else nullcontext():
             self._merged.close()
             self.learner.close()

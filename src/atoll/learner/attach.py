@@ -48,8 +48,9 @@ def attach(
     `join`.
 
     Use it in a `with` block. When the run is over, the block ends, and the script continues after
-    it. Without `with`, the script exits with code 0 at that point, unless it handles Ctrl-C. A loop
-    that ends earlier than the run sends its last work when the block ends.
+    it. Without `with`, the script exits with code 0 at that point, unless it catches
+    `KeyboardInterrupt`. If the loop ends before the run does, the learner sends its remaining work
+    when the block ends.
 
     If the model doesn't return its loss, report it with `learner.show(loss=loss)`.
     """

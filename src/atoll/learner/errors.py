@@ -15,7 +15,7 @@ T = TypeVar("T")
 class DriverDiedError(LinkError):
     """The thread that talks to the syncer crashed. Its exception is the cause."""
 
-    may_pass = True
+    retryable = True
 
 
 class LearnerOverError(LinkError):

@@ -50,7 +50,7 @@ class Follower(AbstractContextManager["Follower"]):
                 self._fetch()
                 return self.versions
             except (LinkBrokenError, RefusedError) as error:
-                if not error.may_pass or time.monotonic() > until_s:
+                if not error.retryable or time.monotonic() > until_s:
                     raise
             time.sleep(PAUSE_S)
 

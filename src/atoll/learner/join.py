@@ -76,10 +76,10 @@ class IslandOptions:
     join_s: float = 300.0
     """How long `join` may wait without any progress: for the syncer, and then for the model."""
     leave_s: float = 30.0
-    """How long the learner may take to send its last work when it leaves."""
+    """How long the learner may take to send its remaining work when it leaves."""
     leave_on: tuple[signal.Signals, ...] = ()
     """Signals, such as SIGTERM, after which `step()` returns False. The learner then has `leave_s`
-    to send its last work. A second signal ends the process immediately.
+    to send its remaining work. A second signal ends the process immediately.
     """
     checkpoint: Path | None = None
     """A local file for the optimizer's state, read when this learner next starts. With several
@@ -108,9 +108,9 @@ def join(
 ) -> Learner:
     """Join a run. When this returns, the model has the run's current parameters.
 
-    `optimizer` is the model's optimizer, or a list of them. `invite` is the invite's file, or the
-    address of a run in a bucket. `name` has to stay the same after a restart; the default is the
-    host's name. `params` lists the tensors to merge, if they aren't simply the model's parameters.
+    `optimizer` is the model's optimizer, or a list of them. `invite` is the invite file, or the
+    address of a run in a bucket. `name` must stay the same across restarts; the default is the
+    hostname. `params` lists the tensors to merge, if they aren't simply the model's parameters.
     `tokenizer` is saved with the model when somebody exports it. Raises `JoinError` with the
     reason.
 
@@ -212,7 +212,7 @@ def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str =
         found = invite if isinstance(invite, Invite) else find_invite(invite, options.join_s)
         return replace(endpoint_of(found, proxy=options.proxy), learner=name)
     except (AccessError, LinkError) as error:
-        raise JoinError(str(error), getattr(error, "may_pass", False)) from None
+        raise JoinError(str(error), getattr(error, "retryable", False)) from None
 
 
 # ---------------------------------------------------------------- what to merge
@@ -278,7 +278,7 @@ def _checked(ours: _Ours, copies: CopySearch, name: str, num_processes: int) -> 
     copies.look_and_wait()
     if not name and num_processes > 1:
         raise JoinError(
-            "a learner of several processes needs a name: pass join(..., name='...'), the same in "
+            "a multi-process learner needs a name: pass join(..., name='...'), the same in "
             "all of them and after every restart"
         )
     name = name or host_name()
@@ -386,16 +386,16 @@ def _telling_why(endpoint: Endpoint) -> Iterator[None]:
 
 
 def _cannot_join(
-    run: str, endpoint: Endpoint | None, why: str | Exception, may_pass: bool = False
+    run: str, endpoint: Endpoint | None, why: str | Exception, retryable: bool = False
 ) -> JoinError:
     """The error to raise. It names the run, the address and the fix, if known."""
     at = "" if endpoint is None or str(endpoint) in str(why) else f" at {endpoint}"
-    may_pass = may_pass or getattr(why, "may_pass", False)
+    retryable = retryable or getattr(why, "retryable", False)
     if isinstance(why, LinkBrokenError):
         why = f"{why}; {CHECK_SYNCER}"
     elif isinstance(why, RefusedError) and why.status == 401:
         why = OTHER_INVITE
-    return JoinError(f"can't join run {run!r}{at}: {why}", may_pass)
+    return JoinError(f"can't join run {run!r}{at}: {why}", retryable)
 
 
 # ---------------------------------------------------------------- this process

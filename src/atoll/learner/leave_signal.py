@@ -57,7 +57,7 @@ class LeaveSignal:
         return max(0.0, self._given_s + leave_s - time.monotonic())
 
     def limits_s(self, leave_s: float) -> tuple[float, float]:
-        """How much of it is for sending the last work, and how much for saying goodbye."""
+        """How much of it is for sending the remaining work, and how much for saying goodbye."""
         reserve_s = min(RESERVE_S, leave_s / 2)
         return max(0.0, self.left_s(leave_s) - reserve_s), reserve_s / 2
 

@@ -2,7 +2,7 @@
 
     while training    cross    copy and install what the driver has ordered, and report it
     while joining     joined   the same without steps, until every fragment is there
-    while leaving     leave    the same, until the last work is sent
+    while leaving     leave    the same, until the remaining work is sent
 
 `together.py` has the same methods for several processes. `Learner` never asks which one it has.
 """
@@ -32,7 +32,7 @@ class OneProcess:
     """The training thread calls everything here."""
 
     can_leave_alone = True
-    """It can send its last work after Ctrl-C, because it needs no other process for that."""
+    """It can send its remaining work after Ctrl-C, because it needs no other process for that."""
 
     def __init__(self, name: str, model: ModelAccess, driver: LearnerDriver) -> None:
         self.driver = driver
@@ -89,14 +89,14 @@ class OneProcess:
         return {at: held.values for at, held in self._model.held.items()}
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
-        """Send the last work. Don't wait long if the syncer can't be reached."""
+        """Send the remaining work. Don't wait long if the syncer can't be reached."""
         mailbox, limit_s = self.mailbox, leave.limit_s
         if limit_s <= 0:
             return
         self.cross(report)
         self.driver.tell(leave)
         if mailbox.over is None:
-            text = "%s is leaving; %.0f s to send its last work. Ctrl-C skips that"
+            text = "%s is leaving; %.0f s to send its remaining work. Ctrl-C skips that"
             log.info(text, self._name, limit_s)
         until_s = time.monotonic() + limit_s + NAP_S
         apart_until_s = math.inf
@@ -106,7 +106,7 @@ class OneProcess:
                 apart_until_s = math.inf
             elif apart_until_s == math.inf:
                 apart_until_s = now_s + APART_S
-                text = "%s: can't send its last work (%s); waiting %.1f s for the syncer"
+                text = "%s: can't send its remaining work (%s); waiting %.1f s for the syncer"
                 log.warning(text, self._name, mailbox.trouble, min(limit_s, APART_S))
             left_s = min(until_s, apart_until_s) - now_s
             if left_s <= 0:

@@ -122,7 +122,7 @@ class FirstContact:
             try:
                 return self._connection.ask(request).body
             except (LinkBrokenError, RefusedError) as error:
-                if not error.may_pass:
+                if not error.retryable:
                     raise
                 left_s = self.until_s - time.monotonic()
                 if left_s <= 0:

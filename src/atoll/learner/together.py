@@ -181,7 +181,7 @@ class Together:
         return self.mailbox.why_not_joined()
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
-        """Send the last work, when the loops of all processes have ended."""
+        """Send the remaining work, when the loops of all processes have ended."""
         until_s, limit_s = math.inf, leave.limit_s
 
         def is_enough() -> bool:

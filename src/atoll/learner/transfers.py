@@ -169,7 +169,7 @@ class Transfers:
             found = self._down.fetch(own, fragment, whole, base, (version, order.digest))
         except LinkError as error:
             is_bad = isinstance(error, BadCopyError)
-            full = is_bad or (isinstance(error, RefusedError) and not error.may_pass)
+            full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
             return ev.FetchFailed(fragment, version, str(error), full)
         if found.version < version:
             why = f"got version {found.version} instead of {version}"

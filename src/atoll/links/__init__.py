@@ -8,26 +8,26 @@ import ssl
 class LinkError(Exception):
     """The base of all errors between a learner and the syncer.
 
-    `may_pass`: trying again later may help, so this process should be restarted.
+    `retryable`: trying again later may help, so this process should be restarted.
     """
 
-    may_pass = False
+    retryable = False
 
-    def __init__(self, text: str, may_pass: bool | None = None):
+    def __init__(self, text: str, retryable: bool | None = None):
         super().__init__(text)
-        self.may_pass = self.may_pass if may_pass is None else may_pass
+        self.retryable = self.retryable if retryable is None else retryable
 
 
 class LinkBrokenError(LinkError):
     """A connection couldn't be made, or broke."""
 
-    may_pass = True
+    retryable = True
 
 
 class OtherServerError(LinkBrokenError):
     """Another server answers at the syncer's address. Waiting doesn't change that."""
 
-    may_pass = False
+    retryable = False
 
 
 def words_of(error: Exception) -> str:
@@ -49,7 +49,7 @@ class RefusedError(LinkError):
         self.status = status
         self.code = code
         self.sentence = sentence
-        self.may_pass = status in (408, 412, 425, 429) or status >= 500
+        self.retryable = status in (408, 412, 425, 429) or status >= 500
 
 
 class GivenUpError(LinkError):

@@ -139,8 +139,8 @@ class Uploader:
                 own.ask(commit_of(own.endpoint, parcel))
                 return
             except (LinkBrokenError, RefusedError) as error:
-                may_pass = isinstance(error, LinkBrokenError) or error.code in PASSING
-                if attempt == TRIES or not may_pass:
+                retryable = isinstance(error, LinkBrokenError) or error.code in PASSING
+                if attempt == TRIES or not retryable:
                     raise
                 again = True
 

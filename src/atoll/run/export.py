@@ -11,8 +11,11 @@ import json
 from pathlib import Path
 from typing import Any
 
+from safetensors import SafetensorError
 from safetensors.torch import save_file
+from torch import Tensor
 
+from atoll.core.settings import SettingsError
 from atoll.run.parameters import Parameters
 from atoll.run.run_file import RunFile
 from atoll.run.run_folder import whole_folder
@@ -45,7 +48,7 @@ def _write_reference(folder: Path, parameters: Parameters, settings: ModelSettin
     model = build_model(settings, 0)
     model.load_state_dict(dict(parameters.tensors), strict=not settings.tied_embedding)
     tensors = {name: tensor.contiguous() for name, tensor in to_hf_state(model).items()}
-    save_file(tensors, folder / "model.safetensors", {"format": "pt"})
+    _write_weights(folder / "model.safetensors", tensors)
     _write_json(folder / "config.json", to_hf_config(settings))
     _write_json(folder / "generation_config.json", {"do_sample": True, "temperature": 0.8})
 
@@ -55,7 +58,7 @@ def _write_own(folder: Path, parameters: Parameters) -> tuple[str, str]:
     files = parameters.files
     tensors = {files.names.get(name, name): each for name, each in parameters.tensors.items()}
     weights = "adapter_model.safetensors" if files.is_adapter else "model.safetensors"
-    save_file(tensors, folder / weights, {"format": "pt"})
+    _write_weights(folder / weights, tensors)
     for name, text in files.texts.items():
         (folder / name).write_text(text, encoding="utf-8")
     if "config.json" not in files.texts and not files.is_adapter:
@@ -72,6 +75,13 @@ def _write_own(folder: Path, parameters: Parameters) -> tuple[str, str]:
     readme = readme.replace("{base}", files.base or "ITS BASE MODEL")
     readme = readme.replace("{architecture}", files.architecture)
     return readme.replace("{processor}", processor), loader
+
+
+def _write_weights(path: Path, tensors: dict[str, Tensor]) -> None:
+    try:
+        save_file(tensors, path, {"format": "pt"})
+    except SafetensorError as error:  # it wraps the disk's errors
+        raise SettingsError(f"can't write the weights ({error}): use another --out") from error
 
 
 def _write_json(path: Path, content: dict[str, Any]) -> None:
@@ -142,6 +152,9 @@ Trained with Atoll. Its frozen parameters aren't here, so load it on top of its 
 
 ```python
 import transformers
+from safetensors import SafetensorError
+from torch import Tensor
+from atoll.core.settings import SettingsError
 from safetensors.torch import load_file
 
 folder = "path/of/this/folder"
@@ -163,6 +176,9 @@ Trained with Atoll. `model.safetensors` has the tensors under the model's own na
 are included once, and frozen ones not at all:
 
 ```python
+from safetensors import SafetensorError
+from torch import Tensor
+from atoll.core.settings import SettingsError
 from safetensors.torch import load_file
 
 model.load_state_dict(load_file("model.safetensors"), strict=False)

@@ -74,7 +74,8 @@ class FollowedRun:
     def refresh(self) -> int:
         """Load the newest version now, and return its number. Compare it with `Learner.version`.
 
-        Without the syncer, the model stays as it is. After ten minutes this raises LinkError.
+        If the syncer is unreachable, the model is left unchanged. After ten minutes without an
+        answer, this raises LinkError.
         """
         if self._follower is None:
             self._follower = follow_run(self._watcher.invite)

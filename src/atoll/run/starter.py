@@ -121,7 +121,7 @@ def _forked(context: ForkServerContext, program: tuple[object, ...]) -> ForkServ
             process.start()
             return process
         time.sleep(PAUSE_S)
-    raise RuntimeError("can't start a process: does this machine have memory left?")
+    raise RuntimeError("can't start a process: is this machine out of memory?")
 
 
 Process = Forked | subprocess.Popen[bytes]

@@ -52,8 +52,8 @@ def run_file_text(
 
 
 TEXT = """\
-# Settings of the run '{run}'. Lines with a # in front show the defaults. docs/settings.md explains
-# all others, and run.toml shows them once the run has started. Don't edit run.toml.
+# Settings for run '{run}'. Commented-out settings show their defaults. docs/settings.md explains
+# the rest, and run.toml lists them all once the run has started. Don't edit run.toml.
 #
 # The syncer reads this file and passes it on to the learners. Once the run has started, you can
 # only raise the budget, and change K, on_quorum_loss and [service] (except host, port and standby).
@@ -92,7 +92,7 @@ TRAINER = """\
 # Everything below is for the built-in trainer: `atoll learner` and `atoll train`.
 
 [train]
-# Windows of model.context tokens per step. `atoll learner` can override this at a site.
+# Sequences per step, each model.context tokens long. `atoll learner` can override this at a site.
 batch_size = 8
 # cpu, cuda, cuda:1 or mps.
 device = "cpu"

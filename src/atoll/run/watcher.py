@@ -229,7 +229,7 @@ def _ask(
                     f"the syncer at {endpoint} doesn't accept this invite to run "
                     f"{invite.run!r}: copy the invite again"
                 ) from error
-            if error.code and not error.may_pass:
+            if error.code and not error.retryable:
                 raise RefusedHereError(error.sentence) from error
             no_syncer = f"it answered {error.status}, so it isn't a syncer"
             whys.append(f"{endpoint}: {error.sentence if error.code else no_syncer}")

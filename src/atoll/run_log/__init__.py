@@ -41,8 +41,10 @@ class LogDamaged(StoreError):
     """A file of the run is damaged or missing."""
 
     def __init__(self, name: str, reason: str) -> None:
+        self.what = f"{name} is damaged: {reason}"
         super().__init__(
-            f"{name} is damaged: {reason}. Nothing was changed. Restore the file from a backup"
+            f"{self.what}. Nothing was changed. Restore the file from a backup. If there is none, "
+            "move the run's `log` folder elsewhere to continue from the last snapshot"
         )
 
 
@@ -58,7 +60,8 @@ class Fenced(StoreError):
 
     def __init__(self, winner: str, by_rollback: bool = False) -> None:
         super().__init__(
-            f"another syncer has taken over this run: {winner}. Stopping; nothing is lost"
+            f"another syncer has taken over this run, or the run was moved ({winner}). "
+            "Stopping; nothing is lost"
         )
         self.by_rollback = by_rollback
 

@@ -91,7 +91,7 @@ def read_from_older(blobs: Blobs, snapshot: Snapshot, damage: LogDamaged) -> Rec
         found = _read(blobs, snapshot.entry)
     except (Trimmed, RunNotFound):
         raise damage from None
-    return replace(found, notes=(*found.notes, f"{damage}; using an older snapshot instead"))
+    return replace(found, notes=(*found.notes, f"{damage.what}; using an older snapshot instead"))
 
 
 def _read(blobs: Blobs, before: int = 0) -> Recovered:
@@ -109,7 +109,10 @@ def _read(blobs: Blobs, before: int = 0) -> Recovered:
         raise
     if not entries and snapshot is None:
         raise damage or RunNotFound("there is no run here")
-    notes = () if damage is None else (f"{damage}; using an older one and the log instead",)
+    notes = () if damage is None else (f"{damage.what}; using an older one and the log instead",)
+    if not entries and not blobs.names(LOG):  # retention never deletes the first entry
+        lost = "Later merges and revocations are lost, and running learners must be restarted"
+        notes = (*notes, f"the log is missing; continuing from snapshot {end.number}. {lost}")
     return Recovered(snapshot, entries, end, owners, notes)
 
 
@@ -158,7 +161,7 @@ def blobs_of(root: Path | str, run: str, disk: Disk | None = None) -> Blobs:
 
 def has_begun(blobs: Blobs) -> bool:
     """Whether the run has started."""
-    return bool(blobs.names(LOG))
+    return bool(blobs.names(LOG) or blobs.names(SNAPSHOTS))
 
 
 def read_run_in(root: Path | str, run: str, disk: Disk | None = None) -> tuple[Blobs, Recovered]:

@@ -28,7 +28,7 @@ from atoll.access import AccessError
 from atoll.access.addresses import refuse_plain_listener
 from atoll.blobs import DiskFailed, DiskFull, StoreError
 from atoll.core.settings import SettingsError
-from atoll.run_log import Fenced, OtherVersion, RunExists, RunNotFound
+from atoll.run_log import Fenced, LogDamaged, OtherVersion, RunExists, RunNotFound
 from atoll.run_log.reader import blobs_of
 from atoll.syncer import SyncerError
 from atoll.syncer.accept import listen
@@ -51,7 +51,9 @@ def serve_run(settings: SyncerSettings, options: SyncerOptions, manner: Manner) 
     process = _Process(settings, options, manner, stop)
     try:
         return process.stand_by() if manner.takeover_after_s else process.go_on()
-    except (OtherVersion, RunExists, RunNotFound, SettingsError, AccessError, SyncerError):
+    except (LogDamaged, OtherVersion, RunExists, RunNotFound):
+        raise  # a restart wouldn't help
+    except (SettingsError, AccessError, SyncerError):
         raise
     except Fenced as error:
         print(error, file=sys.stderr)

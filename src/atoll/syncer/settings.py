@@ -70,7 +70,7 @@ class ServiceSettings:
     keep_snapshots: int = 10
     """How many snapshots to keep for `atoll rollback`, spread evenly over the budget."""
     max_hours: float = 0.0
-    """End the run after this many hours of training; 0: no limit."""
+    """End the run this many hours after training began, downtime included; 0: no limit."""
     price_per_gb: float = 0.0
     """The price per GB that leaves the syncer's machine or the bucket. The page shows the total."""
     max_cost: float = 0.0

@@ -142,10 +142,7 @@ def split(codec: Codec, payload: Payload, numel: int) -> tuple[Tensor, ...]:
     expected = encoded_bytes(codec, numel)
     raw = _as_uint8(payload)
     if raw.numel() != expected:
-        raise ValueError(
-            f"{numel} values in {codec} take {expected} bytes, not {raw.numel()}: "
-            "sender and receiver disagree on layout or codec"
-        )
+        raise ValueError(f"{numel} values in {codec} take {expected} bytes, not {raw.numel()}")
     match codec:
         case "fp32":
             return (raw.view(torch.float32),)

@@ -91,8 +91,7 @@ def apply_update(
             values = decode(codec, increment, numel, num_exact=num_exact).add_(values)
     if (found := digest_of(values)) != update.digest:
         raise DigestMismatchError(
-            f"version {update.version} should be {update.digest[:12]}, but is {found[:12]}: "
-            "fetch a full copy"
+            f"version {update.version} should have digest {update.digest[:12]}, not {found[:12]}"
         )
     return Published(update.version, values, update.digest)
 

@@ -29,9 +29,9 @@ def start_of(layout: Layout, version_0: Mapping[int, Tensor]) -> tuple[Start, st
     norms = _are_constant(layout, version_0, norms=True)
     num_constant = sum(norms)
     if 2 * num_constant > len(norms):
-        return "new", f"{num_constant} of its {len(norms)} norms have their initial values"
+        return "new", f"{num_constant} of its {len(norms)} norm layers are untrained"
     if norms:
-        text = f"{len(norms) - num_constant} of its {len(norms)} norms have changed"
+        text = f"{len(norms) - num_constant} of its {len(norms)} norm layers have changed"
         return "trained", text
     if layout.frozen_digests:
         return "adapter", f"{len(layout.frozen_digests)} of its tensors are frozen"
@@ -39,7 +39,7 @@ def start_of(layout: Layout, version_0: Mapping[int, Tensor]) -> tuple[Start, st
         return "new", "it has no norms, and some of its tensors have their initial values"
     # It may be new or trained. The settings for trained models suit both: a new one does as well as
     # with data-parallel training. Those for new models would damage a trained one.
-    return "unknown", "it has no norms, and all of its tensors look random or trained"
+    return "unknown", "without norm layers, the weights alone don't tell"
 
 
 def is_norm(tensor: TensorSpec | Piece) -> bool:
