@@ -47,7 +47,7 @@ def waits_for_backing(roster: Roster, guests: Container[str]) -> bool:
     """Whether only a few guests are training, while the others have announced a pause.
 
     No fragment is called until then. Otherwise each evaluation would leave the model to whoever
-    doesn't evaluate. Honest guests lose nothing: their next cuts include the work.
+    doesn't evaluate. What the guests train meanwhile is in their next cuts.
     """
     live, pausing = roster.names(LIVE), roster.pausing()
     return bool(pausing) and not are_backed(live, [*live, *pausing], guests)

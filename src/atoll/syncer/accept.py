@@ -27,6 +27,8 @@ IDLE_S = 30.0
 """An idle connection is closed after this. Clients open another one when they need it."""
 MOST_NEW = 256
 """The limit on concurrent new connections per address. A whole site may share one address."""
+MOST_NEW_IN_ALL = 2048
+"""Each may fill buffers of about 1 MB."""
 SAID_AGAIN_S = 60.0
 PAUSE_S = 0.1
 """How long to wait when the process has no file descriptors left."""
@@ -96,7 +98,7 @@ class Connections:
     """
 
     def __init__(self) -> None:
-        self._most = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
+        self._most = min(MOST_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._new: dict[web.RequestHandler, str] = {}
         self._num_new: Counter[str] = Counter()
         self._arriving: set[asyncio.Task[None]] = set()
