@@ -33,6 +33,8 @@ from simulator.world import Conditions, World
 TOKENS_PER_STEP = 100
 FIRST_WITH_GUESTS = 1_000_000
 """Lower seeds have no guests, so that those in `test_swarm.py` still show what they once found."""
+FIRST_WITH_PAUSES = 2_000_000
+"""The same for evaluations."""
 LEASE_COMES_S = 10.0
 """A learner that has just joined gets its first lease within this time."""
 
@@ -54,12 +56,15 @@ def run_seed(seed: int, faults_s: float = 240.0) -> Outcome:
     dice = random.Random(seed)
     world = _draw_world(dice, seed)
     storm = Storm(world, dice, outcome.faults)
+    if seed < FIRST_WITH_PAUSES:
+        del storm.kinds["evaluate"]
     try:
         world.clock.at(5.0, storm.strike)
         world.run_for(faults_s)
         storm.over = True
         _heal(world)
         _expect_progress(world)
+        assert not world.syncer.core.state.from_newer_copy, "a restart looked like an old copy"
         _expect_balance(world)
         _expect_data(world)
     except (AssertionError, KeyError, IndexError, ValueError) as error:
@@ -165,6 +170,7 @@ class Storm:
             "garbage": self._garbage,
             "kill_syncer": self._kill_syncer,
             "disk_full": self._disk_full,
+            "evaluate": lambda: self._learner().evaluate(self.dice.choice([3.0, 40.0])),
         }
 
     def strike(self) -> None:
@@ -311,7 +317,7 @@ def main() -> int:
     """Simulate the runs, and print a summary."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="number of runs")
-    parser.add_argument("--first", type=int, default=FIRST_WITH_GUESTS, help="the first seed")
+    parser.add_argument("--first", type=int, default=FIRST_WITH_PAUSES, help="the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="number of processes")
     parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
     arguments = parser.parse_args()

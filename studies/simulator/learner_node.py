@@ -106,6 +106,12 @@ class LearnerNode:
         """The loop makes no steps, but the driver keeps running."""
         self.stalled_until_s = self.world.clock.now_s + for_s
 
+    def evaluate(self, for_s: float) -> None:
+        """The loop announces a pause."""
+        self.stall(for_s)
+        self.tell(ev.BusySince("evaluation"))
+        self.world.clock.after(for_s, lambda: self.tell(ev.BusyOver()))
+
     def leave(self, limit_s: float = 30.0) -> None:
         """The loop ends, and the learner leaves the run."""
         self.tell(ev.LeaveAsked("the loop is over", limit_s))

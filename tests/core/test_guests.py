@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
@@ -222,10 +221,7 @@ def test_guest_is_not_merged_alone_while_the_others_evaluate(is_guest: bool) -> 
     run = Run(replace(X, is_guest=is_guest), "ab")
     run.world.run_for(100.0)
     for name in "ab":
-        learner = run.world.learners[name]
-        learner.stall(200.0)
-        learner.tell(ev.BusySince("evaluation"))
-        run.world.clock.at(300.0, partial(learner.tell, ev.BusyOver()))
+        run.world.learners[name].evaluate(200.0)
     run.world.run_for(10.0)
     before = run.state.tally.merges
     run.world.run_for(180.0)
