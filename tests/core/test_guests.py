@@ -13,7 +13,9 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
+from atoll.core.causes import causes_of
 from atoll.core.guests import are_backed, most
+from atoll.core.messages import Position
 from atoll.core.roster import LEFT
 from atoll.core.settings import ProtocolSettings, RunSettings
 from simulator import learner_node
@@ -235,3 +237,22 @@ def test_status_says_that_two_guests_cannot_check_each_other() -> None:
     run = Run(X, "a", are_guests=True)
     run.world.run_for(30.0)
     assert "--role trusted" in run.world.syncer.core.status()["remark"]
+
+
+@pytest.mark.parametrize("is_guest", [True, False])
+def test_guest_cannot_hold_all_streams(is_guest: bool) -> None:
+    run = Run(replace(X, is_guest=is_guest), "a", num_streams=4)
+    run.world.run_for(30.0)
+    x, book = run.state.roster.members["x"], run.state.leases
+    for _ in range(4):
+        begun = tuple(Position(each.number, 0, "0", False) for each in book.leases())
+        run.world.syncer.tell(replace(x.said, number=x.said.number + 1, ahead=2, positions=begun))
+    assert len(book.held[x.incarnation]) == (2 if is_guest else 4)
+
+
+@pytest.mark.parametrize("is_guest", [True, False])
+def test_guest_cannot_make_the_run_look_like_an_old_copy(is_guest: bool) -> None:
+    run = Run(replace(X, is_guest=is_guest))
+    run.world.run_for(30.0)
+    run.world.syncer.core.handle(30.0, replace(run.state.roster.members["x"].said, versions=999))
+    assert ("old copy" in causes_of(run.state, 24, {}, 30.0, str)["degraded"]) != is_guest

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -15,11 +15,12 @@ from torch import nn
 import atoll
 from atoll.access.invite import INVITE, Invite, invite_to, text_of
 from atoll.access.passes import Role, issue
+from atoll.blobs import StoreError
 from atoll.blobs.folder import FolderBlobs
 from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
 from atoll.learner.follower import follow_run
 from atoll.links.endpoint import find_invite
-from atoll.links.letters import IN, TO, Asked, Letter, Postbox, seal
+from atoll.links.letters import IN, NOBODY, TO, Asked, Letter, Postbox, seal
 from atoll.links.relay import MOST_PROCESSES
 from atoll.run.watcher import ask_to_revoke, fetch_status
 from atoll.syncer import pages
@@ -137,11 +138,13 @@ def test_letters_of_strangers_are_removed_and_change_nothing(
     assert "its sender has no invite to this run" in caplog.text
 
 
-def test_letter_of_a_guest_cannot_delete_files_of_others(tmp_path: Path) -> None:
+@pytest.mark.parametrize("way", ["..", "relative", "absolute"])
+def test_letter_of_a_guest_cannot_delete_files_of_others(tmp_path: Path, way: str) -> None:
     blobs, place = FolderBlobs(tmp_path / RUN), Postbox("guest", "0")
     own = place.parts("x")
-    log = f"{own}/../../../../../log/000000000001"
-    assert blobs.create(f"{own}/0", b"") and blobs.get(log) is None, "no run has started"
+    start = {"..": f"{own}/../../../../../", "relative": "", "absolute": f"{blobs.root}/"}[way]
+    log = f"{start}log/000000000001"
+    assert blobs.create(f"{own}/0", b"") and blobs.create(f"{own}/1", b"")
     with (
         serving(tmp_path, settings_of(), new=True, letters=True),
         joined(tmp_path, "site-a") as learner,
@@ -151,20 +154,39 @@ def test_letter_of_a_guest_cannot_delete_files_of_others(tmp_path: Path) -> None
         path = f"{ROOT}/contributions/guest.1.1/0/commit"
         asked = (
             Asked(1, "POST", path, parts=(log,)),
-            Asked(2, "POST", path, parts=(f"{own}/0",)),
+            Asked(2, "POST", path, parts=(f"{own}/0", log)),  # refused before it gets to the log
+            Asked(3, "POST", path, parts=(f"{own}/1",)),
         )
         letter = place.letter(1)
         blobs.create(letter, seal(issue(SECRET, "guest"), letter, Letter(0, asked=asked)))
-        until(lambda: blobs.get(f"{own}/0") is None, "that the other request is answered")
-        until(lambda: blobs.names(f"{TO}/0"), "the answers")
-        assert blobs.get(log)
+        until(lambda: blobs.get(f"{own}/1") is None, "that the last request is answered")
+    assert blobs.get(log)
+
+
+def test_guest_cannot_write_into_the_operators_postbox(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    blobs, place = FolderBlobs(tmp_path / RUN), Postbox(NOBODY, "0")
+    with (
+        serving(tmp_path, settings_of(), new=True, letters=True),
+        joined(tmp_path, "site-a") as learner,
+    ):
+        first, second = place.letter(1), place.letter(2)
+        blobs.create(first, seal(issue(SECRET, "*", Role.OPERATOR), first, Letter(0)))
+        until(lambda: blobs.get(first) is None, "that it is read")
+        stop = Letter(0, asked=(Asked(1, "POST", f"{ROOT}/stop"),))
+        blobs.create(second, seal(issue(SECRET, "guest"), second, stop))
+        until(lambda: "ignored a message" in caplog.text, "that it is ignored")
+        train_until(learner, 3)
 
 
 def test_invalid_letters_do_not_block_other_learners(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path / RUN)
     with serving(tmp_path, settings_of(), new=True, letters=True):
-        for name in (f"{IN}/x", f"{IN}/site-b/x"):
-            blobs.create(name, b"")
+        for name in (f"{IN}/x", f"{IN}/site-b/x", f"{IN}/site-b/\u00e9/1"):
+            blobs.create(name, b"x.learner.1.0.0.0\n\n")
+        with suppress(StoreError):  # some file systems refuse names that aren't UTF-8
+            blobs.create(f"{IN}/site-b/0/\udcff", b"x.learner.1.0.0.0\n\n")
         far = Postbox("site-b", "0").letter(1)  # it has read more than anybody can write
         blobs.create(far, seal(issue(SECRET, "site-b"), far, Letter(heard=10**15)))
         with joined(tmp_path, "site-a") as learner:

@@ -173,3 +173,14 @@ def test_guest_that_sends_zeros_is_reported() -> None:
     *others, idle = given_by(**honest(3), x=0 * work(9))
     assert judged([*others, idle]) == (others, ())
     assert judged([*others, replace(idle, is_guest=True)]) == (others, ("x",))
+
+
+@pytest.mark.parametrize("against", [0.3, 0.6, 0.7, 1.0])
+def test_guest_cannot_undo_the_work_of_the_only_trusted_learner(against: float) -> None:
+    own = work(1, agreement=1.0)
+    lie = work(2, 1.4, agreement=-against)
+    trusted, guest = given_by(a=own, x=lie)
+    kept, strays = judged([trusted, replace(guest, is_guest=True)])
+    scale = kept[1].scale if len(kept) > 1 else 0.0
+    assert float((own + scale * lie) @ own) > 0.49 * float(own @ own)
+    assert (scale == 1.0, strays) == (against == 0.3, ("x",) * (against == 1.0))

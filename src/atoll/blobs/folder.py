@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 import itertools
 import secrets
+import stat
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -59,7 +60,9 @@ class FolderBlobs:
         """See `Blobs`."""
         path = self.root / name
         with read_errors(path), suppress(FileNotFoundError):
-            return b"" if path.stat().st_size > most_bytes else path.read_bytes()
+            status = path.stat()
+            is_endless = not stat.S_ISREG(status.st_mode)  # such as a link to /dev/zero
+            return b"" if is_endless or status.st_size > most_bytes else path.read_bytes()
         return None
 
     def names(self, folder: str, after: str = "") -> list[str]:

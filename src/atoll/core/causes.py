@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from atoll.core.contributions import MISCOUNTED
+from atoll.core.guests import are_backed
 from atoll.core.reasons import OLD_COPY, Reason
 from atoll.core.roster import AWAY, LIVE
 from atoll.core.syncer_state import LOST_LINK, RIVALRY_S, Fragment, Missing, SyncerState
@@ -110,7 +111,7 @@ def causes_of(
         ]
         unmerged = [name for name in due if name not in merged and name not in explained]
     found: dict[str, Mapping[str, str] | Sequence[str]] = {
-        OLD_COPY: newer,
+        OLD_COPY: newer if are_backed(newer, {*newer, *here}, state.guests) else [],
         DISPUTED: rivals,
         STRAY: sorted(name for name, why in blamed.items() if why.code == STRAY),
         **{

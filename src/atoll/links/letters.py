@@ -15,6 +15,7 @@ So write access to the store isn't enough to pose as another learner.
 from __future__ import annotations
 
 import hmac
+import re
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -25,6 +26,8 @@ IN, TO = "in", "to"
 NOBODY = "-"
 """Replaces the learner's name for others, such as `atoll watch`."""
 PARTS = "parts"
+LETTER = re.compile(rf"{IN}/([A-Za-z0-9_-]{{1,64}})/([0-9a-f]{{1,32}})/[0-9]{{8,}}")
+"""The name of a letter, with its learner and token."""
 LONGEST_BYTES = 32 << 20
 """The limit for a letter or a part. Each part costs two requests, so parts are larger than on the
 network."""

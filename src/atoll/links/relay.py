@@ -20,6 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from zlib import crc32
 
+import msgspec
+
 from atoll.access.addresses import Address
 from atoll.access.passes import Secret, claimed, run_id
 from atoll.blobs import StoreError
@@ -31,6 +33,7 @@ from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Endpoint
 from atoll.links.letters import (
     IN,
+    LETTER,
     LONGEST_BYTES,
     NOBODY,
     TO,
@@ -123,9 +126,8 @@ class Relay:
         newest: dict[Postbox, str] = {}
         letters = []
         for name in self.store.names(IN):
-            _, *where, _ = name.split("/")
-            if len(where) == 2:  # otherwise it is a part, or not a letter at all
-                newest[Postbox(*where)] = name
+            if found := LETTER.fullmatch(name):  # otherwise it is a part, or rubbish for `_sweep`
+                newest[Postbox(*found.groups())] = name
                 letters.append(name)
         for place, name in newest.items():
             self._take(place, name)
@@ -136,12 +138,13 @@ class Relay:
         body = self.store.get(name, most_bytes=LONGEST_BYTES) or b""
         pass_ = claimed(claim_in(body), self._secret)
         letter = None if pass_ is None else open_letter(pass_, name, body, Letter)
-        if pass_ is None or letter is None:
-            log.warning(
-                "ignored a message for %s: its sender has no invite to this run", place.learner
-            )
-            return
         caller = self._callers.get(place)
+        # A caller uses the pass of its first letter. Every guest may write to `NOBODY`, where that
+        # could be the operator's.
+        if pass_ is None or letter is None or (caller and caller.pass_ != pass_):
+            text = "ignored a message for %s: its sender has no invite to this run, or another one"
+            log.warning(text, place.learner)
+            return
         if caller is None:
             theirs = [each for each in self._callers if each.learner == place.learner]
             if len(theirs) >= MOST_PROCESSES:
@@ -195,6 +198,7 @@ class _Caller:
 
     def __init__(self, relay: Relay, place: Postbox, endpoint: Endpoint) -> None:
         self.seen_s = time.monotonic()
+        self.pass_ = endpoint.pass_
         self._relay, self._place, self._endpoint = relay, place, endpoint
         self._number = self._removed = 0
         """The numbers of the last reply that was written, and of the last one that was deleted."""
@@ -277,6 +281,8 @@ class _Caller:
 
     def _answer(self, asked: Asked) -> None:
         connection = BulkConnection(self._endpoint, RateLimit())
+        own = [name for name in asked.parts if self._place.is_part(name)]
+        asked = msgspec.structs.replace(asked, parts=tuple(own))  # these are read, and deleted
         try:
             self._upload_parts(connection, asked)
             request = Request(asked.method, asked.path, asked.body, asked.headers)
@@ -305,8 +311,7 @@ class _Caller:
         """Read a request's parts from the store, and upload them to the syncer."""
         place, index = asked.path.removesuffix(f"/{COMMIT}"), 0
         for name in asked.parts:
-            is_own = self._place.is_part(name)
-            body = self._relay.store.get(name, most_bytes=LONGEST_BYTES) if is_own else None
+            body = self._relay.store.get(name, most_bytes=LONGEST_BYTES)
             if body is None:
                 raise RefusedError(409, "missing", f"{name} is not in the store: send it again")
             for start in range(0, max(1, len(body)), PART_BYTES):

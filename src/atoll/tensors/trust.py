@@ -17,13 +17,15 @@ in similar directions. So there are seven rules:
 * A learner that claims many more tokens than others has to agree with them at least half as well as
   they do, because more tokens mean less chance. Otherwise its work weighs the same as theirs.
 
-That is enough against accidents. Guests (`core/guests.py`) may lie on purpose, so they have two
+That is enough against accidents. Guests (`core/guests.py`) may lie on purpose, so they have three
 more rules:
 
 * A liar can agree with the others, and add something of its own. So a guest's work may be only a
   little stronger than that of a trusted learner, or of the majority. This holds with two learners.
 * A guest whose recent work doesn't agree with the others' is left out. That would hit the Greek
   site too, whose work looks just like noise. The status then says to invite it as trusted.
+* Of two learners, the trusted one is right. The guest may cancel half of its work at most, and is
+  left out if it sends about the opposite.
 
 So a learner that sends nonsense, or lies, only changes the model by about its share.
 """
@@ -173,16 +175,21 @@ def believed(
     ceiling = inf if kept[0].is_backed else lately.last(fragment)
     found: list[Displacement] = []
     can_compare = len(kept) >= FEWEST
-    agreements = _agreements(fragment, kept, strengths, usual) if can_compare else [0.0] * len(kept)
+    is_pair = sorted(each.is_guest for each in kept) == [False, True]
+    agreements = [0.0] * len(kept)
+    if can_compare or is_pair:
+        agreements = _agreements(fragment, kept, strengths, usual)
     usual_agreement = median_low(agreements)
-    do_agree = usual_agreement > NOISE
+    do_agree = can_compare and usual_agreement > NOISE
     for each, size, agreement in zip(kept, strengths, agreements, strict=True):
         # Less data means more noise, so a slow guest isn't expected to agree as well.
         expected = usual_agreement * min(1.0, each.weight / usual_weight) ** 0.5
         if each.is_guest and can_compare and lately.is_unrelated(each.learner, agreement, expected):
             strays += (each.name,)
             continue
-        if do_agree and agreement < -AGAINST * usual_agreement:  # against all others: left out
+        opposes = is_pair and each.is_guest and agreement < 0
+        is_against = do_agree and agreement < -AGAINST * usual_agreement
+        if is_against or (opposes and agreement < -AGAINST):  # against all others: left out
             strays += (each.name,)
             continue
         if do_agree and each.weight > BOLD * usual_weight and agreement < usual_agreement / 2:
@@ -194,6 +201,10 @@ def believed(
         earned = usual * (1 + ROOM * max(0.0, agreement)) if can_compare else size
         limit = max(room**0.5, min(earned, GUEST_ROOM * backed) if each.is_guest else earned)
         limit = min(limit, GUEST_ROOM * ceiling)
+        if opposes:
+            trusted = next(other for other in kept if not other.is_guest)
+            pull = backed * trusted.weight * trusted.scale
+            limit = min(limit, pull / 2 / (-agreement * each.weight * each.scale))
         counted[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
     if ceiling == inf:  # guests without backing don't get to say what is usual
