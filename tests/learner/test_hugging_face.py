@@ -62,11 +62,11 @@ def test_stream_continues_with_the_next_row_in_other_processes(
         learner = join()
         rows, position = read(learner, how, num_rows)
         trained += rows
-        wait(lambda position=position: syncer.told[-1:] and syncer.told[-1].position == position)  # type: ignore[misc]
-        is_finished = syncer.told[-1].finished
+        end = (position, num_rows == ROWS)  # it may report the last position before the end
+        wait(lambda end=end: [(e.position, e.finished) for e in syncer.told[-1:]] == [end])  # type: ignore[misc]
         learner.close(0.0)
         syncer.start, syncer.granted, syncer.told = position, {}, []
-    assert trained == expected and is_finished
+    assert trained == expected
 
 
 def test_library_that_resumes_at_the_wrong_row_is_refused_with_the_fix(
