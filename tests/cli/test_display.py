@@ -103,7 +103,7 @@ def test_report_lists_faults_by_kind() -> None:
     said = shown(faults=4, healed=2, fault_list=faults)
     for line in (
         "2 of 4 healed",
-        "2 times cut: merged again after 3.0 s",
+        "cut x 2: merged again after 3.0 s",
         "kill of b, 1 NOT healed",
         "slow of b, 1 NOT healed (1 skipped, because the target was gone)",
     ):

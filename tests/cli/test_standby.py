@@ -125,7 +125,7 @@ def test_run_whose_port_is_taken_can_start_at_another(tmp_path, capsys):
     with served(file, folder.root) as ready:
         assert ready["port"] == other
     log = (tmp_path / "syncer.log").read_text()
-    assert f"service.port stays {other}, as when the run started, instead of 1" in log
+    assert f"service.port keeps its original value, {other}, instead of 1" in log
 
 
 @pytest.mark.slow

@@ -256,3 +256,6 @@ def test_guest_cannot_make_the_run_look_like_an_old_copy(is_guest: bool) -> None
     run.world.run_for(30.0)
     run.world.syncer.core.handle(30.0, replace(run.state.roster.members["x"].said, versions=999))
     assert ("old copy" in causes_of(run.state, 24, {}, 30.0, str)["degraded"]) != is_guest
+    run.world.learners["x"].kill()
+    run.world.run_for(30.0)
+    assert causes_of(run.state, 24, {}, 60.0, str)["missing"] == ["x"] * is_guest

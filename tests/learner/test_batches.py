@@ -384,7 +384,7 @@ def test_unsuitable_data_or_options_are_refused(
         learner.shards(2)
     reader = learner.batches(Numbers(), 4)
     next(reader)
-    with pytest.raises(DataError, match="already reads"):
+    with pytest.raises(DataError, match="already reading"):
         learner.batches(Numbers(), 4)
 
 

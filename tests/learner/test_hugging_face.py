@@ -74,6 +74,6 @@ def test_library_that_resumes_at_the_wrong_row_is_refused_with_the_fix(
 ) -> None:
     monkeypatch.setattr(datasets, "__version__", "5.0.0")
     with pytest.raises(
-        DataError, match=r"datasets 5\.0\.0 continues a stream at the wrong row.*>=5\.1"
+        DataError, match=r"datasets 5\.0\.0 resumes a stream at the wrong row.*>=5\.1"
     ):
         read(join(), "plain", 1)

@@ -339,7 +339,7 @@ def test_slow_uplink_is_reported_with_rate_and_need() -> None:
     assert uplink.why_too_slow(1_000_000, 1.0) == "", "nothing is known yet"
     uplink.sent(125_000, 10.0, 12.0)
     uplink.sent(125_000, 10.0, 14.0)  # at the same time, which counts once
-    assert "it has 0.5 Mbit/s and needs 1.6" in uplink.why_too_slow(1_000_000, 5.0)
+    assert "it gets 0.5 Mbit/s but needs 1.6" in uplink.why_too_slow(1_000_000, 5.0)
     assert uplink.why_too_slow(1_000_000, 20.0) == ""
 
 

@@ -135,7 +135,7 @@ def test_letters_of_strangers_are_removed_and_change_nothing(
         blobs.create(place.letter(2), seal(forged, "another name", Letter(0, 1, "{}")))
         until(lambda: not blobs.names(IN), "that they are gone")
         assert blobs.names(TO) == []
-    assert "its sender has no invite to this run" in caplog.text
+    assert "its sender's invite is missing" in caplog.text
 
 
 @pytest.mark.parametrize("way", ["..", "relative", "absolute"])
@@ -216,3 +216,34 @@ def test_slow_requests_in_letters_do_not_block_others(
         blobs.create(name, seal(issue(SECRET, "guest"), name, Letter(0, asked=tuple(waits))))
         with joined(tmp_path, "site-a") as learner:
             train_until(learner, 1)
+
+
+def test_reply_that_cannot_be_written_is_written_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create, failures = FolderBlobs.create, [StoreError("503 Slow Down")] * 2
+
+    def flaky(blobs: FolderBlobs, name: str, body: bytes) -> bool:
+        if name.startswith(TO) and failures:
+            raise failures.pop()
+        return create(blobs, name, body)
+
+    monkeypatch.setattr(FolderBlobs, "create", flaky)
+    with (
+        serving(tmp_path, settings_of(), new=True, letters=True),
+        joined(tmp_path, "site-a") as learner,
+    ):
+        train_until(learner, 1)
+        failures.append(StoreError("503 Slow Down"))
+        train_until(learner, 4)
+        assert not failures
+
+
+def test_learner_whose_reply_was_deleted_gets_another_when_it_reconnects(tmp_path: Path) -> None:
+    blobs, place, pass_ = FolderBlobs(tmp_path / RUN), Postbox("a", "0"), issue(SECRET)
+    with serving(tmp_path, settings_of(), new=True, letters=True):
+        for link in (1, 2):
+            name = place.letter(link)
+            blobs.create(name, seal(pass_, name, Letter(heard=0, link=link)))
+            until(lambda: blobs.get(place.reply(1)), "the reply that it waits for")
+            blobs.delete([place.reply(1)])

@@ -143,7 +143,7 @@ def test_killed_learner_restarts_under_its_name(story: Story, number: signal.Sig
     life = story.life(A)
     story.signal(A, number)
     story.wait("its next life", lambda: story.life(A) > life)
-    assert story.said(A, "was started again")
+    assert story.said(A, "was restarted")
     story.merging(A, B)
 
 

@@ -91,8 +91,8 @@ def test_stopped_syncer_is_reported_and_restarted(local: LocalRun) -> None:
     finally:
         local.stop()
     said = [each.what for each in local.progress.incidents if each.name == "syncer"]
-    assert said[0].startswith("ended with status 0; restarting it")
-    assert said[1] == "was started again"
+    assert said[0].startswith("exited with status 0; restarting it")
+    assert said[1] == "was restarted"
 
 
 SLOW = """
@@ -187,5 +187,5 @@ def test_sigterm_stops_all_processes_of_a_run(tmp_path: Path) -> None:
     said = again.stderr.readline()
     again.send_signal(signal.SIGKILL)
     again.communicate(timeout=LIMIT_S)
-    assert said.startswith("train.batch_size stays 4, as when the run started, instead of 8. ")
+    assert said.startswith("train.batch_size keeps its original value, 4, instead of 8. ")
     wait_until("nothing is left", lambda: not processes_of(run_dir))

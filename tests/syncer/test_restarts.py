@@ -165,7 +165,7 @@ def test_version_0_decides_the_merge_settings_for_good(tmp_path: Path) -> None:
         chosen = client.http.status()["merging"]
         assert chosen == (
             'merges with rule = "mean", outer lr 1, momentum 0.25, and receipt = "keep": '
-            "the model was trained before "
+            "the model is already trained "
             "(2 of its 2 norm layers have changed)"
         )
         assert any(chosen in note for note in client.http.status()["notes"])

@@ -39,7 +39,7 @@ def test_standby_waits_until_the_owner_is_silent(tmp_path: Path) -> None:
     for _ in range(5):
         owner.append([])
         turn = watch.look()
-        assert (turn.do, turn.entry) == (WAIT, owner.number) and "is running it" in turn.why
+        assert (turn.do, turn.entry) == (WAIT, owner.number) and "active syncer" in turn.why
         clock.now_s += 4.9
     assert watch.look().do == WAIT
     clock.now_s += 5.0

@@ -92,6 +92,12 @@ def test_strangers_leave_enough_descriptors_for_the_run(
     assert new.has_room(object(), "a learner's")
 
 
+def test_many_addresses_do_not_multiply_the_connections_of_strangers() -> None:
+    new = accept.Connections()
+    held = [1 for host in range(100) for _ in range(300) if new.has_room(object(), str(host))]
+    assert len(held) <= accept.MOST_NEW_IN_ALL + 100 * accept.FEW_NEW
+
+
 def test_connection_during_the_stop_is_closed() -> None:
     async def stop_at_once() -> None:
         connections = accept.Connections()

@@ -127,4 +127,4 @@ def _decoded(raw: bytes, path: Path) -> _File:
     invite = path.with_name(INVITE)
     has_invite = invite != path and invite.exists()
     fix = f"use {invite}" if has_invite else f"copy {INVITE} again from the run's folder"
-    raise AccessError(f"{path} isn't an invite: {fix}")  # unchained: the cause has the pass
+    raise AccessError(f"{path} isn't an invite: {fix}")  # unchained: the cause contains the pass

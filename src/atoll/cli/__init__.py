@@ -40,7 +40,7 @@ COMMANDS: Final[dict[str, str]] = {
     "syncer": "Start the syncer of a run.",
     "learner": "Train a built-in model as one learner of a run.",
     "watch": "Show how a run is doing, and what to do if something is wrong.",
-    "export": "Save the merged model in a folder that from_pretrained loads.",
+    "export": "Save the merged model in a folder that from_pretrained can load.",
     "stop": "End a run early.",
     "invite": "Write an invite for a single learner.",
     "revoke": "Remove a learner, and cancel its invites.",
@@ -50,7 +50,7 @@ COMMANDS: Final[dict[str, str]] = {
     "rm": "Delete a run: its folder, and its files in a bucket.",
     "plan": "Find settings for a run on several machines, and what it will cost.",
     "doctor": "Check whether this machine is ready.",
-    "verify": "Check a run's recordings for work merged twice and wrong decisions.",
+    "verify": "Check a run's recordings for wrong decisions and work merged twice.",
     "chaos": "Break a run on purpose, and check that it recovers.",
 }
 """Every command and its line in `atoll --help`, in the order of the help."""

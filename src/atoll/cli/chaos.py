@@ -15,9 +15,7 @@ from atoll.run.run_file import read_run_file
 
 
 def chaos(
-    plan: Annotated[
-        Path, typer.Argument(help="A plan of faults, or a run file for a random storm.")
-    ],
+    plan: Annotated[Path, typer.Argument(help="A fault plan, or a run file for a random storm.")],
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Run folder. Default: runs/NAME-chaos.")
     ] = None,

@@ -153,7 +153,7 @@ def _faults(report: Report) -> str:
     lines = [f"{report.healed} of {report.faults} healed"]
     for kind, faults in kinds.items():
         healed_s = [each.heal_s for each in faults if each.heal_s >= 0]
-        text = f"{kind} of {faults[0].who}" if len(faults) == 1 else f"{len(faults)} times {kind}"
+        text = f"{kind} of {faults[0].who}" if len(faults) == 1 else f"{kind} x {len(faults)}"
         if healed_s:
             text += f": merged again after {median(healed_s):.1f} s"
         if len(healed_s) < len(faults):

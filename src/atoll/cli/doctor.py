@@ -142,7 +142,7 @@ def examine_disk(directory: Path) -> Finding:
     if not os.access(nearest, os.W_OK):
         return Finding("disk", "fail", value, "not writable: choose another --dir")
     if free_bytes < LITTLE_DISK_BYTES:
-        note = "a syncer writes 2 bytes per parameter every H steps, and snapshots"
+        note = "a syncer writes up to 2 bytes per parameter every H steps, plus snapshots"
         return Finding("disk", "warn", value, note)
     return Finding("disk", "ok", value)
 

@@ -33,7 +33,7 @@ def export(
     only_list: Annotated[bool, typer.Option("--list", help="Only list the snapshots.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Save the merged model in a folder that from_pretrained loads.
+    """Save the merged model in a folder that from_pretrained can load.
 
     You can do this at any time, even during the run. Models that aren't from transformers or
     PEFT are saved as safetensors, under their original tensor names.
@@ -81,12 +81,12 @@ def export(
     print(f"{bucket or out}: {count:,} parameters of run {parameters.run!r}, ", end="")
     print(f"read from the {parameters.source}, versions {low} to {high}")
     if loader:
-        print(f"  {loader}(...) loads it, see its README.md")
+        print(f"  {loader}(...) loads it; see its README.md")
         print(f"  hf upload YOU/NAME {out}  pushes it to the Hugging Face Hub")
     elif parameters.layout.frozen_digests:
         print("  without the frozen parameters: its README.md shows how to load it")
     else:
-        print("  its tensors have the names of your own model, see its README.md")
+        print("  it uses your own model's tensor names; see its README.md")
 
 
 def _show(run: Path, kept: list[KeptSnapshot], as_json: bool) -> None:

@@ -153,7 +153,7 @@ def _print_next_steps(
         print(f"\nStart the syncer on any machine that can reach {store}:\n\n  {lines['syncer']}")
         print(f"\nA second machine with a copy of {folder} can take over if the first one dies:")
         print(f"\n  {lines['standby']}")
-        intro = "Anyone who can read that place also has the invite"
+        intro = "Anyone who can read that bucket or folder also has the invite"
     else:
         print(f"\nStart the syncer on the machine at {addresses[0]}:\n\n  {lines['syncer']}")
         if addresses[1:]:

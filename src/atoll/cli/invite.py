@@ -58,8 +58,8 @@ def invite(
     """Write an invite for a single learner.
 
     Use this for sites that you don't fully trust, because `run.invite` lets anyone join under any
-    name. A learner with its own invite is a guest: it counts for no more than your best trusted
-    learner, however fast it claims to be. `atoll revoke` cancels an invite.
+    name. A learner with its own invite is a guest: however fast it claims to be, it counts for no
+    more than your best trusted learner or the majority. `atoll revoke` cancels an invite.
     """
     folder = RunFolder(run)
     expires = int(time.time() + days * DAY_S) if days else 0

@@ -30,7 +30,7 @@ LEAVE_S = 25.0
 
 
 def learner(
-    invite: Annotated[Path, typer.Option(help="The run's invite, or the bucket with the run.")],
+    invite: Annotated[Path, typer.Option(help="The run's invite or bucket.")],
     name: Annotated[
         str, typer.Option(help="A name that stays the same across restarts. Default: hostname.")
     ] = "",

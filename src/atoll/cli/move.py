@@ -21,7 +21,7 @@ def move(
 ) -> None:
     """Move a run into a bucket or a shared folder.
 
-    Learners then no longer have to reach the syncer, only that place. The syncer stops: start it
+    Learners then only need access to that location, not the syncer. The syncer stops: start it
     again with the same command, and copy the new invite to the learners. The old files stay, but
     the run can't continue from them.
     """

@@ -15,7 +15,7 @@ OwnFolder = Annotated[Path, typer.Argument(help="The run's folder, made by `atol
 Operated = Annotated[Path, typer.Argument(help="The run's folder, or an operator's invite.")]
 Watched = Annotated[Path, typer.Argument(help="The run's folder, invite or bucket.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
-JsonLines = Annotated[bool, typer.Option("--json", help="Print JSON lines, the report last.")]
+JsonLines = Annotated[bool, typer.Option("--json", help="Print JSON lines, then the report.")]
 Opens = Annotated[bool, typer.Option("--open", help="Open the run's page in a browser.")]
 
 PAGE_COLUMNS: Final = 110

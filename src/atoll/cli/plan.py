@@ -98,7 +98,7 @@ def _refuse_options(description: Path, context: typer.Context) -> None:
     passed = [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
     if passed:
         options = ", ".join(f"--{name.replace('_', '-')}" for name in passed)
-        raise SettingsError(f"{description} already describes sites and budget: remove {options}")
+        raise SettingsError(f"{description} already sets the sites and budget: remove {options}")
 
 
 FIGURES = (
@@ -138,7 +138,7 @@ def _show(plan: Plan) -> None:
         print(f"Left out, because their links are too slow: {', '.join(plan.left_out)}")
     if plan.trouble:
         print(f"No settings fit: {plan.trouble}. You need faster links, longer steps,")
-        print("a larger machine for the syncer, or a smaller model. The nearest settings are:")
+        print("a larger machine for the syncer, or a smaller model. The closest settings are:")
     memory_bytes = max(ServiceSettings().memory_bytes, 2 * plan.waiting_bytes)
     print(RUN_FILE.format(plan=plan, M=len(ask.sites), memory_bytes=memory_bytes))
     if plan.instead_of:

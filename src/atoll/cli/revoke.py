@@ -19,7 +19,7 @@ from atoll.syncer.revocations import revoke_in_log
 def revoke(
     run: Operated,
     names: Annotated[
-        list[str], typer.Argument(metavar="NAME...", help="The name in `atoll invite`.")
+        list[str], typer.Argument(metavar="NAME...", help="The name given to `atoll invite`.")
     ],
     as_json: AsJson = False,
 ) -> None:

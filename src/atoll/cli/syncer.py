@@ -88,7 +88,7 @@ def syncer(
     if kept.get("phase") == "ended" and not as_json:
         print(f"run {run.name!r} {headline(kept)}; {next_step(folder.root)}", file=sys.stderr)
     elif code == STOPPED and not (as_json or standby):
-        print(f"run {run.name!r} isn't over: the same command continues it", file=sys.stderr)
+        print(f"run {run.name!r} isn't over: the same command resumes it", file=sys.stderr)
     raise typer.Exit(code)
 
 
@@ -118,7 +118,7 @@ def _standby_port(run: RunFile) -> int:
     if not service.standby:
         raise SettingsError(
             "learners wouldn't find this standby: prepare the run with `atoll init --standby "
-            "HOST:PORT`, or pass --port if the first syncer's address will lead to this machine"
+            "HOST:PORT`, or pass --port if the first syncer's address will point to this machine"
         )
     return parse_address(service.standby).port
 

@@ -34,7 +34,7 @@ def train(
 ) -> None:
     """Run a syncer and learners on this machine, and restart any that die.
 
-    Stop the run with Ctrl-C. The same command continues it.
+    Stop the run with Ctrl-C. The same command resumes it.
     """
     run = read_run_file(run_file)
     report = run_here(run, directory or Path("runs") / run.name, as_json, opens)
@@ -53,7 +53,7 @@ def run_here(
     if folder.report.exists():
         run = folder.prepare(run)
         _print_lines(what_stays(run, requested))
-        _print_lines(["this run is over, and this is its report. For a new run, use another --dir"])
+        _print_lines(["this run is over; here is its report. For a new run, use another --dir"])
         return Report.read(folder.report)
     with RunDisplay() as display:
         display.start_is_at("reading the training data")

@@ -17,7 +17,7 @@ def verify(
     run_dir: Annotated[Path, typer.Argument(help="A run's folder, or a folder with recordings.")],
     as_json: AsJson = False,
 ) -> None:
-    """Check a run's recordings for work merged twice and wrong decisions.
+    """Check a run's recordings for wrong decisions and work merged twice.
 
     It replays the run and compares every decision. Exit code 1 if a check fails.
     """

@@ -135,7 +135,7 @@ def first_line(look: Look, run: str) -> str:
         return f"run '{run}' {headline(look.status)}"
     if not look.silent_s:  # this command has never reached it
         return f"run '{run}' unknown: no syncer answers ({look.why}); start it if none is running"
-    fix = "the run may be over. If not, its learners keep training: start the syncer again"
+    fix = "the run may be over. If not, its learners are still training: restart the syncer"
     since = f"its syncer hasn't answered for {in_time(look.silent_s)}"
     return f"run '{run}' unknown: {since} ({look.why}); {fix}"
 

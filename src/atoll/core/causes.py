@@ -19,8 +19,8 @@ DISPUTED, STRAY, UNSENT, LOSSY = "disputed", "stray", "unsent", "lossy"
 UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
 
 CAUSES = {
-    OLD_COPY: "the syncer has an old copy of the run: {who} already saw a newer one. If that still "
-    "exists, start the syncer from there instead. If you restored a backup, restart the learners",
+    OLD_COPY: "the syncer has an old copy of the run: {who} already saw a newer one. If that copy "
+    "still exists, start the syncer from it. If you restored a backup, restart the learners",
     DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
     "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
     STRAY: "the work of {who} disagrees with the others' work, so almost none of it is merged. "
@@ -28,14 +28,14 @@ CAUSES = {
     "`--role trusted`",
     MISCOUNTED: "nothing is merged from {who}",
     ANOTHER_MODEL: "can't join: {who}",
-    UNSENT: "nothing is merged from {who}, because large packets get lost on the way. That is "
+    UNSENT: "nothing is merged from {who}, because large packets are getting lost. The cause is "
     "usually a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280` there",
-    LOSSY: "the link to {who} is losing over one packet in ten, so work arrives late or not at "
-    "all. Check the cable, Wi-Fi or VPN there",
+    LOSSY: "the link to {who} is losing more than one packet in ten, so work arrives late or not "
+    "at all. Check the cable, Wi-Fi or VPN there",
     UNMERGED: "{who} is training, but none of that work is being merged. The log there says why",
     MISSING: "missing {who}. Check the log and the machine there. If it won't come back: "
     "atoll retire RUN {first}",
-    DISK: "{who} can't save the optimizer's state, so it would be lost in a restart. Free some "
+    DISK: "{who} can't save the optimizer's state, so a restart would lose it. Free some "
     "disk space there, or use another disk (--checkpoint)",
 }
 """By code, the most important first."""
@@ -89,6 +89,8 @@ def causes_of(
         [name for name, each in refused.items() if now_s <= each.refused_s + RIVALRY_S]
         for refused in (state.from_newer_copy, state.rivals)
     )
+    if not are_backed(newer, {*newer, *here}, state.guests):
+        newer = []  # a guest may have made it up. If not, it shows up as missing
     missing = {
         name: f"{name} (since {clock(each.since_s)}: {_printable(each.why)})"
         for name, each in gone.items()
@@ -111,7 +113,7 @@ def causes_of(
         ]
         unmerged = [name for name in due if name not in merged and name not in explained]
     found: dict[str, Mapping[str, str] | Sequence[str]] = {
-        OLD_COPY: newer if are_backed(newer, {*newer, *here}, state.guests) else [],
+        OLD_COPY: newer,
         DISPUTED: rivals,
         STRAY: sorted(name for name, why in blamed.items() if why.code == STRAY),
         **{

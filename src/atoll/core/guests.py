@@ -93,9 +93,9 @@ def token_limits(members: Mapping[str, Member], guests: Guests) -> dict[str, flo
 
 
 def believed(members: Mapping[str, Member], guests: Guests) -> dict[str, Member]:
-    """The members, only for reading: each guest is a copy with the speed and tokens that count.
+    """The members, read-only: each guest is a copy with the speed and tokens that count.
 
-    Learners that are busy or away have a say too, or a guest could use their every evaluation.
+    Learners that are busy or away have a say too, or a guest could exploit their evaluations.
     """
     found = dict(members)
     speed = most({name: 1 / each.pace_s for name, each in found.items() if each.pace_s}, guests)

@@ -65,7 +65,7 @@ def _limited_guests(state: SyncerState) -> str:
     if not names:
         return ""
     return (
-        f"guests that report more work than the others: {enumerated(names)}. The extra work "
+        f"guests reporting more work than the others: {enumerated(names)}. The extra work "
         "doesn't count. If you trust them, invite them with `--role trusted`"
     )
 

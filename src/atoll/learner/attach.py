@@ -40,7 +40,7 @@ def attach(
     tokenizer: Any = None,
     options: IslandOptions | None = None,
 ) -> Learner:
-    """Turn the training loop that follows into a learner. The loop itself stays as it is.
+    """Turn the training loop that follows into a learner. The loop itself is unchanged.
 
     Call it right before the loop, with the model that the loop calls. Pass several models, such as
     a GAN's, as one `nn.ModuleList`, and several optimizers as a list in the order of their steps.

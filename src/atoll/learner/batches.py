@@ -95,7 +95,7 @@ class Batches:
     def begin(self, run_order: EpochOrder, own_order: EpochOrder) -> Self:
         """Prepare to read."""
         if self._reading:
-            raise DataError("another loop already reads this learner's batches: end it first")
+            raise DataError("another loop is already reading this learner's batches: end it first")
         self._run_order, self._own_order = run_order, own_order
         if not self.has_leases:
             leased, num_items = self._loop.terms.dataset_items, own_order.size
@@ -115,7 +115,7 @@ class Batches:
     def read(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield batches until the run is over, restarting the loader as needed."""
         if self._reading:
-            raise DataError("another loop already reads this learner's batches: end it first")
+            raise DataError("another loop is already reading this learner's batches: end it first")
         self._reading = True
         try:
             if self.has_leases:
@@ -198,7 +198,7 @@ class Batches:
         self.repeats += num_own
         if num_own and not self._short:
             why = self._loop.mailbox.trouble or "the syncer has none left"
-            log.warning("no shared data left for now (%s): repeating some", why)
+            log.warning("no shared data left for now (%s): repeating some items", why)
         elif self._short and not num_own:
             log.info("got new shared data; %d items repeated so far", self.repeats)
         self._short = num_own > 0

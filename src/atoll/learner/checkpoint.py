@@ -97,7 +97,7 @@ def restore(
     if kept := agreed("the optimizer keeps its current state" if has_state else ""):
         return Restored("kept", kept)
     if not is_under_way:
-        return Restored("first", "the optimizer starts fresh, like the run")
+        return Restored("first", "the optimizer starts fresh, because the run is new")
     why, found = "to keep its state, use IslandOptions(checkpoint=FILE)", list[_State]()
     if checkpoint is not None:
         try:
@@ -249,7 +249,7 @@ class Checkpoint:
             about = {"dtype": DTYPES[tensor.dtype], "shape": list(tensor.shape)}
             header[name] = {**about, "data_offsets": [start, end]}
         if shutil.disk_usage(self.path.parent).free < end + LEFT_FREE_BYTES:
-            room = f"{end >> 20} MiB, and leaves {LEFT_FREE_BYTES >> 20} MiB free for others"
+            room = f"{end >> 20} MiB, plus {LEFT_FREE_BYTES >> 20} MiB kept free for other uses"
             raise OSError(f"no space for {self.path}: it needs {room}")
         said = {**self._about, "plain": json.dumps(plain), "numbers": json.dumps(numbers)}
         text = json.dumps({"__metadata__": said, **header}).encode()

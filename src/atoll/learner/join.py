@@ -279,7 +279,7 @@ def _checked(ours: _Ours, copies: CopySearch, name: str, num_processes: int) -> 
     if not name and num_processes > 1:
         raise JoinError(
             "a multi-process learner needs a name: pass join(..., name='...'), the same in "
-            "all of them and after every restart"
+            "every process and after every restart"
         )
     name = name or host_name()
     if not is_name(name):
@@ -493,7 +493,7 @@ def _num_processes() -> int:
         if os.environ.get("WORLD_SIZE", "1") != "1":
             log.warning(
                 "this is one of %s processes, but torch.distributed isn't initialised, so each is "
-                "a separate learner. To be one learner, call init_process_group() before join()",
+                "a separate learner. To combine them, call init_process_group() before join()",
                 os.environ["WORLD_SIZE"],
             )
         return 1

@@ -1,7 +1,7 @@
 """A learner with one process: carries out the driver's jobs between two steps.
 
     while training    cross    copy and install what the driver has ordered, and report it
-    while joining     joined   the same without steps, until every fragment is there
+    while joining     joined   the same without steps, until every fragment has arrived
     while leaving     leave    the same, until the remaining work is sent
 
 `together.py` has the same methods for several processes. `Learner` never asks which one it has.

@@ -126,7 +126,7 @@ def _refuse_old_datasets(stream: Iterable[Any]) -> None:
         found = str(sys.modules["datasets"].__version__)
         if tuple(int(part) for part in found.split(".")[:2]) < (5, 1):
             raise DataError(
-                f"after a restart, datasets {found} continues a stream at the wrong row: "
+                f"after a restart, datasets {found} resumes a stream at the wrong row: "
                 "pip install 'datasets>=5.1'"
             )
 
@@ -157,7 +157,7 @@ class Shards:
     def read(self) -> Iterator[Shard]:
         """Yield streams until the run is over. One that the loop leaves early is yielded again."""
         if self._reading:
-            raise DataError("another loop already reads this learner's shards: end it first")
+            raise DataError("another loop is already reading this learner's shards: end it first")
         self._reading = True
         try:
             while self._loop.is_on():

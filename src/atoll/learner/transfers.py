@@ -193,7 +193,7 @@ class Transfers:
                     raise ValueError(
                         f"{piece.name} has infinite or NaN values, so the run can't start with "
                         "this model: initialise it. After model.to_empty(...), call "
-                        "reset_parameters() of each layer"
+                        "reset_parameters() on each layer"
                     )
             parcel = parcel_of(fragment, "fp32", encode("fp32", values))
             while True:

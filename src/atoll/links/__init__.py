@@ -34,8 +34,8 @@ def words_of(error: Exception) -> str:
     """Why a connection couldn't be made, for an error message."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
-            "a server answers, but not this run's syncer. The invite may be old or from another "
-            "run, or a proxy inspects the traffic"
+            "a server answered, but not this run's syncer. The invite may be old or from another "
+            "run, or a proxy may be inspecting the traffic"
         )
     plain = None if isinstance(error, ssl.SSLError) else getattr(error, "strerror", None)
     return plain or str(error) or type(error).__name__

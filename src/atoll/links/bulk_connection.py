@@ -307,4 +307,4 @@ class Uplink:
         )
         if has >= needs:
             return ""
-        return f"; the upload is too slow: it has {has:.3g} Mbit/s and needs {needs:.3g}"
+        return f"; the upload is too slow: it gets {has:.3g} Mbit/s but needs {needs:.3g}"

@@ -5,7 +5,7 @@ has stopped reading or sending. Only the newest frame is sent, because it says e
 earlier ones said. For the same reason, frames are dropped while there is no connection.
 
 The link never reconnects by itself: the core asks for it. Pauses between attempts grow, and are
-random, so that learners don't come back all at once. If there are several addresses, they are tried
+random, so that learners don't all reconnect at once. If there are several addresses, they are tried
 in turn, with a longer pause after each round.
 """
 

@@ -1,7 +1,7 @@
 """Detects when packets get lost on the way to the syncer. Works only on Linux.
 
 If a link loses large packets, or every other packet, the learner only notices that no answers come.
-That looks like a slow syncer. The kernel knows more, because it has to send packets again.
+That looks like a slow syncer. The kernel knows more, because it has to retransmit packets.
 """
 
 from __future__ import annotations

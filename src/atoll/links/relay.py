@@ -142,7 +142,7 @@ class Relay:
         # A caller uses the pass of its first letter. Every guest may write to `NOBODY`, where that
         # could be the operator's.
         if pass_ is None or letter is None or (caller and caller.pass_ != pass_):
-            text = "ignored a message for %s: its sender has no invite to this run, or another one"
+            text = "ignored a message for %s: its sender's invite is missing or doesn't match"
             log.warning(text, place.learner)
             return
         if caller is None:
@@ -232,6 +232,7 @@ class _Caller:
                     self._asked.discard(asked.number)  # its next letter repeats it
             is_new, self._frame = letter.frame != self._frame, letter.frame
             if letter.link not in (self._link, 0):
+                self._number = letter.heard  # it may have given up on a reply that got lost
                 self.hang_up()
                 self._control = ControlLink(self._endpoint, partial(self._received, letter.link))
                 self._control.connect()
@@ -332,16 +333,25 @@ class _Caller:
         with self._relay.changed:
             news, self._news, self._has_news = self._news, Reply(self._link), False
             self._wrote_s = time.monotonic()
-        while True:
-            self._number += 1
-            name = self._place.reply(self._number)
-            # If the name is taken, it is an unread reply from the previous syncer: try the next
-            # one.
-            if self._relay.store.create(name, seal(self._endpoint.pass_, name, news)):
-                return
+        is_written = False
+        try:
+            # If a name is taken, it is an unread reply, perhaps from the previous syncer.
+            while not is_written:
+                number = self._number + 1
+                name = self._place.reply(number)
+                is_written = self._relay.store.create(name, seal(self.pass_, name, news))
+                self._number = max(self._number, number)
+        except StoreError:
+            # The learner waits for this very number, and maybe for an answer in this reply.
+            with self._relay.changed:
+                later, self._news = self._news, news
+                self._add(later)
+            raise
 
     def _add(self, more: Reply) -> None:
-        news = self._news if self._news.link == more.link else Reply(more.link)
+        news = self._news
+        if news.link != more.link:  # answers don't belong to a control connection
+            news = Reply(more.link, answered=news.answered)
         self._news = Reply(
             more.link,
             (*news.frames, *more.frames),

@@ -29,7 +29,7 @@ WINDOW_S = 600.0
 USERS_MISTAKE = 2
 """The exit status for mistakes that the user has to fix."""
 FIRST_TRIES = 3
-"""How often a process may fail in a row if it has never started successfully."""
+"""How many times in a row a process may fail if it has never started successfully."""
 
 
 @dataclass(slots=True)

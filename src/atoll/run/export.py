@@ -152,9 +152,6 @@ Trained with Atoll. Its frozen parameters aren't here, so load it on top of its 
 
 ```python
 import transformers
-from safetensors import SafetensorError
-from torch import Tensor
-from atoll.core.settings import SettingsError
 from safetensors.torch import load_file
 
 folder = "path/of/this/folder"
@@ -176,9 +173,6 @@ Trained with Atoll. `model.safetensors` has the tensors under the model's own na
 are included once, and frozen ones not at all:
 
 ```python
-from safetensors import SafetensorError
-from torch import Tensor
-from atoll.core.settings import SettingsError
 from safetensors.torch import load_file
 
 model.load_state_dict(load_file("model.safetensors"), strict=False)

@@ -126,7 +126,7 @@ def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
     name, retention = settings.run.run, settings.retention
     found = []
     for each in (refs := _kept_in(folder, name)):
-        why = retention.reason(each, refs) or "will be deleted with the next one"
+        why = retention.reason(each, refs) or "will be deleted at the next snapshot"
         found.append(KeptSnapshot(each.entry, each.tokens, each.written_s, each.num_bytes, why))
     return found
 
@@ -166,7 +166,7 @@ def _kept_in(folder: RunFolder, name: str) -> tuple[Kept, ...]:
 def _settings(folder: RunFolder) -> SyncerSettings:
     if not folder.run_file.exists():
         raise NotPublishedError(
-            f"{folder.root} has no started run: start its syncer, or use another folder"
+            f"{folder.root} has no run that has started: start its syncer, or use another folder"
         )
     invite_at(folder.root)  # raises if another version of Atoll made this run
     return read_run_file(folder.run_file).syncer

@@ -170,7 +170,7 @@ class Plan:
     uplink: Codec
     downlink: Codec
     instead_of: str = ""
-    """The next better settings, and why they aren't possible."""
+    """The settings one step up, and why they aren't feasible."""
     left_out: tuple[str, ...] = ()
     """Sites whose link is too slow for any settings."""
 

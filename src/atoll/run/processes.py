@@ -35,7 +35,7 @@ STOP_S = 20.0
 FENCED = 3
 """The exit status of a syncer if another one has taken over the run."""
 TOLD = ("healed", HEALTHY, DEGRADED, STOPPED)
-"""Which of the syncer's events are shown. Those about processes aren't, because we see them."""
+"""Which of the syncer's events are shown. Process events aren't: we observe those directly."""
 
 log = logging.getLogger("atoll.run")
 
@@ -147,7 +147,7 @@ class LocalRun:
     def _say_slow_start(self) -> None:
         """Log it, too: the display shows incidents only once the syncer listens."""
         seconds = time.monotonic() - self.began_s
-        what = f"is still reading the run {seconds:.0f} s after its start: waiting for it"
+        what = f"is still reading the run {seconds:.0f} s after starting: waiting for it"
         self.say("syncer", what)
         log.warning("the syncer %s", what)
 
@@ -185,11 +185,11 @@ class LocalRun:
         if not due or time.monotonic() < child.again_at_s:
             return
         child.start()  # no need to wait for a syncer: the learners reconnect by themselves
-        self.say(child.name, "was started again")
+        self.say(child.name, "was restarted")
 
     def _say_death(self, child: Child, status: int) -> None:
         """Add an incident for a process that has died. Raises LaunchError if it isn't restarted."""
-        how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
+        how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
         hopeless = child.why_give_up(self.run_file.local.restarts)
         if child is self.syncer and status == FENCED:
             hopeless = f"another process has taken over this run: {child.last_words()}"

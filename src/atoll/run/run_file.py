@@ -56,9 +56,9 @@ class LocalSettings:
     learners: Count = 3
     """How many learners to start."""
     threads: Count = 1
-    """Torch threads per learner, also in `atoll learner`."""
+    """Torch threads per learner. Also applies to `atoll learner`."""
     min_step_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
-    """A step takes at least this long, also in `atoll learner`. For small machines."""
+    """Minimum time per step, for small machines. Also applies to `atoll learner`."""
     evaluate_every_s: Positive = 30.0
     """Time between two measurements of the merged model's held-out loss."""
     restarts: int = field(default=20, metadata=INTERNAL)
@@ -249,8 +249,8 @@ def what_stays(
     """Messages about changes in the run file that have no effect, because the run has started."""
     for change in differences(run, asked, tables):
         yield (
-            f"{change.key} stays {change.old!r}, as when the run started, instead of "
-            f"{change.new!r}. For another value, start a new run in another folder"
+            f"{change.key} keeps its original value, {change.old!r}, instead of "
+            f"{change.new!r}. To change it, start a new run in another folder"
         )
 
 
@@ -304,6 +304,6 @@ def with_leases_or_why(run_file: RunFile) -> tuple[RunFile, str]:
     except (OSError, ValueError, ImportError) as error:
         return run_file, (
             "each learner reads all of the data in its own order, because this machine "
-            f"can't count it ({error}). To share it, start the run with its size in [run] "
-            "dataset_items"
+            f"can't count the items ({error}). To share the data, start the run with their "
+            "number in [run] dataset_items"
         )

@@ -118,7 +118,7 @@ class RunFolder:
         return found[0]
 
     def own_secret(self) -> Secret:
-        """The run's secret. It allows everything."""
+        """The run's secret. It grants full access."""
         if not self.secret.exists():
             raise SettingsError(
                 f"{address_of(self.root)} doesn't contain the run's secret: use the run's "
@@ -270,7 +270,7 @@ class RunFolder:
         train = replace(kept.train, budget_tokens=tokens_of(run, kept.train))
         changed = replace(kept, syncer=syncer, train=train)
         if run != kept.syncer.run:
-            self.report.unlink(missing_ok=True)  # it is about the earlier end
+            self.report.unlink(missing_ok=True)  # it describes how the run ended before
         if changed != kept:
             self.begin(changed)
         return changed
@@ -362,7 +362,7 @@ def refuse_taken(path: Path, option: str) -> None:
 def whole_folder(path: Path, option: str) -> Iterator[Path]:
     """Yields a temporary folder. It is renamed to `path` if the block ends without an error."""
     refuse_taken(path, option)
-    disk, place = Disk(), Path(os.path.abspath(path))  # noqa: PTH100  # a link on the way stays one
+    disk, place = Disk(), Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
     try:
         place.parent.mkdir(parents=True, exist_ok=True)
         beside = place.with_name(f".{place.name}-{secrets.token_hex(4)}")

@@ -36,7 +36,7 @@ def run_file_text(
     tokens = tokens or (0 if steps else BUDGETS.get(preset, 0))
     if not (tokens or steps):
         raise SettingsError(
-            "--tokens or --steps is missing: it says when the run ends, counted over all learners"
+            "--tokens or --steps is missing: it sets the run's length, summed over all learners"
         )
     return (TEXT if preset == OWN else TEXT + TRAINER).format(
         run=run,

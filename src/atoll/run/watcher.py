@@ -221,7 +221,7 @@ def _ask(
             body = _answer(endpoint, request, limit_s)
             document = json.loads(body or b"{}")
             if body and not {"phase", "figures"} & {*document}:
-                raise ValueError("it doesn't answer like a syncer")
+                raise ValueError("its response isn't from a syncer")
             return document, ""
         except RefusedError as error:
             if error.status == 401:

@@ -29,6 +29,8 @@ MOST_NEW = 256
 """The limit on concurrent new connections per address. A whole site may share one address."""
 MOST_NEW_IN_ALL = 2048
 """Each may fill buffers of about 1 MB."""
+FEW_NEW = 8
+"""What an address still gets after that, so that learners can connect during a flood."""
 SAID_AGAIN_S = 60.0
 PAUSE_S = 0.1
 """How long to wait when the process has no file descriptors left."""
@@ -36,7 +38,7 @@ BACKLOG = 512
 HEAD_BYTES = 16 << 10
 """Room for the head of a request."""
 MOST_HELD_BYTES = 4 << 20
-"""Several times what one read can bring."""
+"""Several times the most that one read can return."""
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -51,8 +53,8 @@ def listen(host: str, port: int) -> socket.socket:
         known = "If this run's syncer is already running, there is nothing to do. Otherwise stop"
         fix = f"{known} the other process, or use" if is_taken else "Use"
         raise OSError(
-            f"can't listen on {host} port {port}: {why}. {fix} another address: in "
-            "[service] before the run starts, later with --host and --port"
+            f"can't listen on {host} port {port}: {why}. {fix} another address: set it in "
+            "[service] before the run starts, or with --host and --port afterwards"
         ) from error
     listener.setblocking(False)
     return listener
@@ -173,6 +175,8 @@ class Connections:
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
         """Whether this address may open another connection. If so, count it."""
         share = self._most // len({*self._num_new, host})
+        if len(self._new) >= self._most:  # earlier addresses still have their larger shares
+            share = min(share, FEW_NEW)
         if self._num_new[host] >= max(1, min(MOST_NEW, share)):
             return False
         self._num_new[host] += 1

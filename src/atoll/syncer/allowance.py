@@ -33,7 +33,7 @@ DEAR_S = 0.1
 
 
 class Budget:
-    """Time that refills by itself."""
+    """A time allowance that refills automatically."""
 
     def __init__(self, num_learners: int = 1) -> None:
         self._num_learners = num_learners

@@ -173,7 +173,7 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     """Read a small body. Raises Refusal if it is larger than the limit."""
     length = request.content_length
     if length is None:
-        raise Refusal(411, "length", "the Content-Length is missing")
+        raise Refusal(411, "length", "the Content-Length header is missing")
     if length > limit_bytes:
         raise Refusal(413, "size", f"{length} bytes is too large: the limit is {limit_bytes}")
     body = bytearray()  # it grows with what arrives: an announced length takes no memory

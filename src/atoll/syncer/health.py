@@ -126,7 +126,7 @@ class Health:
             return ""
         since_s, oldest = min(stuck)
         more = f" (and {len(stuck) - 1} more)" if len(stuck) > 1 else ""
-        why = fragments[oldest]["refused"] or fragments[oldest]["doing"] or "it is never called"
+        why = fragments[oldest]["refused"] or fragments[oldest]["doing"] or "it isn't being called"
         return f"fragment {oldest}{more} was last merged {now_s - since_s:.0f} s ago: {why}"
 
     def _risen_loss(self, status: dict[str, Any]) -> str:
@@ -230,7 +230,7 @@ class MergeLoad:
     def advice(self, settings: MergeSettings) -> str:
         """What is wrong, and what to do."""
         cores = os.cpu_count() or 1
-        more = "use a faster machine that does nothing else"
+        more = "use a faster, dedicated machine"
         if self._num_threads < cores:
             more = (
                 f"raise [service] merge_threads to at most {cores}, the number of cores, or {more}"
@@ -238,5 +238,5 @@ class MergeLoad:
         cheaper = ' or [merge] rule = "mean"' if settings.rule != "mean" else ""
         return (
             f"merges are late, because the syncer is busy merging all the time: {more}. In "
-            f"a new run, a larger H{cheaper} helps"
+            f"a new run, a larger H{cheaper} would help"
         )

@@ -265,7 +265,7 @@ class Pages:
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
         except StoreError as error:
-            raise Refusal(507, "disk", f"can't save them: {error}", 5) from error
+            raise Refusal(507, "disk", f"can't save the model's files: {error}", 5) from error
         return web.Response(status=201 if is_new else 200)
 
     async def _take_model(

@@ -132,7 +132,7 @@ class Running:
             if self._history.is_to_keep:
                 await context.work(self._history.keep)
             for place in context.memory.forget_idle(time.monotonic() - idle_s):
-                log.info("dropped the upload of %s, fragment %d: it had stopped", *place)
+                log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
 
     def _say(self, health: dict[str, Any]) -> None:
         """Log a problem if it persists, and again when it ends."""

@@ -82,7 +82,7 @@ class ServiceSettings:
     hello_s: float = field(default=10.0, metadata=INTERNAL)
     """How long a new control connection may take for its first message."""
     queue_bytes: int = field(default=8 << 20, metadata=INTERNAL)
-    """A learner that leaves more unread messages than this is disconnected."""
+    """A learner whose unread messages exceed this is disconnected."""
     upload_idle_s: float = field(default=60.0, metadata=INTERNAL)
     """An upload that makes no progress for this long is dropped."""
     snapshot_every_merges: int = field(default=200, metadata=INTERNAL)
@@ -165,7 +165,7 @@ class SyncerSettings:
         start, evidence = start_of(layout, version_0)
         what = {
             "new": "the model is new",
-            "trained": "the model was trained before",
+            "trained": "the model is already trained",
             "adapter": "an adapter is being trained",
             "unknown": "the model may be new or trained; if it is new, "
             '[merge] rule = "isotropic" suits it better',

@@ -85,4 +85,4 @@ class OwnerWatch:
             return Turn(WAIT, entry, f"{who} is rolling the run back")
         if silent_s >= self.silence_s:
             return Turn(TRY, entry, f"{who} has been silent for {silent_s:.0f} s")
-        return Turn(WAIT, entry, f"{who} is running it")
+        return Turn(WAIT, entry, f"{who} is the active syncer")

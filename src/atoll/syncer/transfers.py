@@ -347,7 +347,7 @@ def part_of(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
     index = int(text)
     size, length = min(PART_BYTES, num_bytes - index * PART_BYTES), request.content_length
     if length is None:
-        raise Refusal(411, "length", "the Content-Length is missing")
+        raise Refusal(411, "length", "the Content-Length header is missing")
     if length != size:
         raise Refusal(413, "size", f"part {index} needs {size} bytes, not {length}")
     crc = request.headers.get(CRC_HEADER, "")
