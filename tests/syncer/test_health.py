@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 from atoll.core.settings import ProtocolSettings
@@ -82,6 +83,14 @@ def test_rising_loss_is_noticed() -> None:
         "the training loss at a rose from 4.01 to 7.2: check the learning rate"
     )
     assert [look(second, 4.0) for second in range(90, 120)][-1] == ""
+
+
+def test_noisy_loss_of_small_batches_is_not_a_rise() -> None:
+    health, dice = Health(PROTOCOL), random.Random(0)
+    learner = {"state": "live", "step": 50, "tokens": 5000, "pace_s": 0.5}
+    for second in range(5000):
+        learners = {"a": learner | {"figures": {"loss": dice.gauss(2.0, 0.4)}}}
+        assert not health.look(second, status(second, second, learners=learners))["why"]
 
 
 def fragments(*versions: int, refused: str = "") -> list[dict[str, Any]]:

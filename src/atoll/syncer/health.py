@@ -41,6 +41,9 @@ LEFT_BEHIND_S = 60.0
 RISE, LEAST_RISE = 1.25, 0.5
 """How much the training loss has to rise above its best. The second one is for reinforcement
 learning, where the loss is always close to 0."""
+NOISE_FACTOR = 3
+"""It also has to rise by this many times its noise. With small batches, the best median so far
+was a lucky one, and an unlucky one would look like a rise."""
 LOSSES = 20
 """Compare the median of this many consecutive losses, because a single one is mostly noise."""
 
@@ -139,7 +142,8 @@ class Health:
             if len(losses) == LOSSES:
                 now = median(losses)
                 self._best[name] = best = min(self._best.get(name, now), now)
-                if now > max(RISE * best, best + LEAST_RISE):
+                noise = median([abs(each - now) for each in losses])
+                if now > max(RISE * best, best + LEAST_RISE + NOISE_FACTOR * noise):
                     found.append(f"{name} rose from {best:.3g} to {now:.3g}")
         if not found:
             return ""
