@@ -27,8 +27,9 @@ IDLE_S = 30.0
 """An idle connection is closed after this. Clients open another one when they need it."""
 MOST_NEW = 256
 """The limit on concurrent new connections per address. A whole site may share one address."""
-MOST_NEW_IN_ALL = 2048
-"""Each may fill buffers of about 1 MB."""
+MOST_NEW_IN_ALL = 16384
+"""Each may fill buffers of about 1 MB. With 2048, a flood from 50 addresses left so few for each
+address that honest learners lost 2% of their work (`benchmarks/flood.py`)."""
 FEW_NEW = 8
 """What an address still gets after that, so that learners can connect during a flood."""
 SAID_AGAIN_S = 60.0
