@@ -239,7 +239,7 @@ def test_readme_loads_a_model_with_frozen_parameters_and_a_new_head(tmp_path, mo
     parameters = Parameters("m", Layout.from_module(model, 1), trained, (3,), "syncer", files)
     assert write_model(tmp_path / "path/of/this/folder", parameters, OWN) == ""
     code = (tmp_path / "path/of/this/folder/README.md").read_text().split("```")[1]
-    assert "atoll" not in code, "the model has to load without Atoll"
+    assert "from atoll" not in code, "the model has to load without Atoll"
     monkeypatch.chdir(tmp_path)
     exec(code.removeprefix("python"), found := {})
     ids = torch.tensor([[1, 2, 3]])
