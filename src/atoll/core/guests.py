@@ -10,16 +10,22 @@ learner with an invite of its own is a guest, unless its role is "trusted". Ther
 
     **Guests need backing: from one trusted learner, or from the majority.**
 
-It applies to what guests do (`are_backed`). Without backing they can't make a fragment due early,
-close a round while others are still sending, or be merged while the others evaluate. And it
-applies to what they claim (`most`):
+It applies to what guests do (`are_backed`). Without backing they can't
+
+    make a fragment due early, or while the others evaluate    `may_call`
+    close a round while others are still sending               `must_wait`, `waited_for`
+    have a merge to themselves at full strength                `contribution`
+
+And it applies to what they claim (`most`):
 
     steps per second   a   b   c   x    x counts as
     a is trusted       2   1   1   50   2, like a
     all are guests     3   2   1   50   3, which half of them reach
 
-So a guest's work is merged like any other, but it weighs no more than that of the best trusted
-learner, and uses up no more of the budget. `tensors/trust.py` does the same for what guests send.
+So a guest's work is merged like any other. But it weighs no more than that of the best trusted
+learner, uses up no more of the budget (`counted_cuts`), and gets no more of the data
+(`has_had_its_share`). `tensors/trust.py` limits the values that guests send in the same way.
+
 In a run without guests, nothing here has any effect.
 """
 
@@ -29,28 +35,27 @@ import math
 from collections.abc import Collection, Container, Mapping
 from dataclasses import replace
 
-from atoll.core.roster import LIVE, Member, Roster
-
-Guests = Mapping[str, int]
-"""The tokens per step that each guest's invite allows; 0 if it doesn't say."""
+from atoll.core.contributions import contribution_of, usual_step
+from atoll.core.effects import Contribution
+from atoll.core.ids import Cut
+from atoll.core.leases import LEASES_AHEAD
+from atoll.core.quorum import Round
+from atoll.core.roster import LIVE, Member
+from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer_state import Fragment, SyncerState
 
 LONGER_TEXTS = 1.1
 """A guest may have this many times the tokens per step, because texts differ in length."""
+STRAYS_IN_A_ROW = 4
+"""After this many contributions in a row disagreed with the others, somebody should check the
+learner. A single one may be a fluke, such as the first one after a restart."""
+
+# ---------------------------------------------------------------- the rule
 
 
 def are_backed(names: Collection[str], among: Collection[str], guests: Container[str]) -> bool:
     """Whether these learners include a trusted one, or are the majority."""
     return any(name not in guests for name in names) or len(names) >= _majority(among, guests)
-
-
-def waits_for_backing(roster: Roster, guests: Container[str]) -> bool:
-    """Whether only a few guests are training, while the others have announced a pause.
-
-    No fragment is called until then. Otherwise each evaluation would leave the model to whoever
-    doesn't evaluate. What the guests train meanwhile is in their next cuts.
-    """
-    live, pausing = roster.names(LIVE), roster.pausing()
-    return bool(pausing) and not are_backed(live, [*live, *pausing], guests)
 
 
 def most(claims: Mapping[str, float], guests: Container[str]) -> float:
@@ -69,20 +74,84 @@ def _majority(among: Collection[str], guests: Container[str]) -> int:
     return (len(among) + 1 + has_trusted) // 2
 
 
-def backed_step(members: Mapping[str, Member], guests: Guests) -> tuple[float, float] | None:
-    """The usual tokens and seconds per step; None until a guest has been merged.
+# ---------------------------------------------------------------- what guests can't do alone
 
-    A median won't do: a guest could pull it down, and make newcomers look like liars.
+
+def may_call(state: SyncerState, fragment: Fragment) -> bool:
+    """Whether to call a fragment that the reported steps have made due.
+
+    Guests without backing have to wait until it would be due anyway (`Fragment.due_s`).
     """
-    merged = {name: each for name, each in members.items() if each.step_tokens > 0}
-    if not any(name in guests for name in merged):
-        return None
-    speed = most({name: 1 / each.pace_s for name, each in merged.items() if each.pace_s}, guests)
-    return most({name: each.step_tokens for name, each in merged.items()}, guests), 1 / speed
+    if not state.guests:
+        return True
+    if waits_for_backing(state):
+        return False
+    due_for = state.schedule.due_for(fragment.number)
+    return state.now_s >= fragment.due_s or are_backed(due_for, state.schedule.tracks, state.guests)
 
 
-def token_limits(members: Mapping[str, Member], guests: Guests) -> dict[str, float]:
-    """The most tokens per step that count for each guest."""
+def waits_for_backing(state: SyncerState) -> bool:
+    """Whether only a few guests are training, while the others have announced a pause.
+
+    No fragment is called until the pause ends. Otherwise each evaluation would leave the model to
+    the learners that don't evaluate. What the guests train meanwhile is in their next cuts.
+    """
+    live, pausing = state.roster.names(LIVE), state.roster.pausing()
+    return bool(pausing) and not are_backed(live, [*live, *pausing], state.guests)
+
+
+def must_wait(state: SyncerState, round: Round) -> bool:
+    """Whether a round stays open, because it only has cuts from guests without backing."""
+    if not state.guests or not round.missing or state.now_s >= round.deadline_s:
+        return False
+    return not are_backed(round.arrived, [*round.arrived, *round.missing], state.guests)
+
+
+def waited_for(state: SyncerState, regulars: set[str], live: Collection[str]) -> set[str]:
+    """The learners that a round waits for: those that were merged lately (`regulars`), and all
+    trusted ones if the regulars lack backing.
+
+    Otherwise a trusted learner on a slow link that has missed a few rounds would never be waited
+    for again, and the guests would keep the fragment to themselves.
+    """
+    if not state.guests or are_backed(regulars, live, state.guests):
+        return regulars
+    return regulars | {name for name in live if name not in state.guests}
+
+
+def is_left_out(state: SyncerState, member: Member) -> bool:
+    """Whether this is a guest whose work arrives, but keeps being left out of merges."""
+    return member.strays >= STRAYS_IN_A_ROW and member.name in state.guests
+
+
+# ---------------------------------------------------------------- what their claims count for
+
+
+def believed(state: SyncerState) -> dict[str, Member]:
+    """The members, read-only: each guest is a copy with the speed and tokens that count.
+
+    Learners that are busy or away have a say too, or a guest could exploit their evaluations.
+    """
+    found = dict(state.roster.members)
+    speed = _backed_speed(found, state.guests)
+    for name, limit in _token_limits(state).items():
+        each = found[name]
+        found[name] = replace(
+            each,
+            pace_s=each.pace_s and max(each.pace_s, 1 / speed),
+            tokens=each.step and round(min(each.tokens, limit * each.step)),
+            step_tokens=min(each.step_tokens, limit),
+        )
+    return found
+
+
+def _backed_speed(members: Mapping[str, Member], guests: Container[str]) -> float:
+    return most({name: 1 / each.pace_s for name, each in members.items() if each.pace_s}, guests)
+
+
+def _token_limits(state: SyncerState) -> dict[str, float]:
+    """The most tokens per step that count for each guest. Its invite may name a number."""
+    members, guests = state.roster.members, state.guests
     claims = {
         name: max(each.step_tokens, each.tokens / each.step)
         for name, each in members.items()
@@ -92,19 +161,75 @@ def token_limits(members: Mapping[str, Member], guests: Guests) -> dict[str, flo
     return {name: guests[name] or usual for name in members if name in guests}
 
 
-def believed(members: Mapping[str, Member], guests: Guests) -> dict[str, Member]:
-    """The members, read-only: each guest is a copy with the speed and tokens that count.
+def backed_step(state: SyncerState) -> tuple[float, float] | None:
+    """The usual tokens and seconds per step; None until a guest has been merged.
 
-    Learners that are busy or away have a say too, or a guest could exploit their evaluations.
+    A median won't do: a guest could pull it down, and make newcomers look like liars.
     """
-    found = dict(members)
-    speed = most({name: 1 / each.pace_s for name, each in found.items() if each.pace_s}, guests)
-    for name, limit in token_limits(members, guests).items():
-        each = found[name]
-        found[name] = replace(
-            each,
-            pace_s=each.pace_s and max(each.pace_s, 1 / speed),
-            tokens=each.step and round(min(each.tokens, limit * each.step)),
-            step_tokens=min(each.step_tokens, limit),
-        )
+    merged = {name: each for name, each in state.roster.members.items() if each.step_tokens > 0}
+    if not any(name in state.guests for name in merged):
+        return None
+    tokens = most({name: each.step_tokens for name, each in merged.items()}, state.guests)
+    return tokens, 1 / _backed_speed(merged, state.guests)
+
+
+def usual_step_for(state: SyncerState, name: str) -> tuple[float, float]:
+    """The step that this learner's counts are compared with (`contributions.doubt`).
+
+    `backed_step` believes any trusted learner, even one that miscounts. So trusted learners are
+    compared with the median of their own kind.
+    """
+    if not state.guests or name in state.guests:
+        return state.usual_step
+    return usual_step([each for each in state.roster.live() if each.name not in state.guests])
+
+
+def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -> dict[str, Cut]:
+    """The cuts with the steps and tokens that count for their weight and for the budget.
+
+    For each version since its last merge, a guest gets as many steps as the others have in this
+    one, or H if it is alone in it.
+    """
+    found = dict(cuts)
+    steps_of = {name: cuts[name].steps if name in cuts else 0 for name in state.roster.members}
+    backed_steps, period = most(steps_of, state.guests), state.schedule.periods[fragment.number]
+    for name, limit in _token_limits(state).items():
+        if cut := cuts.get(name):
+            mark = fragment.marks.get(name)
+            num_versions = fragment.version + 1 - (mark.version if mark else cut.base)
+            steps = int(min(cut.steps, num_versions * (backed_steps or period)))
+            tokens = max(1, round(steps * min(cut.tokens / cut.steps, limit)))
+            found[name] = replace(cut, steps=steps, end_token=cut.first_token + tokens)
     return found
+
+
+def contribution(
+    cut: Cut, counted: Cut, is_backed: bool, version: int, settings: ProtocolSettings
+) -> Contribution:
+    """A guest's part in a merge. It is marked for `tensors/trust.py`, and weighs what counts."""
+    weight = contribution_of(counted, version, settings).weight
+    part = contribution_of(cut, version, settings)
+    return replace(part, weight=weight, is_guest=True, is_backed=is_backed)
+
+
+def has_had_its_share(state: SyncerState, member: Member, num_expected: int) -> bool:
+    """Whether a guest has received over twice its share of the leases since it joined.
+
+    It could report leases as finished without reading them. Nobody would train on that data.
+    """
+    book = state.leases
+    if member.name not in state.guests:
+        return False
+    if book.num_streams:  # their number is fixed, so it mustn't hoard them
+        share = book.num_streams // max(num_expected, len(state.roster.members))
+        return len(book.held.get(member.incarnation, ())) >= max(LEASES_AHEAD, share)
+    readers = [each for each in state.roster.everybody() if each.incarnation in book.held]
+    others = [each for each in readers if each is not member]
+    if not others:  # what it reads alone must not count against it once others join
+        member.first_lease, member.num_leases = book.next_number, 0
+        return False
+    usual = (book.next_number - member.first_lease - member.num_leases) / len(others)
+    # If its invite allows eight times the usual tokens per step, it needs eight times the data.
+    usual_tokens = state.usual_step[0]
+    larger = max(1.0, state.guests[member.name] / usual_tokens) if usual_tokens else 1.0
+    return member.num_leases >= 2 * (LEASES_AHEAD + larger * usual)

@@ -54,7 +54,7 @@ def _limited_guests(state: SyncerState) -> str:
     claimed = state.roster.members
     names = [
         name
-        for name, each in sorted(believed(claimed, state.guests).items())
+        for name, each in sorted(believed(state).items())
         if claimed[name].tokens * each.pace_s > 1.5 * each.tokens * claimed[name].pace_s
     ]
     if len(claimed) == 2 and all(name in state.guests for name in claimed):
@@ -74,7 +74,7 @@ def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
     """Why nothing is merged while learners evaluate or save, although nothing is wrong."""
     live, pausing = state.roster.count(LIVE), state.roster.pausing()
     are_too_few = live < settings.quorum <= live + len(pausing)
-    are_guests = live >= settings.quorum and waits_for_backing(state.roster, state.guests)
+    are_guests = live >= settings.quorum and waits_for_backing(state)
     if state.phase != TRAINING or not (are_too_few or are_guests):
         return ""
     return f"no merges while learners evaluate or save: {enumerated(pausing)}"
