@@ -1,31 +1,32 @@
 """Limits what a single learner can do to the model, by comparing its work with that of the others.
 
-Nobody can tell whether a displacement is good. But honest ones are about equally strong, and point
-in similar directions. So there are seven rules:
+Nobody can tell whether a displacement is good. But honest ones have about the same *strength*
+(their norm), and they *agree*: each has a positive cosine with the sum of the others. "Usual" means
+the median in this merge. `believed` applies these rules in order:
 
-* Work that changes almost nothing doesn't count, so it doesn't slow down the others. That happens
-  in reinforcement learning, at a site where all answers get the same reward.
-* Work that is ten times as strong as usual comes from a broken device or loop. It is left out.
-* Work that points against all others is left out, if there are at least three learners.
-* Work may be stronger than usual if it agrees with the others. Say that the usual strength is 1.
-  Noise of strength 9 then counts as 1. But the work of an island that is 20 times as fast, with
-  strength 8 and a cosine of 0.4 to the others, counts in full.
-* Work may always be as strong as is usual in the whole model. The embeddings of rare tokens hardly
-  change, until a learner meets such a token.
-* Work may also be stronger if its learner changes other fragments less than usual. A site with
-  Greek texts changes the embeddings of Greek letters, and nobody else does.
-* A learner that claims many more tokens than others has to agree with them at least half as well as
-  they do, because more tokens mean less chance. Otherwise its work weighs the same as theirs.
+1. Work that is ten times as strong as usual comes from a broken device or loop. It is left out.
+2. Work that changes almost nothing is left out, so that it doesn't dilute the others. That happens
+   in reinforcement learning, at a site where all answers get the same reward.
+3. Work that points against all others is left out, if there are at least three learners.
+4. A learner that claims many more tokens than the others has to agree at least half as well as they
+   do, because more tokens mean less noise. Otherwise it gets the usual weight.
+5. Work that is stronger than usual is scaled down, unless one of these explains it:
+   - It agrees with the others. Say that the usual strength is 1. Noise of strength 9 then counts as
+     1. But an island that is 20 times as fast, with strength 8 and a cosine of 0.4, counts in full.
+   - That strength is usual in the model as a whole. The embeddings of rare tokens hardly change,
+     until a learner meets such a token.
+   - Its learner changes other fragments less than usual. A site with Greek texts changes the
+     embeddings of Greek letters, and nobody else does.
 
-That is enough against accidents. Guests (`core/guests.py`) may lie on purpose, so they have three
-more rules:
+That is enough against accidents. Guests (`core/guests.py`) may lie on purpose, so three more rules
+apply to them:
 
-* A liar can agree with the others, and add something of its own. So a guest's work may be only a
-  little stronger than that of a trusted learner, or of the majority. This holds with two learners.
-* A guest whose recent work doesn't agree with the others' is left out. That would hit the Greek
-  site too, whose work looks just like noise. The status then says to invite it as trusted.
-* Of two learners, the trusted one is right. The guest may cancel half of its work at most, and is
-  left out if it sends about the opposite.
+6. A guest is left out if its recent work is unrelated to the others'. That would hit the Greek site
+   too, whose work looks just like noise. The status then says to invite it as trusted.
+7. A liar can agree with the others, and add something of its own. So agreement lets a guest be only
+   a little stronger than a trusted learner or the majority, even if there are only two learners.
+8. Of two learners, the trusted one is right. The guest may cancel half of its work at most, and is
+   left out if it sends about the opposite.
 
 So a learner that sends nonsense, or lies, only changes the model by about its share.
 """
@@ -50,16 +51,16 @@ IDLE = 0.01
 STRAY = 10
 """Work that is this many times stronger than usual is an error."""
 USUAL_SHARE = 0.01
-"""A merge may change a fragment by this share without any doubt."""
+"""Work that changes a fragment by less than this share of its norm never breaks rule 1."""
 AGAINST = 0.75
-"""The strongest disagreement, as a share of the usual agreement. The opposite of honest work has 1.
-The highest value of an honest learner was 0.63, once."""
+"""How much work may disagree, relative to the usual agreement. The exact opposite of honest work
+scores 1. The highest score that we saw from an honest learner was 0.63."""
 ROOM = 20.0
 """Work that agrees completely with the others may be this much stronger."""
 GUEST_ROOM = 1.5
 """The same for a guest. It needs some room, because late work has the steps of two rounds."""
 RECENT, LEAST_AGREEMENT = 8, 1 / 3
-"""Over its last merges, at most this many, a guest needs this share of the usual agreement."""
+"""Averaged over its last 8 merges, a guest needs a third of the usual agreement."""
 ABSURD = 1e15
 """Stronger work is left out even if it is the majority, because its squares would overflow."""
 MOST_GUESTS = 4096
@@ -97,7 +98,7 @@ class Displacement:
 
 
 class Strengths:
-    """How strong the work in the last merge of each fragment was. A run has one for all of them."""
+    """How strong the work was in each fragment's last merge. All fragments share one of these."""
 
     def __init__(self) -> None:
         self._merges: dict[FragmentLayout, tuple[float, dict[str, float]]] = {}
@@ -107,7 +108,9 @@ class Strengths:
         """Note a guest's agreement, and say whether it was too low in its recent merges."""
         recent = [*self._agreements.pop(guest, ()), (agreement, expected)][-RECENT:]
         self._agreements[guest] = recent
-        if len(self._agreements) > MOST_GUESTS:  # an invite for a pattern has endless names
+        if (
+            len(self._agreements) > MOST_GUESTS
+        ):  # an invite for a pattern allows any number of names
             del self._agreements[next(iter(self._agreements))]
         own, usual = (fsum(each) / len(recent) for each in zip(*recent, strict=True))
         return usual > NOISE and own < LEAST_AGREEMENT * usual
@@ -146,70 +149,116 @@ def believed(
     parameters, and the outer optimizer's momentum.
     """
     typical = lately.typical(fragment)
-    # Ten times as strong as usual: left out.
-    strays = _strays(fragment, known, contributions, typical)
+    strays = _far_too_strong(fragment, known, contributions, typical)  # rule 1
     kept = [each for each in contributions if each.name not in strays]
     if not kept:
-        # Scale the only one down to the strength of earlier merges. If it is nonsense, it doesn't
-        # add up over many merges. If not, it does. A liar's would too, so a guest needs backing.
-        lone, before = contributions[0], float(torch.linalg.vector_norm(known[1]))
-        usual = (1 - outer.momentum**2) * before
-        size = max(_strength(fragment, lone), _exact_strength(fragment, lone))
-        return [replace(lone, scale=usual / size if lone.is_backed else 0.0)], strays
-    # Next to nothing: left out. It is reported if it comes from a guest, or claims many tokens.
+        return [_like_earlier_merges(fragment, contributions[0], known[1], outer)], strays
+
     usual_weight = median_low([each.weight for each in kept])
-    measure = _exact_strength if any(each.is_guest for each in kept) else _strength
-    sizes = [(each, measure(fragment, each)) for each in kept]
-    counted = {each.learner: size for each, size in sizes}
-    backed = most(counted, {each.learner for each in kept if each.is_guest})
-    least = IDLE * min(backed, median_high(counted.values()))  # of two, the stronger one
-    idle = [each for each, size in sizes if size < least]
+    guests = {each.learner for each in kept if each.is_guest}
+    measure = _exact_strength if guests else _strength
+    sizes = {each.learner: measure(fragment, each) for each in kept}
+    backed = most(sizes, guests)
+
+    # Rule 2. Idle work is only suspicious if it comes from a guest, or claims many tokens.
+    least = IDLE * min(backed, median_high(sizes.values()))  # of two, the stronger one
+    idle = [each for each in kept if sizes[each.learner] < least]  # NaN is refused later
     strays += tuple(e.name for e in idle if e.is_guest or e.weight > BOLD * usual_weight)
-    sizes = [(each, size) for each, size in sizes if not size < least]  # NaN is refused later
-    kept, strengths = [each for each, _ in sizes], [size for _, size in sizes]
+    kept = [each for each in kept if not sizes[each.learner] < least]
+    strengths = [sizes[each.learner] for each in kept]
     usual = median_low(strengths)
     if not (usual or typical):
-        lately.keep(fragment, usual, counted)
+        lately.keep(fragment, usual, sizes)
         return kept, strays
+
     # With nobody to compare to, a guest could double its strength at every merge.
     ceiling = inf if kept[0].is_backed else lately.last(fragment)
-    found: list[Displacement] = []
-    can_compare = len(kept) >= FEWEST
-    is_pair = sorted(each.is_guest for each in kept) == [False, True]
-    agreements = [0.0] * len(kept)
-    if can_compare or is_pair:
-        agreements = _agreements(fragment, kept, strengths, usual)
-    usual_agreement = median_low(agreements)
-    do_agree = can_compare and usual_agreement > NOISE
-    for each, size, agreement in zip(kept, strengths, agreements, strict=True):
-        # Less data means more noise, so a slow guest isn't expected to agree as well.
-        expected = usual_agreement * min(1.0, each.weight / usual_weight) ** 0.5
-        if each.is_guest and can_compare and lately.is_unrelated(each.learner, agreement, expected):
+    others = _Others(fragment, kept, strengths, usual_weight, backed, typical, lately)
+    found = []
+    for each, size in zip(kept, strengths, strict=True):
+        if others.is_contradicted(each):
             strays += (each.name,)
             continue
-        opposes = is_pair and each.is_guest and agreement < 0
-        is_against = do_agree and agreement < -AGAINST * usual_agreement
-        if is_against or (opposes and agreement < -AGAINST):  # against all others: left out
-            strays += (each.name,)
-            continue
-        if do_agree and each.weight > BOLD * usual_weight and agreement < usual_agreement / 2:
-            # It claims many tokens, and doesn't agree: it weighs the same as the others.
+        if others.claims_too_much(each):
             strays += (each.name,)
             each = replace(each, weight=usual_weight)
-        # The other three rules: how strong it may be.
-        room = max(usual, typical) ** 2 + lately.spared(each.learner, fragment)
-        earned = usual * (1 + ROOM * max(0.0, agreement)) if can_compare else size
-        limit = max(room**0.5, min(earned, GUEST_ROOM * backed) if each.is_guest else earned)
-        limit = min(limit, GUEST_ROOM * ceiling)
-        if opposes:
-            trusted = next(other for other in kept if not other.is_guest)
-            pull = backed * trusted.weight * trusted.scale
-            limit = min(limit, pull / 2 / (-agreement * each.weight * each.scale))
-        counted[each.learner] = min(size, limit)
+        limit = min(others.strongest(each, size), GUEST_ROOM * ceiling)
+        sizes[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
     if ceiling == inf:  # guests without backing don't get to say what is usual
-        lately.keep(fragment, usual, counted)
+        lately.keep(fragment, usual, sizes)
     return found or [replace(kept[0], scale=0.0)], strays
+
+
+class _Others:
+    """Rules 3 to 8, which compare a contribution with the others in its merge."""
+
+    def __init__(
+        self,
+        fragment: FragmentLayout,
+        kept: list[Displacement],
+        strengths: list[float],
+        usual_weight: float,
+        backed: float,
+        typical: float,
+        lately: Strengths,
+    ) -> None:
+        self._fragment, self._lately = fragment, lately
+        self._usual, self._typical, self._backed = median_low(strengths), typical, backed
+        self._usual_weight = usual_weight
+        self._are_enough = len(kept) >= FEWEST
+        trusted = [each for each in kept if not each.is_guest]
+        self._partner = trusted[0] if len(kept) == 2 and len(trusted) == 1 else None
+        """The trusted learner, if the merge has just that one and a guest."""
+        agreements = [0.0] * len(kept)
+        if self._are_enough or self._partner:
+            agreements = _agreements(fragment, kept, strengths, self._usual)
+        self._agreement = {each.name: a for each, a in zip(kept, agreements, strict=True)}
+        self._usual_agreement = median_low(agreements)
+        self._do_agree = self._are_enough and self._usual_agreement > NOISE
+
+    def is_contradicted(self, each: Displacement) -> bool:
+        """Whether to leave it out: rules 6, 8 and 3."""
+        agreement = self._agreement[each.name]
+        if each.is_guest and self._are_enough:
+            # Less data means more noise, so a slow guest isn't expected to agree as well.
+            expected = self._usual_agreement * min(1.0, each.weight / self._usual_weight) ** 0.5
+            if self._lately.is_unrelated(each.learner, agreement, expected):
+                return True
+        if each.is_guest and self._partner:
+            return agreement < -AGAINST
+        return self._do_agree and agreement < -AGAINST * self._usual_agreement
+
+    def claims_too_much(self, each: Displacement) -> bool:
+        """Rule 4."""
+        is_bold = each.weight > BOLD * self._usual_weight
+        return self._do_agree and is_bold and self._agreement[each.name] < self._usual_agreement / 2
+
+    def strongest(self, each: Displacement, size: float) -> float:
+        """How strong it may be: rules 5, 7 and 8."""
+        agreement = self._agreement[each.name]
+        earned = self._usual * (1 + ROOM * max(0.0, agreement)) if self._are_enough else size
+        if each.is_guest:
+            earned = min(earned, GUEST_ROOM * self._backed)
+        spared = self._lately.spared(each.learner, self._fragment)
+        limit: float = max((max(self._usual, self._typical) ** 2 + spared) ** 0.5, earned)
+        if each.is_guest and self._partner and agreement < 0:
+            pull = self._backed * self._partner.weight * self._partner.scale
+            limit = min(limit, pull / 2 / (-agreement * each.weight * each.scale))
+        return limit
+
+
+def _like_earlier_merges(
+    fragment: FragmentLayout, lone: Displacement, momentum: Tensor, outer: OuterSettings
+) -> Displacement:
+    """A merge's only contribution is far too strong: scale it to the strength of earlier merges.
+
+    Noise then cancels out over many merges, while real work adds up. A liar's work would add up
+    too, so a guest needs backing.
+    """
+    usual = (1 - outer.momentum**2) * float(torch.linalg.vector_norm(momentum))
+    size = max(_strength(fragment, lone), _exact_strength(fragment, lone))
+    return replace(lone, scale=usual / size if lone.is_backed else 0.0)
 
 
 def _agreements(
@@ -243,7 +292,7 @@ def _agreements(
     return [float(each) for each in cosines]
 
 
-def _strays(
+def _far_too_strong(
     fragment: FragmentLayout,
     known: tuple[Tensor, Tensor],
     contributions: Sequence[Displacement],
