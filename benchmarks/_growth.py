@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -26,8 +26,9 @@ JUDGED_S = 900.0
 RESOURCES = ("rss_mb", "descriptors", "threads")
 MOST_PER_HOUR = {"rss_mb": 20.0, "descriptors": 2.0, "threads": 2.0}
 """Limits for long-lived processes. For memory, the first quarter of their life is left out."""
-MOST_STATE_FILES = 2.0
-"""The syncer may have this many more files in the last quarter of the run than in the second."""
+MAX_FILE_GROWTH = 1.25
+"""The log grows between snapshots, and is trimmed after each. So the fewest files of the run's last
+quarter are compared with the fewest of its second. Permanent snapshots add about 8%."""
 MOST_PROCESSES_PER_HOUR = 2.0
 
 Points = list[tuple[float, float]]
@@ -97,7 +98,7 @@ class Growth:
                 for each in long
             ],
             "processes": describe(self.processes),
-            "state_files": describe(self.state_files),
+            "state_files": describe(self.state_files, min),
         }
         return {**found, "limits": limits_of(found, self.lasted_s)}
 
@@ -125,8 +126,8 @@ def limits_of(found: dict[str, Any], lasted_s: float) -> dict[str, bool]:
         for name, most in MOST_PER_HOUR.items()
     }
     files, processes = found["state_files"], found["processes"]
-    more = files["last_quarter"] - files["second_quarter"]
-    limits[f"files of the state at most {MOST_STATE_FILES:g} more"] = more <= MOST_STATE_FILES
+    is_met = files["last_quarter"] <= MAX_FILE_GROWTH * files["second_quarter"]
+    limits[f"files of the state at most {MAX_FILE_GROWTH - 1:.0%} more"] = is_met
     name = f"processes at most {MOST_PROCESSES_PER_HOUR:g} more per hour"
     limits[name] = processes["per_hour"] <= MOST_PROCESSES_PER_HOUR
     return limits
@@ -155,12 +156,14 @@ def show(report: dict[str, Any]) -> None:
         print(f"  not judged: shorter than {JUDGED_S / 60:.0f} minutes")
 
 
-def describe(points: Points) -> dict[str, float]:
-    """Medians of the first, second and last quarter of a series, and its slope."""
+def describe(
+    points: Points, pick: Callable[[Iterable[float]], float] = statistics.median
+) -> dict[str, float]:
+    """One value each for the first, second and last quarter of a series, and its slope."""
     quarter = max(1, len(points) // 4)
-    first = statistics.median(value for _, value in points[:quarter])
-    second = statistics.median(value for _, value in points[-3 * quarter :][:quarter])
-    last = statistics.median(value for _, value in points[-quarter:])
+    first = pick(value for _, value in points[:quarter])
+    second = pick(value for _, value in points[-3 * quarter :][:quarter])
+    last = pick(value for _, value in points[-quarter:])
     return {
         "first_quarter": round(first, 1),
         "second_quarter": round(second, 1),

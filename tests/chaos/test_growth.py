@@ -84,7 +84,13 @@ def test_short_lived_processes_are_shown_but_not_judged(growth: Any) -> None:
 
 
 def test_growing_number_of_files_is_found(growth: Any) -> None:
-    assert broken(run_of(growth, files=40.0).report()) == ["files of the state at most 2 more"]
+    assert broken(run_of(growth, files=40.0).report()) == ["files of the state at most 25% more"]
+
+
+def test_log_that_is_trimmed_after_each_snapshot_is_no_leak(growth: Any) -> None:
+    run = run_of(growth)
+    run.state_files = [(at_s, 600 + at_s % 700) for at_s, _ in run.state_files]
+    assert growth.is_kept(run.report())
 
 
 def test_short_run_is_not_judged(growth: Any) -> None:
