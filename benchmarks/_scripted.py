@@ -78,6 +78,8 @@ class Scripted:
         self.called: dict[int, int] = {}
         self.heard = (0, 0)
         self.said = 0
+        self.pace_s = 0.05
+        """The step time that it claims."""
         self.versions: dict[int, int] = {}
         self.digests: dict[int, str] = {}
         self.news: deque[int] = deque()
@@ -128,7 +130,7 @@ class Scripted:
             *self.heard,
             step=self.step,
             tokens=self.step * STEP_TOKENS,
-            pace_s=0.05,
+            pace_s=self.pace_s,
             sending=sending,
         )
         self.socket.send(frame_of(standing))
