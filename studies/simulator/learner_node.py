@@ -212,7 +212,7 @@ class LearnerNode:
         self.leases.begin_life(state.incarnation)
         spans = self.leases.draw(ITEMS_PER_STEP)
         self.leases.give(spans)
-        life_tokens = self.tokens - state.life_position
+        life_tokens = self.tokens - state.tokens_before
         num_items = self.world.data.trained(self.name, state.incarnation, life_tokens, spans)
         self.repeats += ITEMS_PER_STEP - num_items
         for taken in self.leases.acknowledge():

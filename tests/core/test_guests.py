@@ -14,7 +14,7 @@ import pytest
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.causes import causes_of
-from atoll.core.guests import are_backed, most
+from atoll.core.guests import are_backed, highest_backed
 from atoll.core.messages import Position
 from atoll.core.roster import LEFT
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -214,8 +214,8 @@ def test_guests_position_in_a_stream_is_not_passed_on(is_guest: bool, has_left: 
 def test_trusted_learners_win_a_tie() -> None:
     assert not are_backed("x", "ax", guests="x") and are_backed("a", "axy", guests="xy")
     assert are_backed("x", "xy", guests="xy") and not are_backed("x", "xyz", guests="xyz")
-    assert most({"a": 2, "b": 1, "c": 1, "x": 50}, guests="bcx") == 2
-    assert most({"a": 3, "b": 2, "c": 1, "x": 50}, guests="abcx") == 3
+    assert highest_backed({"a": 2, "b": 1, "c": 1, "x": 50}, guests="bcx") == 2
+    assert highest_backed({"a": 3, "b": 2, "c": 1, "x": 50}, guests="abcx") == 3
 
 
 @pytest.mark.parametrize("is_guest", [True, False])

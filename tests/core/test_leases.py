@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.core.leases import MOST_MARKS, NO_STREAM, DataPiece, Lease, LeaseBook
+from atoll.core.leases import MAX_UNMERGED, NO_STREAM, DataPiece, Lease, LeaseBook
 
 
 def book(items: int = 10, size: int = 4) -> LeaseBook:
@@ -42,8 +42,8 @@ def test_learners_get_different_pieces_then_a_new_pass_begins() -> None:
 def test_lease_is_done_when_finished_and_fully_merged() -> None:
     leases = book()
     lease = granted(leases, 1)
-    assert leases.position(1, lease.number, 100, "2", finished=False) == ""
-    assert leases.position(1, lease.number, 200, "4", finished=True) == ""
+    assert leases.advance(1, lease.number, 100, "2", finished=False) == ""
+    assert leases.advance(1, lease.number, 200, "4", finished=True) == ""
     assert leases.settle(1, 199) == []
     assert leases.settle(1, 200) == [lease.number]
     leases.finish(lease.number)
@@ -55,7 +55,7 @@ def test_returned_lease_starts_at_its_first_unmerged_position() -> None:
     leases = book(items=100, size=10)
     lease = granted(leases, 1)
     for tokens, at in ((100, "2"), (200, "5"), (300, "9")):
-        leases.position(1, lease.number, tokens, at, finished=False)
+        leases.advance(1, lease.number, tokens, at, finished=False)
     leases.settle(1, 250)
     leases.give_back(1, guests=())
     assert free(leases) == [(0, 5, 10)]
@@ -75,7 +75,7 @@ def test_returned_pieces_are_granted_first() -> None:
 def test_finished_but_unmerged_lease_is_returned() -> None:
     leases = book()
     lease = granted(leases, 1)
-    leases.position(1, lease.number, 100, "4", finished=True)
+    leases.advance(1, lease.number, 100, "4", finished=True)
     leases.give_back(1, guests=())
     assert free(leases) == [(0, 0, 4)]
     assert leases.repeats == 4
@@ -84,7 +84,7 @@ def test_finished_but_unmerged_lease_is_returned() -> None:
 def test_finished_and_merged_lease_is_not_returned() -> None:
     leases = book()
     lease = granted(leases, 1)
-    leases.position(1, lease.number, 100, "4", finished=True)
+    leases.advance(1, lease.number, 100, "4", finished=True)
     leases.settle(1, 100)
     leases.give_back(1, guests=())
     assert free(leases) == []
@@ -94,11 +94,11 @@ def test_finished_and_merged_lease_is_not_returned() -> None:
 def test_late_and_repeated_positions_change_nothing() -> None:
     leases = book()
     lease = granted(leases, 1)
-    leases.position(1, lease.number, 100, "1", finished=False)
-    leases.position(1, lease.number, 300, "3", finished=False)
+    leases.advance(1, lease.number, 100, "1", finished=False)
+    leases.advance(1, lease.number, 300, "3", finished=False)
     before = copy.deepcopy(leases)
-    assert leases.position(1, lease.number, 200, "2", finished=False) == ""
-    assert leases.position(1, lease.number, 300, "3", finished=False) == ""
+    assert leases.advance(1, lease.number, 200, "2", finished=False) == ""
+    assert leases.advance(1, lease.number, 300, "3", finished=False) == ""
     assert leases == before
 
 
@@ -119,7 +119,7 @@ def test_impossible_positions_are_refused(life: int, tokens: int, at: str, finis
     leases = book()
     lease = granted(leases, 1)
     before = copy.deepcopy(leases)
-    assert leases.position(life, lease.number, tokens, at, finished) != ""
+    assert leases.advance(life, lease.number, tokens, at, finished) != ""
     assert leases == before
 
 
@@ -127,8 +127,8 @@ def test_position_in_another_learners_lease_changes_nothing() -> None:
     leases = book()
     lease = granted(leases, 1)
     before = copy.deepcopy(leases)
-    assert leases.position(2, lease.number, 100, "2", finished=False) == ""
-    assert leases.position(2, lease.number + 1, 100, "2", finished=False) != "", "never granted"
+    assert leases.advance(2, lease.number, 100, "2", finished=False) == ""
+    assert leases.advance(2, lease.number + 1, 100, "2", finished=False) != "", "never granted"
     assert leases == before
 
 
@@ -136,7 +136,7 @@ def test_waiting_leases_are_those_not_begun() -> None:
     leases = book()
     first, second = granted(leases, 1), granted(leases, 1)
     assert leases.waiting(1) == [first, second]
-    leases.position(1, first.number, 10, "1", finished=False)
+    leases.advance(1, first.number, 10, "1", finished=False)
     assert leases.waiting(1) == [second]
     assert leases.waiting(2) == []
 
@@ -145,8 +145,8 @@ def test_only_some_positions_are_kept_and_no_item_is_skipped() -> None:
     leases = book(items=10_000, size=10_000)
     lease = granted(leases, 1)
     for index in range(1, 2001):
-        leases.position(1, lease.number, index * 10, str(index), finished=False)
-    assert len(lease.marks) <= MOST_MARKS
+        leases.advance(1, lease.number, index * 10, str(index), finished=False)
+    assert len(lease.unmerged) <= MAX_UNMERGED
     leases.settle(1, 15_000)
     assert 1400 < int(lease.safe) <= 1500
 
@@ -159,8 +159,8 @@ def test_returned_stream_continues_after_its_merged_part() -> None:
     first, second = granted(leases, 1), granted(leases, 2)
     assert (first.piece.stream, second.piece.stream) == (0, 1)
     assert leases.grant("learner-3", 3) is None
-    leases.position(1, first.number, 100, "file-1:70", finished=False)
-    leases.position(1, first.number, 200, "file-2:10", finished=False)
+    leases.advance(1, first.number, 100, "file-1:70", finished=False)
+    leases.advance(1, first.number, 200, "file-2:10", finished=False)
     leases.settle(1, 150)
     leases.give_back(1, guests=())
     again = granted(leases, 3)
@@ -171,7 +171,7 @@ def test_returned_stream_continues_after_its_merged_part() -> None:
 def test_finished_stream_starts_its_next_pass_after_the_others() -> None:
     leases = LeaseBook.of_streams(2)
     first = granted(leases, 1)
-    leases.position(1, first.number, 100, "the end", finished=True)
+    leases.advance(1, first.number, 100, "the end", finished=True)
     assert leases.settle(1, 100) == [first.number]
     leases.finish(first.number)
     assert granted(leases, 1).piece.stream == 1
@@ -250,7 +250,7 @@ class Model:
             self.consumed += 1
         at = worker.at[number]
         if at > lease.piece.first:
-            wrong = self.book.position(life, number, worker.tokens, str(at), at == lease.piece.stop)
+            wrong = self.book.advance(life, number, worker.tokens, str(at), at == lease.piece.stop)
             assert wrong == ""
         if at == lease.piece.stop:
             del worker.at[number]

@@ -144,6 +144,6 @@ def test_syncer_without_positions_still_grants_leases() -> None:
 def _without_positions(book: LeaseBook) -> LeaseBook:
     """Remove the positions, as after a restart: grants are written at once, positions are not."""
     for lease in book.leases():
-        lease.begun, lease.finished, lease.marks, lease.tokens = False, False, [], 0
+        lease.begun, lease.finished, lease.unmerged, lease.tokens = False, False, [], 0
         lease.reached = lease.safe
     return book

@@ -875,3 +875,20 @@ def test_huge_token_count_without_a_cut_does_not_change_the_scale() -> None:
     syncer.arrive("b")
     syncer.close()
     assert [part.scale for part in syncer.merge_order().parts] == [2 / 3, 2 / 3]
+
+
+def test_late_cut_of_an_absent_learner_does_not_raise_participation_above_one() -> None:
+    syncer = HandSyncer("a", "b")
+    syncer.steps(syncer.settings.H)
+    late = syncer.cut("b")
+    syncer.lose("b")
+    syncer.arrive("a")
+    syncer.merge()
+    syncer(ev.Arrived(late))
+    syncer.lose("b")  # announcing its cut brought it back
+    syncer.steps(syncer.settings.H, "a")
+    syncer.arrive("a")
+    assert syncer.merged_names() == ["a", "b"]
+    syncer.merge()
+    tally = syncer.core.state.tally
+    assert tally.learners_merged == tally.learners_live == 3

@@ -1,7 +1,7 @@
 """Whether a cut may be merged, how much it weighs, and how it is scaled.
 
-**Whether**: `refusal` and `doubt` return the reason against it, or `ADMISSIBLE`. Both run when a
-cut arrives, and `refusal` also when it is announced, and when its round closes.
+**Whether**: `refusal` and `why_implausible` return the reason against it, or `ADMISSIBLE`. Both run
+when a cut arrives. `refusal` also runs when a cut is announced, and when its round closes.
 
 **Weight** = tokens * (tokens / steps), for at most H steps, as in the paper: how much was trained,
 times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
@@ -121,7 +121,7 @@ def credible_tokens(tokens: int, steps: int, usual_tokens: float) -> int:
     return tokens if not usual or tokens <= UNUSUAL * usual else round(usual)
 
 
-def doubt(cut: Cut, member: Member, usual: tuple[float, float], now_s: float) -> Reason:
+def why_implausible(cut: Cut, member: Member, usual: tuple[float, float], now_s: float) -> Reason:
     """Why a learner can't have trained what this cut claims, or `ADMISSIBLE`.
 
     More tokens mean more weight, and use up the run's budget. So a loop that passes a running total
@@ -148,14 +148,14 @@ def doubt(cut: Cut, member: Member, usual: tuple[float, float], now_s: float) ->
     return ADMISSIBLE
 
 
-def added(count: int, tokens: int) -> int:
+def capped_sum(count: int, tokens: int) -> int:
     """The sum, with a limit. A lone learner may claim 2**53 tokens per round, and a count beyond
     2**64 would crash the syncer.
     """
     return min(count + tokens, BEYOND_COUNT)
 
 
-def worth(tokens: int, steps: int, run: RunSettings) -> int:
+def budget_spent(tokens: int, steps: int, run: RunSettings) -> int:
     """What a cut counts towards the budget, in its unit.
 
     At most half of the budget: the claims of a first learner can't be checked against others, and

@@ -134,8 +134,8 @@ class InstallOrder:
 
     `merged_cut` is the learner's cut in this version (0: none). Its work is in `published` now, so
     it is subtracted from the learner's own. `scale` is that of `scale_of` (0: nothing to subtract).
-    A merge may be weaker because it leaves room for late learners (`covered`). That room is filled
-    when their work comes, so under "carry" the whole cut is subtracted.
+    A merge may be weaker because it leaves room for late learners (`with_room_left`). That room is
+    filled when their work comes, so under "carry" the whole cut is subtracted.
     """
 
     fragment: int
@@ -250,7 +250,7 @@ class Outbox:
     def begin(self) -> None:
         """Start on the next event."""
         self.effects: list[Effect] = []
-        self.concerned: set[str] = set()
+        self.to_notify: set[str] = set()
         """Learners that get news after this event."""
         self.refused = False
         """The event was refused, and changed nothing."""
@@ -259,9 +259,9 @@ class Outbox:
         """Have the driver do something."""
         self.effects.append(effect)
 
-    def concern(self, names: Iterable[str]) -> None:
+    def notify(self, names: Iterable[str]) -> None:
         """Send news to these learners after this event."""
-        self.concerned.update(names)
+        self.to_notify.update(names)
 
     def note(self, code: str, sentence: str) -> None:
         """Tell the user."""

@@ -16,7 +16,7 @@ It applies to what guests do (`are_backed`). Without backing they can't
     close a round while others are still sending               `must_wait`, `waited_for`
     have a merge to themselves at full strength                `contribution`
 
-And it applies to what they claim (`most`):
+And it applies to what they claim (`highest_backed`):
 
     steps per second   a   b   c   x    x counts as
     a is trusted       2   1   1   50   2, like a
@@ -58,7 +58,7 @@ def are_backed(names: Collection[str], among: Collection[str], guests: Container
     return any(name not in guests for name in names) or len(names) >= _majority(among, guests)
 
 
-def most(claims: Mapping[str, float], guests: Container[str]) -> float:
+def highest_backed(claims: Mapping[str, float], guests: Container[str]) -> float:
     """The highest value that a trusted learner or the majority reaches."""
     if not claims:
         return math.inf
@@ -146,7 +146,9 @@ def believed(state: SyncerState) -> dict[str, Member]:
 
 
 def _backed_speed(members: Mapping[str, Member], guests: Container[str]) -> float:
-    return most({name: 1 / each.pace_s for name, each in members.items() if each.pace_s}, guests)
+    return highest_backed(
+        {name: 1 / each.pace_s for name, each in members.items() if each.pace_s}, guests
+    )
 
 
 def _token_limits(state: SyncerState) -> dict[str, float]:
@@ -157,7 +159,7 @@ def _token_limits(state: SyncerState) -> dict[str, float]:
         for name, each in members.items()
         if each.step > 0
     }
-    usual = max(1.0, LONGER_TEXTS * most(claims, guests))
+    usual = max(1.0, LONGER_TEXTS * highest_backed(claims, guests))
     return {name: guests[name] or usual for name in members if name in guests}
 
 
@@ -169,12 +171,12 @@ def backed_step(state: SyncerState) -> tuple[float, float] | None:
     merged = {name: each for name, each in state.roster.members.items() if each.step_tokens > 0}
     if not any(name in state.guests for name in merged):
         return None
-    tokens = most({name: each.step_tokens for name, each in merged.items()}, state.guests)
+    tokens = highest_backed({name: each.step_tokens for name, each in merged.items()}, state.guests)
     return tokens, 1 / _backed_speed(merged, state.guests)
 
 
 def usual_step_for(state: SyncerState, name: str) -> tuple[float, float]:
-    """The step that this learner's counts are compared with (`contributions.doubt`).
+    """The step that this learner's counts are compared with (`contributions.why_implausible`).
 
     `backed_step` believes any trusted learner, even one that miscounts. So trusted learners are
     compared with the median of their own kind.
@@ -192,7 +194,10 @@ def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -
     """
     found = dict(cuts)
     steps_of = {name: cuts[name].steps if name in cuts else 0 for name in state.roster.members}
-    backed_steps, period = most(steps_of, state.guests), state.schedule.periods[fragment.number]
+    backed_steps, period = (
+        highest_backed(steps_of, state.guests),
+        state.schedule.periods[fragment.number],
+    )
     for name, limit in _token_limits(state).items():
         if cut := cuts.get(name):
             mark = fragment.marks.get(name)

@@ -49,7 +49,7 @@ class Journal(fx.Outbox):
         """A record was read back from the log."""
         state = self._state
         if event.kind not in RECORDS:
-            self.refuse("driver", "unknown_record", f"records are not {event.kind!r}")
+            self.refuse("driver", "unknown_record", f"unknown kind of record: {event.kind!r}")
         elif event.number in state.pending or event.number > state.record_number:
             self.catch_up(event.number)
             state.pending.pop(event.number, None)

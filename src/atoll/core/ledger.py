@@ -31,7 +31,7 @@ from atoll.core.ids import Cut, CutId
 
 @dataclass(slots=True)
 class FragmentLedger:
-    """The account of one fragment in one life. Positions are tokens since the life began."""
+    """The account of one fragment in one life. All counts start with the life."""
 
     origin: int = 0
     origin_step: int = 0
@@ -40,11 +40,11 @@ class FragmentLedger:
     outstanding: list[Cut] = field(default_factory=list)
 
     def cut(self, id: CutId, fragment: int, base: int, call: int, at: tuple[int, int]) -> Cut:
-        """Put all work since the origin into a cut. `at` is the current (step, position)."""
-        step, position = at
-        assert position >= self.origin, "a cut cannot end before its work begins"
+        """Put all work since the origin into a cut. `at` is the current (step, tokens)."""
+        step, trained = at
+        assert trained >= self.origin, "a cut cannot end before its work begins"
         cut = Cut(
-            id, fragment, base, self.origin, position, step - self.origin_step, call, at_step=step
+            id, fragment, base, self.origin, trained, step - self.origin_step, call, at_step=step
         )
         self.outstanding.append(cut)
         return cut
@@ -84,12 +84,12 @@ class FragmentLedger:
         self._drop(code, before - self._lone_tokens())
         return cut
 
-    def give_up(self, step: int, position: int, code: str) -> None:
+    def give_up(self, step: int, trained: int, code: str) -> None:
         """Drop all work beyond the base from the parameters. Work in flight stays in flight."""
         covered = self._covered_end()
-        assert position >= covered
-        self._drop(code, position - covered)
-        self.origin, self.origin_step = position, step
+        assert trained >= covered
+        self._drop(code, trained - covered)
+        self.origin, self.origin_step = trained, step
 
     @property
     def dropped_tokens(self) -> int:
@@ -106,13 +106,13 @@ class FragmentLedger:
         """Whether some of the work in the parameters is in flight."""
         return self._covered_end() > self.origin
 
-    def open(self, position: int) -> int:
+    def open(self, trained: int) -> int:
         """Tokens that aren't in any cut yet."""
-        return position - self._covered_end()
+        return trained - self._covered_end()
 
-    def balance(self, position: int) -> int:
+    def balance(self, trained: int) -> int:
         """Zero if every token is accounted for exactly once."""
-        return self.merged + self.dropped_tokens + self.in_flight + self.open(position) - position
+        return self.merged + self.dropped_tokens + self.in_flight + self.open(trained) - trained
 
     def _covered_end(self) -> int:
         return max([self.origin, *(c.end_token for c in self.outstanding if self.holds(c))])
@@ -127,6 +127,6 @@ class FragmentLedger:
         return tokens
 
     def _drop(self, code: str, tokens: int) -> None:
-        assert tokens >= 0, "an interval cannot be shorter than nothing"
+        assert tokens >= 0, "a negative number of tokens"
         if tokens:
             self.dropped[code] = self.dropped.get(code, 0) + tokens

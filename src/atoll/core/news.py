@@ -17,7 +17,7 @@ resends it. A restarted syncer has a new epoch, in which nobody has heard anythi
 gets everything. All of that is `news_for`, a pure function of the state.
 
 **A change without a mark would never be sent.** So fragments are marked in one place only
-(`Rounds.tell_of`). Simulations and tests compare what a learner knows with what it should
+(`Rounds.mark_changed`). Simulations and tests compare what a learner knows with what it should
 (`check_heard`).
 
 Some things are short, and repeated each time: the run's progress, and the fates of the cuts that

@@ -22,7 +22,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     joined, too_few = len(state.processes), ""
     if joined < settings.M:
         too_few = f"{joined} of {settings.M} expected sites have joined so far"
-    waiting = "" if pause else _no_headway(state, settings, run) or _no_version(state, settings)
+    waiting = "" if pause else _why_stalled(state, settings, run) or _why_delayed(state, settings)
     return {
         "run": run.run,
         "epoch": state.epoch,
@@ -80,7 +80,7 @@ def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
     return f"no merges while learners evaluate or save: {enumerated(pausing)}"
 
 
-def _no_headway(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """Why the run is making no progress, if it is stalled."""
     if state.phase == ENDED:
         return f"the run has ended: {state.why}"
@@ -107,7 +107,7 @@ def _no_headway(state: SyncerState, settings: ProtocolSettings, run: RunSettings
     return ""
 
 
-def _no_version(state: SyncerState, settings: ProtocolSettings) -> str:
+def _why_delayed(state: SyncerState, settings: ProtocolSettings) -> str:
     """Which learners delay the next version, and for how long at most."""
     newest_s = max(fragment.published_s for fragment in state.fragments)
     for fragment in state.fragments:

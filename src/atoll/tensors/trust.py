@@ -41,7 +41,7 @@ from statistics import median_high, median_low
 import torch
 from torch import Tensor
 
-from atoll.core.guests import most
+from atoll.core.guests import highest_backed
 from atoll.tensors.codecs import Payload, chunk_bounds, decode_range, sections, split, strength
 from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.settings import Codec, OuterSettings
@@ -158,7 +158,7 @@ def believed(
     guests = {each.learner for each in kept if each.is_guest}
     measure = _exact_strength if guests else _strength
     sizes = {each.learner: measure(fragment, each) for each in kept}
-    backed = most(sizes, guests)
+    backed = highest_backed(sizes, guests)
 
     # Rule 2. Idle work is only suspicious if it comes from a guest, or claims many tokens.
     least = IDLE * min(backed, median_high(sizes.values()))  # of two, the stronger one
