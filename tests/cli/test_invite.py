@@ -55,7 +55,7 @@ def test_next_syncer_knows_what_was_revoked_without_one(
     old = read_invite(run / "site-a.invite").pass_
     assert command("revoke", run, "site-a") == 0
     with serving(run / "state", settings_of(port=port)) as service:
-        revoked = service._running.driver.context.revocations
+        revoked = service.driver.context.revocations
         assert old.issued_ms <= revoked["site-a"]
 
 

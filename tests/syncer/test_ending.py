@@ -63,7 +63,7 @@ def test_syncer_can_stop_while_it_writes_the_end_of_the_run(tmp_path: Path) -> N
     disk = Slow()
     with serving(tmp_path, settings_of(), new=True, disk=disk) as service:
         client = begun(service.address.port)
-        disk.waits_for = service._running.driver.context.workers.merge
+        disk.waits_for = service.driver.context.workers.merge
         assert stop(client.port) == 202
         client.close()
     last = read_run(blobs_of(tmp_path, RUN)).entries[-1]
@@ -144,7 +144,7 @@ def test_max_hours_ends_a_run_but_a_clock_that_jumps_does_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with serving(tmp_path, settings_of(max_hours=1.0), new=True) as service:
-        client, driver = begun(service.address.port), service._running.driver
+        client, driver = begun(service.address.port), service.driver
         until(lambda: "training" in driver.times, "that it trains")
         tomorrow_s = time.time() + 86_400
         monkeypatch.setattr(time, "time", lambda: tomorrow_s)

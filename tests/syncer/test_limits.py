@@ -7,6 +7,7 @@ import resource
 import socket
 import time
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,11 +18,12 @@ from atoll.access.passes import Role, issue
 from atoll.core.ids import CutId
 from atoll.core.messages import Standing
 from atoll.core.reasons import Reason
+from atoll.core.syncer import SyncerCore
 from atoll.run_log.reader import blobs_of, read_run
 from atoll.syncer import Refusal, allowance
 from atoll.syncer.driver import LONGEST_LINE, MOST_LINES
+from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.pages import LARGE_BODIES
-from atoll.syncer.recovery import RunSetup, new_run
 from atoll.syncer.upload_memory import UploadMemory
 from atoll.tensors.codecs import encode
 from atoll.wire import frames
@@ -129,7 +131,7 @@ def test_huge_token_counts_do_not_break_the_status(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
         merger = Merger(begun(service.address.port))
         merger.round()
-        state = service._running.driver.run.state
+        state = service.driver.run.state
         # As after two thousand rounds of somebody who is alone, and claims 2**53 tokens in each.
         state.trained = 2**64 - 1
         for fragment in state.fragments:
@@ -198,7 +200,7 @@ def test_log_is_limited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
     caplog.set_level("INFO", "atoll.syncer")
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)
-        driver = service._running.driver
+        driver = service.driver
         for n in range(2 * MOST_LINES):
             driver._say("guest", Reason("layout", f"{n}" + 2000 * "x"))
         assert MOST_LINES - 10 < len(caplog.messages) < MOST_LINES + 10
@@ -257,7 +259,7 @@ def test_all_names_of_an_invite_have_one_share_of_the_memory() -> None:
 
 def test_revoked_guest_cannot_keep_memory_by_sending_slowly(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
-        port, memory = service.address.port, service._running.driver.context.memory
+        port, memory = service.address.port, service.driver.context.memory
         client, operator = begun(port, "x"), Http(port, role=Role.OPERATOR)
         part = f"PUT {ROOT}/contributions/x.{client.incarnation}.1/0/parts/0"
         with closing(client), closing(operator), announce(port, part, PART, "x") as slow:
@@ -281,8 +283,9 @@ def test_pattern_does_not_cover_a_learner_with_another_invite(tmp_path: Path) ->
 
 
 def test_learner_counts_towards_its_invite_before_its_join_is_on_disk() -> None:
-    layout = layout_of()
-    run = new_run(RunSetup(settings_of(), time.monotonic), layout, 1)
+    layout, settings = layout_of(), settings_of()
+    core = SyncerCore(settings.protocol, replace(settings.run, layout=layout.fingerprint()), 1)
+    run = OpenRun(core, GlobalParameters(layout, settings), time.monotonic)
     run.core.handle(0.0, Standing("gpu-1", "p", layout.fingerprint(), 1))
     assert run.names_in_use() == ["gpu-1"]
 
@@ -294,7 +297,7 @@ def test_role_in_the_invite_decides_who_is_a_guest(tmp_path: Path) -> None:
             client = Client(service.address.port, name, pass_=issue(SECRET, name, role, tokens=7))
             client.hello()
             client.leave()
-        assert service._running.driver.run.state.guests == {"x": 7}
+        assert service.driver.run.state.guests == {"x": 7}
 
 
 def test_guest_cannot_add_files_to_the_export_of_a_running_model(tmp_path: Path) -> None:

@@ -77,7 +77,7 @@ def test_revoked_name_is_also_refused_in_messages(tmp_path: Path) -> None:
         client = begun(port)
         liar = Client(port, "gpu-1", pass_=issue(SECRET, "gpu-*"))
         ask_to_revoke(operators_invite(port), "gpu-1")
-        until(lambda: "gpu-1" in service._running.driver.context.revocations, "the revocation")
+        until(lambda: "gpu-1" in service.driver.context.revocations, "the revocation")
         liar.greet()
         refused = liar.expect(words.Rejected)
         assert (refused.code, refused.final) == ("revoked", True)
@@ -95,7 +95,7 @@ def test_revoked_sites_are_no_longer_missing(tmp_path: Path) -> None:
         for site in sites:
             site.say(words.Leave(site.name, site.incarnation, "it crashed", is_done=False))
             site.close()
-        state = service._running.driver.run.state
+        state = service.driver.run.state
         until(lambda: len(state.missing) == 3, "the missing sites")
         ask_to_revoke(operators_invite(port), "gpu-*")
         until(lambda: [*state.missing] == ["cpu-1"], "that only one is missing")

@@ -114,7 +114,7 @@ def test_rollback_stops_a_running_syncer(tmp_path: Path, monkeypatch: pytest.Mon
 
     def read_slowly(*run: Any) -> Any:
         with suppress(TimeoutError, CancelledError, StoreError):  # the syncer writes meanwhile
-            service._running.driver.context.log.write([Revoked("x", 1)], list).result(2.0)
+            service.driver.context.log.write([Revoked("x", 1)], list).result(2.0)
         return read_parameters(*run)
 
     monkeypatch.setattr(rollback, "read_parameters", read_slowly)

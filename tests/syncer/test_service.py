@@ -36,7 +36,7 @@ from atoll.core import effects as fx
 from atoll.learner.run_terms import FirstContact
 from atoll.links import OtherServerError
 from atoll.links.endpoint import endpoint_of
-from atoll.syncer import log_thread
+from atoll.syncer import threads
 from atoll.syncer.model_files import KeptFiles, kept_model_files
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.service import SyncerOptions, SyncerService
@@ -204,7 +204,7 @@ def test_learner_that_reads_no_messages_is_disconnected(tmp_path: Path) -> None:
     settings = settings_of(M=1, queue_bytes=20_000)
     with serving(tmp_path, settings, new=True) as service:
         client = begun(service.address.port)
-        control, driver = service._running.control, service._running.driver
+        control, driver = service.driver.context.control, service.driver
         link = control.ask(lambda: driver.link_of("a")).result()
         control.ask(link.send, "x" * 20_001).result()
         until(lambda: "unread" in link.why, "it is found out")
@@ -260,7 +260,7 @@ def test_two_learners_are_called_together_and_merged_into_one_version(tmp_path: 
 
 def test_small_fragments_are_merged_by_one_thread(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
-        merging = service._running.driver.context.workers.merge
+        merging = service.driver.context.workers.merge
         merging.submit(torch.set_num_threads, 2).result()
         client = begun(service.address.port)
         Merger(client).round()
@@ -342,7 +342,7 @@ def test_error_in_the_core_ends_the_service(tmp_path: Path) -> None:
     def fail() -> None:
         raise KeyError("a mistake of ours")
 
-    service._running.control.ask(fail)
+    service.driver.context.control.ask(fail)
     assert service.wait(10)
     assert isinstance(service.error, KeyError)
     service.stop()
@@ -423,7 +423,7 @@ def test_request_that_is_repeated_while_the_log_hangs_is_applied_once(
             client.expect(words.Initialise)
             client.http.put_parts(f"{ROOT}/initial/0", body)
             ask = partial(client.http.commit, f"{ROOT}/initial/0", "fp32", body)
-        monkeypatch.setattr(log_thread, "PATIENCE_S", 0.1)
+        monkeypatch.setattr(threads, "PATIENCE_S", 0.1)
         works.clear()
         assert [ask().status, ask().status] == [507, 507]
         works.set()

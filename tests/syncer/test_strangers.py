@@ -21,7 +21,7 @@ from atoll.access.addresses import Address
 from atoll.access.invite import invite_to
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
-from atoll.syncer import accept, running
+from atoll.syncer import accept
 from atoll.wire.protocol import PROTOCOL, PROTOCOL_HEADER
 from syncer.client import (
     ROOT,
@@ -121,7 +121,7 @@ def answers(http: Http) -> bool:
 def test_closed_idle_connection_is_reopened_silently(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(running, "IDLE_S", 0.3)
+    monkeypatch.setattr("atoll.syncer.service.IDLE_S", 0.3)
     with serving(tmp_path, settings_of(), new=True) as service:
         address = Address("127.0.0.1", service.address.port)
         bulk = BulkConnection(endpoint_of(invite_to(RUN, (address,), "", SECRET)), RateLimit())
@@ -157,7 +157,7 @@ def test_many_bad_requests_cause_few_log_lines(
 def test_client_that_disconnects_early_causes_no_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    said = running.RequestLog(running.log)
+    said = accept.RequestLog(accept.log)
     with caplog.at_level("INFO"):
         said.error("Error handling request", exc_info=ConnectionResetError())
         said.error("Error handling request", exc_info=KeyError())
@@ -196,7 +196,7 @@ def test_learner_that_gave_up_on_a_frozen_syncer_causes_no_error(
 ) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
         begun(service.address.port).close()
-        service._running.control.loop.call_soon_threadsafe(time.sleep, 0.5)
+        service.driver.context.control.loop.call_soon_threadsafe(time.sleep, 0.5)
         head = f"GET {ROOT}/control HTTP/1.1\r\nHost: here\r\nConnection: Upgrade\r\n"
         head += "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
         head += f"Sec-WebSocket-Key: {'a' * 22}==\r\n{PROTOCOL_HEADER}: {PROTOCOL}\r\n"

@@ -11,12 +11,14 @@ import logging
 import resource
 import socket
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
 
 log = logging.getLogger("atoll.syncer")
 
@@ -93,6 +95,27 @@ class MeteredHandler(web.RequestHandler):
             if len(held) <= num_bytes:
                 self.transport.resume_reading()
             self.data_received(held)
+
+
+class RequestLog(logging.LoggerAdapter[logging.Logger]):
+    """Limits what aiohttp logs about failed requests, because anybody can send bad ones: each kind
+    once a minute, and in one line if it isn't valid HTTP. Our own bugs keep their traceback.
+    """
+
+    def __init__(self, logger: logging.Logger) -> None:
+        super().__init__(logger)
+        self._again_s: dict[type, float] = {}
+
+    def log(self, level: int, msg: object, *args: object, **more: Any) -> None:
+        """Log this, unless the same kind was logged within the last minute."""
+        error, now_s = more.get("exc_info"), time.monotonic()
+        if self._again_s.get(type(error), 0.0) > now_s or not self.isEnabledFor(level):
+            return
+        self._again_s[type(error)] = now_s + SAID_AGAIN_S
+        if isinstance(error, HttpProcessingError | ConnectionError):
+            level, more["exc_info"] = logging.INFO, None
+            msg, args = f"{msg}: malformed or incomplete (%s)", (*args, type(error).__name__)
+        super().log(level, msg, *args, **more)
 
 
 class Connections:

@@ -24,7 +24,6 @@ import sys
 import threading
 from dataclasses import dataclass, replace
 
-from atoll.access import AccessError
 from atoll.access.addresses import refuse_plain_listener
 from atoll.blobs import DiskFailed, DiskFull, StoreError
 from atoll.core.settings import SettingsError
@@ -43,18 +42,15 @@ log = logging.getLogger("atoll.syncer")
 
 def serve_run(settings: SyncerSettings, options: SyncerOptions, manner: Manner) -> int:
     """Run a syncer until it is told to stop. Raises errors that the user has to fix."""
-    _take_descriptors()
-    stop = _Stop()
-    stop.on_signals()
+    _raise_descriptor_limit()
+    process = _Process(settings, options, manner)
+    process.stop_on_signals()
     if manner.watches_stdin:
-        stop.on_end_of_stdin()
-    process = _Process(settings, options, manner, stop)
+        threading.Thread(target=process.watch_stdin, name="atoll-parent", daemon=True).start()
     try:
-        return process.stand_by() if manner.takeover_after_s else process.go_on()
-    except (LogDamaged, OtherVersion, RunExists, RunNotFound):
+        return process.stand_by() if manner.takeover_after_s else process.serve_when_possible()
+    except (LogDamaged, OtherVersion, RunExists, RunNotFound, SettingsError, SyncerError):
         raise  # a restart wouldn't help
-    except (SettingsError, AccessError, SyncerError):
-        raise
     except Fenced as error:
         print(error, file=sys.stderr)
         return FENCED
@@ -80,16 +76,38 @@ class Manner:
 class _Process:
     """One process: it serves the run, perhaps after waiting as a standby."""
 
-    def __init__(
-        self, settings: SyncerSettings, options: SyncerOptions, manner: Manner, stop: _Stop
-    ) -> None:
+    def __init__(self, settings: SyncerSettings, options: SyncerOptions, manner: Manner) -> None:
         self._settings = settings
         self._options = options
         self._manner = manner
-        self._stop = stop
+        self._stopping = threading.Event()
+        self._service: SyncerService | None = None
         self._said = ""
 
-    def go_on(self) -> int:
+    def stop(self) -> None:
+        """Stop the service, or the wait for one. Call it from any thread."""
+        self._stopping.set()
+        if service := self._service:
+            service.ask_to_stop()
+
+    def stop_on_signals(self) -> None:
+        """Stop on SIGTERM and SIGINT, even if they come while the service starts."""
+
+        def on_signal(*_: object) -> None:
+            # Not in the handler itself: the main thread may hold the lock that this needs.
+            threading.Thread(target=self.stop, daemon=True).start()
+
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, on_signal)
+
+    def watch_stdin(self) -> None:
+        """Stop when standard input ends, because then the parent has died."""
+        while os.read(sys.stdin.fileno(), 4096):
+            pass
+        log.warning("the parent process has ended: stopping")
+        self.stop()
+
+    def serve_when_possible(self) -> int:
         """Serve the run. If the disk is full, wait until it isn't."""
         has_said = False
         while True:
@@ -101,35 +119,51 @@ class _Process:
                 if not has_said:
                     log.error("%s", error)
                 has_said = True
-            if self._stop.asked.wait(LOOK_S):
+            if self._stopping.wait(LOOK_S):
                 return STOPPED
 
     def serve(self, options: SyncerOptions) -> int:
-        """Run the service until it ends. Raises if it can't start."""
-        service = SyncerService(self._settings, options)
-        self._stop.what_runs(service)
+        """Run the service until it ends, and return the exit code. Raises if it can't start."""
+        service = self._service = SyncerService(self._settings, options)
+        if self._stopping.is_set():
+            service.ask_to_stop()
         service.start()
         self._say_ready(service)
+        self._wait_for_end(service)
+        service.stop()
+        self._service = None  # a standby may wait for days, and shouldn't keep the model in memory
+        if isinstance(service.error, Fenced):
+            if not service.error.by_rollback:
+                return FENCED
+            del service  # the same here: the next service reads its own copy
+            return self._resume_after_rollback()
+        if isinstance(service.error, SyncerError):
+            return MISTAKE
+        return STOPPED if service.error is None else FAILED
+
+    def _wait_for_end(self, service: SyncerService) -> None:
+        """Wait until the service is stopped, or until the run is over and its learners are gone."""
         if service.ended.is_set() and not service.num_learners():
             log.info(
                 "the run is over; this syncer still serves its model until you stop it. To train "
                 "longer, raise the budget in the run file first"
             )
-        else:
-            self._stop.on_end_of_run(service, self._manner.linger_s)
-        service.wait()
-        service.stop()
-        if isinstance(service.error, Fenced):
-            return self._resume_after_rollback() if service.error.by_rollback else FENCED
-        if isinstance(service.error, SyncerError):
-            return MISTAKE
-        return STOPPED if service.error is None else FAILED
+            service.wait()
+            return
+        while not service.ended.is_set():
+            if service.wait(LOOK_S) and not service.ended.is_set():
+                return
+        log.info("the run is over; this syncer will exit when all learners have left")
+        while service.num_learners() and not service.wait(LOOK_S):
+            pass  # a learner that is away counts for up to `lease_s`
+        service.wait(self._manner.linger_s)  # so that an open page can show the end
+        self.stop()
 
     def _resume_after_rollback(self) -> int:
         """Take the run back once `atoll rollback` is done. If a standby is faster, wait for it."""
         watch = OwnerWatch(blobs_of(self._options.root, self._settings.run.run))
         while (turn := watch.look()).do != TRY:
-            if turn.do == OVER or self._stop.asked.wait(LOOK_S):
+            if turn.do == OVER or self._stopping.wait(LOOK_S):
                 return STOPPED
         return self.serve(replace(self._options, new=False, after_entry=turn.entry))
 
@@ -138,14 +172,14 @@ class _Process:
         self._check_address()
         blobs = blobs_of(self._options.root, self._settings.run.run)
         watch = OwnerWatch(blobs, self._manner.takeover_after_s)
-        while not self._stop.asked.is_set():
+        while not self._stopping.is_set():
             turn = watch.look()
             self._say(turn)
             if turn.do == OVER:
                 return STOPPED
             if turn.do == TRY and (code := self._take_over(turn)) != FENCED:
                 return code
-            self._stop.asked.wait(LOOK_S)
+            self._stopping.wait(LOOK_S)
         return STOPPED
 
     def _take_over(self, turn: Turn) -> int:
@@ -205,63 +239,7 @@ class _Process:
         print(json.dumps(ready), flush=True)
 
 
-class _Stop:
-    """Stops the service when a signal, the parent process or the end of the run asks for it."""
-
-    def __init__(self) -> None:
-        self.asked = threading.Event()
-        self._service: SyncerService | None = None
-
-    def what_runs(self, service: SyncerService) -> None:
-        """From now on, stop this service; immediately if a stop was already requested."""
-        self._service = service
-        if self.asked.is_set():
-            service.ask_to_stop()
-
-    def now(self) -> None:
-        """Stop."""
-        self.asked.set()
-        service = self._service
-        if service is not None:
-            service.ask_to_stop()
-
-    def on_signals(self) -> None:
-        """Stop on SIGTERM and SIGINT, even if they come while the service starts."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
-
-    def _on_signal(self, *_: object) -> None:
-        # Not in the handler itself: the main thread may hold the lock that this needs.
-        threading.Thread(target=self.now, daemon=True).start()
-
-    def on_end_of_stdin(self) -> None:
-        """Stop when standard input ends, because then the parent has died."""
-
-        def watch() -> None:
-            while os.read(sys.stdin.fileno(), 4096):
-                pass
-            log.warning("the parent process has ended: stopping")
-            self.now()
-
-        threading.Thread(target=watch, name="atoll-parent", daemon=True).start()
-
-    def on_end_of_run(self, service: SyncerService, linger_s: float) -> None:
-        """Stop when the run is over and the learners have left, or have been away for `lease_s`.
-        Then stay for `linger_s`, for anyone who is watching.
-        """
-
-        def watch() -> None:
-            service.ended.wait()
-            log.info("the run is over; this syncer will exit when all learners have left")
-            while service.num_learners() and not service.wait(LOOK_S):
-                pass
-            service.wait(linger_s)
-            self.now()
-
-        threading.Thread(target=watch, name="atoll-ended", daemon=True).start()
-
-
-def _take_descriptors() -> None:
+def _raise_descriptor_limit() -> None:
     """Raise the limit on open files, because every connection needs one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:

@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -25,7 +24,6 @@ from atoll.core.causes import ANOTHER_MODEL
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import INITIAL
 from atoll.dashboard.history import History
-from atoll.run_log.entries import LaidOut
 from atoll.syncer import Refusal
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
@@ -33,7 +31,7 @@ from atoll.syncer.metrics import StatusCollector
 from atoll.syncer.model_files import (
     KeptFiles,
 )
-from atoll.syncer.recovery import RunSetup, layout_refusal, new_run
+from atoll.syncer.recovery import layout_refusal
 from atoll.syncer.status import status_of
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
 from atoll.wire import WireError
@@ -76,13 +74,12 @@ class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Pages:
     """The handlers for everything but fragments."""
 
-    def __init__(self, driver: SyncerDriver, setup: RunSetup, history: History) -> None:
+    def __init__(self, driver: SyncerDriver, history: History) -> None:
         self._driver = driver
         self._history = history
         self._context = driver.context
-        self._work = driver.context.work
+        self._work = driver.context.workers.work
         self._control = driver.context.control
-        self._setup = setup
         self._files = KeptFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
         self._looking: Future[dict[str, Any]] | None = None
@@ -237,11 +234,9 @@ class Pages:
             if run is not None:
                 _compare(run.parameters.layout, layout.beside(run.parameters.layout))
                 return False
-            wrong = layout_refusal(self._setup.settings, layout)
-            if wrong:
+            if wrong := layout_refusal(self._context.settings, layout):
                 raise Refusal(409, "layout", wrong)
-            fresh = new_run(self._setup, layout, log.epoch)
-            log.wait_for(log.write([LaidOut(layout.to_dict())], partial(self._driver.begin, fresh)))
+            log.wait_for(self._driver.lay_out_now(layout))
             return True
 
     # ------------------------------------------------------------ the model's files

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import replace
 from typing import Any
 
-from atoll.blobs.interface import Blobs
 from atoll.core import events as ev
 from atoll.core.settings import RunSettings
 from atoll.core.syncer import SyncerCore
@@ -17,6 +14,7 @@ from atoll.run_log.reader import Recovered
 from atoll.run_log.snapshots import Snapshot
 from atoll.run_log.versions import Held, read_parameters
 from atoll.syncer import SyncerError
+from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
@@ -28,20 +26,11 @@ from atoll.wire.records import unpack
 log = logging.getLogger("atoll.syncer")
 
 
-@dataclass(frozen=True, slots=True)
-class RunSetup:
-    """What a new core needs."""
-
-    settings: SyncerSettings
-    clock: Callable[[], float]
-    tapes: Path | None = None
-
-
-def new_run(setup: RunSetup, layout: Layout, epoch: int) -> OpenRun:
+def new_run(context: Context, layout: Layout) -> OpenRun:
     """A new run, with nothing but a layout."""
-    s = setup.settings
-    core = SyncerCore(s.protocol, _with_layout(s, layout), epoch)
-    return OpenRun(core, GlobalParameters(layout, s), setup.clock, setup.tapes)
+    s = context.settings
+    core = SyncerCore(s.protocol, _with_layout(s, layout), context.log.epoch)
+    return OpenRun(core, GlobalParameters(layout, s), context.control.now_s, context.tapes)
 
 
 def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
@@ -60,17 +49,12 @@ def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
     return ""
 
 
-def recover(
-    setup: RunSetup, blobs: Blobs, recovered: Recovered, set_clock: Callable[[float], None]
-) -> tuple[OpenRun, dict[int, Held]] | None:
-    """The run, and the versions that were read; None if it has no layout yet.
-
-    `set_clock` gets the time of the restored core, because time must not run backwards.
-    """
-    recovered, found = read_parameters(blobs, recovered)
+def recover(context: Context, recovered: Recovered) -> tuple[OpenRun, dict[int, Held]] | None:
+    """The restored run, and the versions that were read; None if the run has no layout yet."""
+    recovered, found = read_parameters(context.log.blobs, recovered)
     for note in recovered.notes:
         log.warning("%s", note)
-    s, snapshot = setup.settings, recovered.snapshot
+    s, snapshot = context.settings, recovered.snapshot
     if snapshot is not None:
         _check_numbers(s, snapshot.numbers)
     facts = [fact for entry in recovered.entries for fact in entry.facts]
@@ -90,10 +74,10 @@ def recover(
         core = SyncerCore(s.protocol, settings, recovered.end.epoch)
     else:
         core = SyncerCore.restore(s.protocol, settings, unpack("SyncerState", snapshot.core))
-        set_clock(core.state.now_s)
+        context.control.resume_clock(core.state.now_s)  # its time must not run backwards
     if parameters.merging is not None and s.protocol.receipt == "auto":
         core.state.receipt = parameters.merging.receipt
-    run = OpenRun(core, parameters, setup.clock, setup.tapes)
+    run = OpenRun(core, parameters, context.control.now_s, context.tapes)
     for fact in facts:
         if isinstance(fact, Decided):
             run.replay(ev.RecordRecovered(fact.number, fact.kind, fact.fields))

@@ -1,22 +1,26 @@
-"""The syncer of one run as a service: its threads, and how it starts and stops.
+"""The syncer of one run as a service: how it starts, what it does every second, and how it stops.
 
-    control thread   the core, the timer, and all connections
-    log thread       writes the run's log, which also tells standbys that this syncer is alive
-    workers          hashing, decoding, merging, snapshots
-
-Start: take over the run, read its log, then listen. Stop: stop listening, say goodbye, let the
-workers finish, write a snapshot, close the log. Without TLS it only accepts local connections.
+To start, it takes over the run, reads the log, and then listens. Without TLS it only accepts local
+connections. To stop, it stops listening, closes the learners' connections, lets the workers finish,
+writes a snapshot, and closes the log. If a merge is in progress at that moment, it is either saved
+in the log or never announced.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import re
+import socket
 import ssl
 import threading
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
+
+from aiohttp import web
 
 from atoll.access.addresses import Address, refuse_plain_listener
 from atoll.access.passes import Secret
@@ -24,28 +28,41 @@ from atoll.blobs.disk import Disk
 from atoll.blobs.folder import FolderBlobs
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import check_store
+from atoll.core.syncer_state import TRAINING
+from atoll.dashboard.history import History
 from atoll.links.relay import Relay
 from atoll.run_log import Fenced, documents
-from atoll.run_log.entries import LaidOut
 from atoll.run_log.moving import moved_to
 from atoll.run_log.reader import Recovered, blobs_of, read_run_in
 from atoll.run_log.writer import Writer, begin_run, take_over
 from atoll.syncer import Refusal, SyncerError
-from atoll.syncer.accept import listen
-from atoll.syncer.context import Context, Counts, make_workers
-from atoll.syncer.control_thread import ControlThread
+from atoll.syncer.accept import IDLE_S, Connections, MeteredHandler, RequestLog, listen
+from atoll.syncer.authorize import guard
+from atoll.syncer.context import Context, Counts
+from atoll.syncer.control_socket import ControlSocket
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.log_thread import LogThread
+from atoll.syncer.health import DEGRADED, STOPPED
 from atoll.syncer.open_run import check_initial_file
-from atoll.syncer.recovery import RunSetup, layout_refusal, new_run, recover
+from atoll.syncer.pages import Pages
+from atoll.syncer.recovery import layout_refusal, recover
 from atoll.syncer.revocations import revocations_in
-from atoll.syncer.running import Running
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.status import kept_status
+from atoll.syncer.status import kept_status, status_of
+from atoll.syncer.threads import ControlThread, LogThread, Workers
+from atoll.syncer.transfers import FragmentHandlers
 from atoll.syncer.upload_memory import UploadMemory
 from atoll.tensors import Layout
+from atoll.wire.protocol import ROOT
 
 log = logging.getLogger("atoll.syncer")
+
+GOODBYE_S = 2.0
+"""How long open requests may take to finish when the service stops."""
+SWEEP_S = 1.0
+LOG_AGAIN_S = 600.0
+"""A problem that comes and goes is logged at most this often."""
+LASTS_S = 10.0
+"""Shorter problems are shown on the page, but not logged."""
 
 
 @dataclass(frozen=True)
@@ -70,22 +87,13 @@ class SyncerOptions:
     letters: bool = False
 
 
-@dataclass
-class _Clock:
-    """A monotonic clock that continues from the time of the restored core."""
-
-    base_s: float = 0.0
-    born_s: float = field(default_factory=time.monotonic)
-
-    def now_s(self) -> float:
-        return self.base_s + time.monotonic() - self.born_s
-
-    def set_base(self, base_s: float) -> None:
-        self.base_s = max(self.base_s, base_s)
-
-
 class SyncerService:
     """Call `start()`, then `wait()` until it is over, and always `stop()`."""
+
+    address: Address
+    """Where it listens. `start` sets this, and the two below."""
+    driver: SyncerDriver
+    _history: History
 
     def __init__(self, settings: SyncerSettings, options: SyncerOptions) -> None:
         self.settings = settings
@@ -95,42 +103,46 @@ class SyncerService:
         self.ended = threading.Event()
         """The run has ended. The service continues until it is stopped."""
         self._over = threading.Event()
-        self._address: Address | None = None
-        self._running: Running | None = None
+        self._is_running = False
+        self._connections = Connections()
+        self._runner: web.AppRunner | None = None
         self._relay: Relay | None = None
-
-    @property
-    def address(self) -> Address:
-        """Where it listens."""
-        assert self._address is not None, "the service is not started"
-        return self._address
+        self._last_problem = ""
+        self._log_again_s: dict[str, float] = {}
+        """For each problem, when it may be logged again."""
 
     def start(self) -> Address:
         """Take over the run and listen. Raises SyncerError, StoreError, AccessError or OSError."""
-        assert self._running is None, "a service is started once"
-        service = self.settings.service
-        if self.options.tls is None:
+        assert not self._is_running, "a service is started once"
+        service, options = self.settings.service, self.options
+        if options.tls is None:
             refuse_plain_listener(service.host)
         listen(service.host, service.port).close()  # before taking over from a syncer on this port
-        if self.options.new:  # otherwise the log may have these weights already
+        if options.new:  # otherwise the log may have these weights already
             check_initial_file(service.initial_file)
-        self._running = self._prepare()
+        if options.layout is not None and (wrong := layout_refusal(self.settings, options.layout)):
+            raise SyncerError(wrong)
+        self._open_run()
+        self._is_running = True
         try:
-            self._address = self._running.serve(self.options.secret, self.options.tls)
-            if self.options.letters:
-                store, run = self._running.driver.context.log.blobs, self.settings.run.run
-                self._relay = Relay(store, run, self.options.secret, self._address)
+            listener, context = listen(service.host, service.port), self.driver.context
+            asyncio.run_coroutine_threadsafe(self._serve(listener), context.control.loop).result()
+            self.address = Address(service.host, listener.getsockname()[1])
+            if options.letters:
+                run = self.settings.run.run
+                self._relay = Relay(context.log.blobs, run, options.secret, self.address)
                 self._relay.start()
         except BaseException:
             self.stop()
             raise
-        return self._address
+        return self.address
 
     def num_learners(self) -> int:
-        """Learners that take part or are away; 0 when the service stops."""
-        running = self._running
+        """How many learners take part or are away; 0 once the service stops."""
+        if not self._is_running:
+            return 0
         try:
-            return running.control.ask(running.driver.num_learners).result() if running else 0
+            return self.driver.context.control.ask(self.driver.num_learners).result()
         except Refusal:
             return 0
 
@@ -147,56 +159,64 @@ class SyncerService:
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.stop()
-        running, self._running = self._running, None
-        if running is not None:
-            running.stop(snapshot=self.error is None, has_ended=self.ended.is_set())
+        if self._is_running:
+            self._is_running = False
+            self._shut_down(snapshot=self.error is None, has_ended=self.ended.is_set())
         self._over.set()
 
-    # ------------------------------------------------------------ inside
+    def _fail(self, error: Exception) -> None:
+        """Stop the service after an error. Call it from any thread."""
+        if self.error is None:
+            self.error = error
+            if isinstance(error, Fenced) and error.by_rollback:
+                log.info("the run is being rolled back; merges will resume afterwards")
+            elif isinstance(error, Fenced | SyncerError):
+                log.error("%s", error)
+            else:
+                log.error("the syncer can't continue", exc_info=error)
+        self._over.set()
 
-    def _prepare(self) -> Running:
-        """Take over the run, read it, and prepare everything else."""
-        clock, service, options = _Clock(), self.settings.service, self.options
-        if options.layout is not None and (wrong := layout_refusal(self.settings, options.layout)):
-            raise SyncerError(wrong)
+    # ------------------------------------------------------------ starting
+
+    def _open_run(self) -> None:
+        """Take over the run, start the threads, and restore the run's state from its log."""
+        service, options = self.settings.service, self.options
         blobs, recovered, writer = self._own_run()
-        workers = make_workers(service.merge_threads)
-        control = ControlThread(clock.now_s, self._fail)
-        log_thread = LogThread(writer, blobs, control.ask, workers.stopping, self._fail)
-        log_thread.start()  # now: a standby wouldn't wait until a large run is read
-        try:
-            setup = RunSetup(self.settings, clock.now_s, options.tapes)
-            found = recovered and recover(setup, blobs, recovered, clock.set_base)
-        except BaseException:
-            workers.finish()
-            log_thread.finish()
-            control.stop()
-            raise
+        control, workers = ControlThread(self._fail), Workers(service.merge_threads, self._fail)
         context = Context(
             settings=self.settings,
-            log=log_thread,
+            log=LogThread(writer, blobs, control.ask, workers.stopping, self._fail),
             memory=UploadMemory(service.memory_bytes),
             workers=workers,
             counts=self.counts,
             revocations=revocations_in(recovered),
             control=control,
-            on_fatal=self._fail,
             on_ended=self.ended.set,
+            tapes=options.tapes,
             run_file=options.run_file,
             in_bucket=options.letters,
         )
+        # Start this first. Reading a large run is slow, and a standby would take over meanwhile.
+        context.log.start()
+        try:
+            found = recovered and recover(context, recovered)
+        except BaseException:
+            workers.finish()
+            context.log.finish()
+            control.stop()
+            raise
         if documents.kept(blobs, documents.RUN_FILE).decode() != options.run_file:
             documents.keep(blobs, documents.RUN_FILE, options.run_file.encode())
         times = kept_status(blobs).get("times", {})
-        driver = SyncerDriver(context, times, recovered.snapshot if recovered else None)
-        control.start(driver.next_deadline_s, driver.tick)
+        self.driver = SyncerDriver(context, times, recovered.snapshot if recovered else None)
+        control.start(self.driver.next_deadline_s, self.driver.tick)
         if found:
-            control.ask(driver.begin, *found).result()
+            control.ask(self.driver.begin, *found).result()
         elif options.layout is not None:
-            fresh = new_run(setup, options.layout, writer.epoch)
-            fact = LaidOut(options.layout.to_dict())
-            log_thread.write([fact], partial(driver.begin, fresh)).result()
-        return Running(driver, setup)
+            self.driver.lay_out_now(options.layout).result()
+        self._history = History(blobs)
+        self.counts.cost_before = self._history.past.status.get("cost", 0.0)
+        self.driver.wall_times = self._history.past.status.get("wall_times", {})
 
     def _own_run(self) -> tuple[Blobs, Recovered | None, Writer]:
         """Start the run or take it over. A former owner notices when it next writes to the log."""
@@ -217,14 +237,92 @@ class SyncerService:
             blobs.remove_leftovers()
         return blobs, recovered, writer
 
-    def _fail(self, error: Exception) -> None:
-        """Stop the service after an error. Call it from any thread."""
-        if self.error is None:
-            self.error = error
-            if isinstance(error, Fenced) and error.by_rollback:
-                log.info("the run is being rolled back; merges will resume afterwards")
-            elif isinstance(error, Fenced | SyncerError):
-                log.error("%s", error)
-            else:
-                log.error("the syncer can't continue", exc_info=error)
-        self._over.set()
+    async def _serve(self, listener: socket.socket) -> None:
+        """Start the HTTP server, on the control thread."""
+        root, context, tls = f"{ROOT}/{{run}}", self.driver.context, self.options.tls
+        checks: Any = guard(self.options.secret, context, self._connections, is_local=tls is None)
+        app = web.Application(middlewares=[checks])
+        app.add_routes(ControlSocket(self.driver).routes(root))
+        app.add_routes(Pages(self.driver, self._history).routes(root))
+        app.add_routes(FragmentHandlers(self.driver).routes(root))
+        app.router.add_route("*", "/{anything:.*}", _nothing_here)
+        self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=GOODBYE_S)
+        await self._runner.setup()
+        assert self._runner.server is not None, "a runner that is set up has a server"
+        logs: dict[str, Any] = {"access_log": None, "logger": RequestLog(log)}
+        handler = partial(
+            MeteredHandler,
+            self._runner.server,
+            loop=context.control.loop,
+            keepalive_timeout=IDLE_S,
+            auto_decompress=False,  # a small body could grow without limit
+            **logs,
+        )
+        self._connections.open(listener, tls, handler)
+        self._sweeping = asyncio.create_task(self._sweep())
+
+    # ------------------------------------------------------------ running
+
+    async def _sweep(self) -> None:
+        """Every second: drop uploads that have stalled, and update the history and log."""
+        context = self.driver.context
+        idle_s = context.settings.service.upload_idle_s
+        while True:
+            await asyncio.sleep(min(SWEEP_S, idle_s / 2))
+            try:
+                status = await context.control.answer(status_of, self.driver)
+            except Refusal:
+                return  # the service is stopping
+            self._history.look(status)
+            self._log_health(status["health"])
+            if status["phase"] == TRAINING and (why := self.driver.over_limit()):
+                context.control.ask(self.driver.stop_asked, why)
+            if self._history.is_to_keep:
+                await context.workers.work(self._history.keep)
+            for place in context.memory.forget_idle(time.monotonic() - idle_s):
+                log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
+
+    def _log_health(self, health: dict[str, Any]) -> None:
+        """Log a problem if it persists, and again when it ends."""
+        state, why = health["state"], health["why"]
+        wrong = state in (DEGRADED, STOPPED)
+        text = f"{state}: {why}".replace("\n", "\n  ") if wrong else ""
+        kind = re.sub(r"\d+", "", text)  # some count the seconds
+        if kind == self._last_problem or (wrong and health["for_s"] < LASTS_S):
+            return
+        self._last_problem = kind
+        now_s = time.monotonic()
+        if self._log_again_s.get(kind, 0.0) <= now_s:  # a bad link may come and go
+            self._log_again_s[kind] = now_s + LOG_AGAIN_S
+            log.log(logging.WARNING if wrong else logging.INFO, "the run is %s", text or state)
+
+    # ------------------------------------------------------------ stopping
+
+    def _shut_down(self, snapshot: bool, has_ended: bool) -> None:
+        """Stop everything, in reverse order of startup."""
+        context = self.driver.context
+        if self._runner is not None:
+            ending = self._stop_serving(self._runner, snapshot)
+            asyncio.run_coroutine_threadsafe(ending, context.control.loop).result()
+        context.workers.finish()
+        context.log.finish()
+        if snapshot:
+            self._history.keep()
+            context.control.ask(self.driver.snapshots.write_last, self.driver.run).result()
+            context.log.close(has_ended)
+        context.control.stop()
+        if self.driver.run is not None:  # in this thread, since the control thread may have failed
+            self.driver.run.close()
+
+    async def _stop_serving(self, runner: web.AppRunner, snapshot: bool) -> None:
+        self._sweeping.cancel()
+        await asyncio.wait([self._sweeping])
+        await self._connections.close()
+        if snapshot:  # open pages show it, too
+            self._history.look(status_of(self.driver))
+        self.driver.close_all("the syncer is stopping")
+        await runner.cleanup()
+
+
+async def _nothing_here(_: web.Request) -> web.StreamResponse:
+    raise web.HTTPNotFound

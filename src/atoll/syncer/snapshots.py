@@ -10,9 +10,8 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 
 import msgspec
 
@@ -22,8 +21,8 @@ from atoll.run_log.retention import make_room, remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot
 from atoll.run_log.versions import Held
 from atoll.syncer.context import Context
-from atoll.syncer.log_thread import EntryId
 from atoll.syncer.open_run import OpenRun
+from atoll.syncer.threads import EntryId
 from atoll.tensors.merge import FragmentState
 from atoll.tensors.raw_bytes import byte_view
 from atoll.wire.protocol import KEPT_INCREMENTS
@@ -93,9 +92,8 @@ class Snapshots:
         if is_due and not self._under_way:
             self._under_way, self._num_merges = True, 0
             self._last_s, self._last_entry = now_s, place.entry
-            self._context.submit(
-                self._context.workers.snapshot, self._write, self._taken(run, place)
-            )
+            workers = self._context.workers
+            workers.submit(workers.snapshot, self._write, self._taken(run, place))
 
     @property
     def _last_spent(self) -> int:
@@ -119,12 +117,11 @@ class Snapshots:
         recent = {fragment: tuple(names) for fragment, names in self._recent.items()}
         return _Taken(snapshot, parameters.states(), recent, run.state.merged, run.state.spent)
 
-    def last(self, run: OpenRun | None) -> Callable[[], None]:
-        """A function that writes the last snapshot, when everything else has stopped."""
+    def write_last(self, run: OpenRun | None) -> None:
+        """Write the last snapshot. Everything else has stopped, so this may block the thread."""
         place = self._context.log.place
-        if run is None or (self.newest is not None and self.newest.entry == place.entry):
-            return lambda: None
-        return partial(self._write, self._taken(run, place))
+        if run is not None and (self.newest is None or self.newest.entry != place.entry):
+            self._write(self._taken(run, place))
 
     # ------------------------------------------------------------ on a worker
 

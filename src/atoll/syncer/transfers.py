@@ -14,6 +14,7 @@ import asyncio
 import hashlib
 import logging
 import re
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -81,8 +82,10 @@ class FragmentHandlers:
         self._driver = driver
         self._control = driver.context.control
         self._context = driver.context
-        self._work = driver.context.work
+        self._work = driver.context.workers.work
         self._commits: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._initial_lock = threading.Lock()
+        """Held while version 0 of a fragment is written, because the first complete one wins."""
 
     def routes(self, root: str) -> list[web.RouteDef]:
         routes = [web.get(f"{root}/{FRAGMENT}", self.get_fragment, allow_head=False)]
@@ -188,7 +191,7 @@ class FragmentHandlers:
         half-way, the next one sends the other fragments.
         """
         parameters, run_log = self._driver.open_run().parameters, self._context.log
-        with self._context.initial_lock:
+        with self._initial_lock:
             run_log.catch_up()
             if parameters.state(fragment) is not None:
                 return

@@ -1,0 +1,349 @@
+"""The syncer's threads: one for decisions, one for the log, and workers for everything slow.
+
+    ControlThread   an event loop with the core, its timer, and all connections
+    Workers         hash, decode, merge and write snapshots, so that no heartbeat waits for that
+    LogThread       writes the run's log
+
+A merge visits all three. The core orders it on the control thread. A worker computes it and calls
+`LogThread.write(facts, then)`. Once the entry is on disk, `then` runs on the control thread, and
+tells the core.
+
+An unexpected error on any of these threads stops the service (`on_fatal`), because its state may be
+wrong from then on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import count
+from typing import TypeVar
+
+from atoll.blobs import StoreError
+from atoll.blobs.interface import Blobs, Body
+from atoll.core.events import NEVER
+from atoll.run_log import Fenced
+from atoll.run_log.entries import Fact, Stopped
+from atoll.run_log.names import VersionName
+from atoll.run_log.writer import Writer
+from atoll.syncer import Refusal, starting
+from atoll.tensors.published import Published
+
+BULK_THREADS = 4
+IDLE_S = 1.0
+RETRY_S = 1.0
+"""Pause before trying a full disk again."""
+PATIENCE_S = 20.0
+"""How long a request waits for the disk. Then its sender has to try again."""
+
+log = logging.getLogger("atoll.syncer")
+
+T = TypeVar("T")
+
+
+class ControlThread:
+    """An event loop, with the core's clock and its only timer.
+
+    Everything that uses the core runs here. Other threads call in with `ask`, coroutines with
+    `answer`.
+    """
+
+    def __init__(self, on_fatal: Callable[[Exception], None]) -> None:
+        self.loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._run, name="atoll-control", daemon=True)
+        self._zero_s = time.monotonic()
+        self._on_fatal = on_fatal
+        self._next_deadline_s: Callable[[], float] = lambda: NEVER
+        self._tick: Callable[[], None] = lambda: None
+        self._timer: asyncio.TimerHandle | None = None
+        self._armed_s = NEVER
+        self._is_dead = False
+
+    def now_s(self) -> float:
+        """The core's time. It is monotonic, and doesn't advance while no syncer is running."""
+        return time.monotonic() - self._zero_s
+
+    def resume_clock(self, core_s: float) -> None:
+        """Continue from the time of a restored core. Call it once, before `start`."""
+        self._zero_s -= core_s
+
+    def start(self, next_deadline_s: Callable[[], float], tick: Callable[[], None]) -> None:
+        """Run the loop. The timer is for these deadlines."""
+        self._next_deadline_s, self._tick = next_deadline_s, tick
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the loop, and wait for it."""
+        if self._thread.is_alive():
+            self.loop.call_soon_threadsafe(self.loop.stop)
+            self._thread.join()
+        self.loop.close()
+
+    def ask(self, function: Callable[..., T], *args: object) -> Future[T]:
+        """Run this on the control thread, from any thread. A Refusal only goes to the caller."""
+        future: Future[T] = Future()
+
+        def run() -> None:
+            if not future.set_running_or_notify_cancel():
+                return
+            if self._is_dead:
+                future.set_exception(starting("the syncer is stopping after an error"))
+                return
+            try:
+                try:
+                    future.set_result(function(*args))
+                except Refusal as error:
+                    future.set_exception(error)
+                self._arm()
+            except Exception as error:  # noqa: BLE001  # edge of the thread: the service ends with it
+                self._is_dead = True
+                self._on_fatal(error)
+                if not future.done():
+                    future.set_exception(error)
+
+        try:
+            self.loop.call_soon_threadsafe(run)
+        except RuntimeError:
+            future.set_exception(starting("the syncer has stopped"))
+        return future
+
+    async def answer(self, function: Callable[..., T], *args: object) -> T:
+        """Like `ask`, but awaitable."""
+        return await asyncio.wrap_future(self.ask(function, *args))
+
+    def _run(self) -> None:
+        asyncio.set_event_loop(self.loop)
+        self.loop.run_forever()
+        pending = asyncio.all_tasks(self.loop)
+        for task in pending:
+            task.cancel()
+        if pending:
+            self.loop.run_until_complete(asyncio.gather(*pending, return_exceptions=True))
+        self.loop.run_until_complete(self.loop.shutdown_asyncgens())
+
+    def _arm(self) -> None:
+        at_s = self._next_deadline_s()
+        if at_s == self._armed_s:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._armed_s = at_s
+        if at_s < NEVER:
+            delay_s = max(0.0, at_s - self.now_s())
+            self._timer = self.loop.call_later(delay_s, self._fire)
+
+    def _fire(self) -> None:
+        self._timer, self._armed_s = None, NEVER
+        self.ask(self._tick)
+
+
+class Workers:
+    """The thread pools. Snapshots have their own, so that they don't delay merges or uploads."""
+
+    def __init__(self, merge_threads: int, on_fatal: Callable[[Exception], None]) -> None:
+        self.bulk = ThreadPoolExecutor(BULK_THREADS, "atoll-bulk")
+        self.merge = ThreadPoolExecutor(merge_threads, "atoll-merge")
+        self.snapshot = ThreadPoolExecutor(1, "atoll-snapshot")
+        self.stopping = threading.Event()
+        """Set when the service stops. Threads that are waiting for a full disk then give up."""
+        self._on_fatal = on_fatal
+
+    def submit(self, pool: Executor, function: Callable[..., None], *args: object) -> None:
+        """Run this on a worker. An unexpected error stops the service."""
+
+        def check(done: Future[None]) -> None:
+            error = None if done.cancelled() else done.exception()
+            if isinstance(error, Exception):
+                self._on_fatal(error)
+
+        pool.submit(function, *args).add_done_callback(check)
+
+    async def work(self, function: Callable[..., T], *args: object) -> T:
+        """Run this on a worker. Finish even if the client disconnects, because memory is in use."""
+        work = asyncio.get_running_loop().run_in_executor(self.bulk, function, *args)
+        try:
+            return await asyncio.shield(work)
+        except asyncio.CancelledError:
+            await asyncio.wait([work])
+            raise
+
+    def finish(self) -> None:
+        """Finish the work in progress, and accept nothing new."""
+        self.stopping.set()
+        for pool in (self.bulk, self.merge, self.snapshot):
+            pool.shutdown(wait=True)
+
+
+@dataclass(frozen=True)
+class EntryId:
+    """An entry of the log."""
+
+    entry: int
+    digest: str
+
+
+@dataclass(frozen=True)
+class _Waiting:
+    facts: Sequence[Fact]
+    then: Callable[[], None]
+    done: Future[None] = field(default_factory=Future)
+
+
+class LogThread:
+    """Writes the run's log. A fact only counts once it is there.
+
+    Facts that come in while an entry is being written go into the next one. So a slow store means
+    longer entries, not a longer queue. An idle syncer writes an empty entry every second. That
+    tells standbys that it is alive. It is also how a syncer that was frozen finds out that another
+    one has taken over.
+    """
+
+    def __init__(
+        self,
+        writer: Writer,
+        blobs: Blobs,
+        ask: Callable[..., object],
+        stopping: threading.Event,
+        on_fatal: Callable[[Exception], None],
+    ) -> None:
+        self.epoch = writer.epoch
+        self.owners = writer.owners
+        self.blobs = blobs
+        self.trouble = ""
+        """Why the log can't be written right now, if it can't."""
+        self.on_entry: Callable[[EntryId], None] = lambda _: None
+        """Called on the control thread after all facts of an entry."""
+        self._writer = writer
+        self._ask = ask
+        self._stopping = stopping
+        self._on_fatal = on_fatal
+        self._queue: queue.SimpleQueue[_Waiting | None] = queue.SimpleQueue()
+        self._numbers = count(1)
+        self._is_over = False
+        self._late: Future[None] | None = None
+        self._thread = threading.Thread(target=self._run, name="atoll-log", daemon=True)
+
+    @property
+    def place(self) -> EntryId:
+        """The last entry."""
+        return EntryId(self._writer.number, self._writer.digest)
+
+    def start(self) -> None:
+        """Start writing."""
+        self._thread.start()
+
+    def write(self, facts: Sequence[Fact], then: Callable[[], None]) -> Future[None]:
+        """Write these facts together. Call it from any thread."""
+        waiting = _Waiting(facts, then)
+        self._queue.put(waiting)
+        if self._is_over:
+            self._refuse_all()  # the thread no longer reads the queue
+        return waiting.done
+
+    def wait_for(self, written: Future[None]) -> None:
+        """Wait for a `write`, on a worker that answers a request. Raises Refusal."""
+        try:
+            written.result(0.0 if self.trouble else PATIENCE_S)
+        except TimeoutError:
+            self._late = written
+            raise Refusal(507, "disk", self.trouble or "the disk is too slow", 5) from None
+
+    def catch_up(self) -> None:
+        """Wait for a write that took too long for its request. It still takes effect, so a repeated
+        request must not write the same fact again. Raises Refusal.
+        """
+        if self._late is not None:
+            self.wait_for(self._late)
+
+    def keep_body(self, fragment: int, published: Published, form: str, body: Body) -> str:
+        """Store the bytes of a version, and return their name for a fact. Raises StoreError."""
+        which = (published.version, self.epoch, next(self._numbers), published.digest)
+        name = str(VersionName(fragment, *which, form))
+        self.blobs.create(name, body)  # only we use such names: if it exists, we wrote it
+        return name
+
+    def finish(self) -> None:
+        """Write the last facts, and end the thread."""
+        self._queue.put(None)
+        self._thread.join()
+
+    def close(self, has_ended: bool) -> None:
+        """After `finish`: tell standbys that this syncer has stopped."""
+        try:
+            self._writer.append([Stopped(has_ended)])
+        except StoreError as error:
+            log.info("can't record in the log that this syncer has stopped: %s", error)
+
+    # ------------------------------------------------------------ in the thread
+
+    def _run(self) -> None:
+        try:
+            while self._write_next():
+                pass
+        except Exception as error:  # noqa: BLE001  # edge of the thread: the service ends with it
+            self._on_fatal(error)
+        finally:
+            self._is_over = True
+            self._refuse_all()
+
+    def _write_next(self) -> bool:
+        """Write one entry. False if it was the last."""
+        waiting, goes_on = self._take()
+        while waiting or goes_on:
+            try:
+                self._writer.append([fact for each in waiting for fact in each.facts])
+                break
+            except Fenced:
+                raise
+            except StoreError as error:
+                if self.trouble != str(error):
+                    log.error("%s", error)
+                self.trouble = str(error)
+                if self._stopping.wait(RETRY_S):
+                    self._fail(waiting)
+                    return goes_on
+        self.trouble = ""
+        self._ask(self._tell, waiting, self.place)
+        return goes_on
+
+    def _take(self) -> tuple[list[_Waiting], bool]:
+        """Everything that has come in, perhaps nothing. False if no more will come."""
+        found: list[_Waiting] = []
+        try:
+            item = self._queue.get(timeout=IDLE_S)
+            while item is not None:
+                found.append(item)
+                item = self._queue.get_nowait()
+        except queue.Empty:
+            return found, True
+        return found, False
+
+    def _refuse_all(self) -> None:
+        with suppress(queue.Empty):
+            while True:
+                if (item := self._queue.get_nowait()) is not None:
+                    self._fail([item])
+
+    def _fail(self, waiting: list[_Waiting]) -> None:
+        for each in waiting:
+            each.done.set_exception(starting("the syncer is stopping"))
+
+    # ------------------------------------------------------------ on the control thread
+
+    def _tell(self, written: list[_Waiting], place: EntryId) -> None:
+        for each in written:
+            try:
+                each.then()
+            except Exception as error:
+                each.done.set_exception(error)
+                raise
+            each.done.set_result(None)
+        self.on_entry(place)
