@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import threading
 import time
 from contextlib import closing
 from dataclasses import replace
@@ -12,7 +13,8 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 
 import words
-from atoll.run_log import RunExists, RunNotFound
+from atoll.blobs import DiskFull
+from atoll.run_log import RunExists, RunNotFound, documents
 from atoll.syncer import SyncerError
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings, settings_from
@@ -143,6 +145,23 @@ def test_second_syncer_leaves_the_run_to_the_first(tmp_path: Path) -> None:
             second.start()
         Merger(client).round()
         client.leave()
+
+
+def test_syncer_that_fails_to_start_stops_writing_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise it would look alive, and no standby would ever take over."""
+    with serving(tmp_path, settings_of(), new=True):
+        pass
+
+    def full(*_: object) -> None:
+        raise DiskFull(tmp_path, 1, 0)
+
+    monkeypatch.setattr(documents, "keep", full)
+    before = set(threading.enumerate())
+    with pytest.raises(DiskFull):
+        SyncerService(settings_of(), SyncerOptions(tmp_path, SECRET, run_file="# changed")).start()
+    assert set(threading.enumerate()) <= before
 
 
 def test_a_new_run_never_overwrites_one(tmp_path: Path) -> None:

@@ -199,12 +199,18 @@ class SyncerService:
         # Start this first. Reading a large run is slow, and a standby would take over meanwhile.
         context.log.start()
         try:
-            found = recovered and recover(context, recovered)
+            self._restore(context, recovered)
         except BaseException:
+            # A log thread that stayed would make this syncer look alive to the standbys.
             workers.finish()
             context.log.finish()
             control.stop()
             raise
+
+    def _restore(self, context: Context, recovered: Recovered | None) -> None:
+        """Create the driver, with the run's state from its log."""
+        options, blobs, control = self.options, context.log.blobs, context.control
+        found = recovered and recover(context, recovered)
         if documents.kept(blobs, documents.RUN_FILE).decode() != options.run_file:
             documents.keep(blobs, documents.RUN_FILE, options.run_file.encode())
         times = kept_status(blobs).get("times", {})
