@@ -99,13 +99,6 @@ class FaultyDisk(Disk):
         self._step(f"fsync_dir {path.name}")
         self._undo = [(parent, undo) for parent, undo in self._undo if parent != path]
 
-    def rename(self, source: Path, target: Path) -> None:
-        self._step(f"rename {target.name}")
-        self._real.rename(source, target)
-        self._files[target] = self._files.pop(source, _File(target))
-        self._files[target].path = target
-        self._undo.append((target.parent, lambda: self._rename_back(target, source)))
-
     def link(self, source: Path, target: Path) -> None:
         """Create a hard link, or raise an error if `faults` allows none."""
         self._step(f"link {target.name}")
@@ -166,10 +159,6 @@ class FaultyDisk(Disk):
         self._real.write(fd, view)
         self._open[fd].size_bytes += len(view)
         self.faults.room_bytes -= len(view)
-
-    def _rename_back(self, target: Path, source: Path) -> None:
-        if target.exists():
-            target.rename(source)
 
     def _bring_back(self, aside: Path, path: Path) -> None:
         if aside.exists() and not path.exists():

@@ -36,7 +36,7 @@ def snapshot_of(
     core = repr(facts).encode()
     found = Snapshot(*at, {}, None, {}, versions, core, kept)
     write_snapshot(blobs, found)
-    remove_unneeded(blobs, found, KEEP)
+    remove_unneeded(blobs, found)
     return found
 
 

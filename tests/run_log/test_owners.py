@@ -69,7 +69,7 @@ class Owner:
                 at = (writer.number, writer.digest, writer.epoch, writer.owners)
                 snapshot = Snapshot(*at, {}, None, {}, {}, core, kept)
                 write_snapshot(blobs, snapshot)
-                remove_unneeded(blobs, snapshot, KEEP)
+                remove_unneeded(blobs, snapshot)
 
     def _append(self, blobs: Blobs, writer: Writer, number: int) -> None:
         while True:

@@ -70,8 +70,6 @@ class Secret:
     def __repr__(self) -> str:
         return f"Secret({MASK})"
 
-    __str__ = __repr__
-
 
 def new_secret() -> Secret:
     """Make a secret for a new run."""

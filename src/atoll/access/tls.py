@@ -7,7 +7,6 @@ name would add nothing, and would keep the syncer from moving to another address
 
 from __future__ import annotations
 
-import ipaddress
 import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -108,6 +107,4 @@ def client_context(ca_pem: str) -> ssl.SSLContext:
 
 def _general_name(host: str) -> x509.GeneralName:
     parsed = as_ip_or_name(host)
-    if isinstance(parsed, ipaddress.IPv4Address | ipaddress.IPv6Address):
-        return x509.IPAddress(parsed)
-    return x509.DNSName(parsed)
+    return x509.DNSName(parsed) if isinstance(parsed, str) else x509.IPAddress(parsed)

@@ -64,10 +64,7 @@ class BucketFailed(StoreError):
             if "Skewed" in said:
                 why = "this machine's clock is wrong, so its signature is refused: set the clock"
         else:
-            why = f"{_short(said)}; does the bucket exist?"
+            # Leave out the server's HTML page and the client's debug output.
+            short = said.partition(" - Server returned")[0].partition(" Debug source")[0][:300]
+            why = f"{short}; does the bucket exist?"
         super().__init__(f"{address}: {why}")
-
-
-def _short(said: str) -> str:
-    """An error message without the server's HTML page, and without the client's debug output."""
-    return said.partition(" - Server returned")[0].partition(" Debug source")[0][:300]

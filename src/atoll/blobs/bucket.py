@@ -9,7 +9,7 @@ permission to create, read, list and delete files in the run's folder.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -34,45 +34,36 @@ class BucketBlobs:
 
     def create(self, name: str, body: Body) -> bool:
         """See `Blobs`."""
-        import obstore
         from obstore.exceptions import AlreadyExistsError
 
         with self._errors():
             try:
-                obstore.put(self._store, name, bytes(body), mode="create", use_multipart=False)
+                self._store.put(name, bytes(body), mode="create", use_multipart=False)
             except AlreadyExistsError:
                 return False
         return True
 
     def get(self, name: str, most_bytes: int = ANY) -> bytes | None:
         """See `Blobs`."""
-        import obstore
-
         with self._errors():
             try:
-                found = obstore.get(self._store, name)
+                found = self._store.get(name)
                 return b"" if found.meta["size"] > most_bytes else bytes(found.bytes())
             except FileNotFoundError:
                 return None
 
     def names(self, folder: str, after: str = "") -> list[str]:
         """See `Blobs`."""
-        import obstore
-
         with self._errors():
-            pages = obstore.list(self._store, folder, offset=after or None)
+            pages = self._store.list(folder, offset=after or None)
             return sorted(each["path"] for page in pages for each in page)
 
     def delete(self, names: Iterable[str]) -> None:
         """See `Blobs`."""
-        import obstore
-
         if all_ := list(names):
-            with self._errors():
-                try:
-                    obstore.delete(self._store, all_)
-                except FileNotFoundError:
-                    pass  # some providers report missing files
+            # Some providers report files that are already gone.
+            with self._errors(), suppress(FileNotFoundError):
+                self._store.delete(all_)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

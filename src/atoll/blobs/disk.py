@@ -12,7 +12,7 @@ import errno
 import os
 import shutil
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -67,10 +67,6 @@ class Disk:
         finally:
             os.close(fd)
 
-    def rename(self, source: Path, target: Path) -> None:
-        """Rename a file atomically, replacing `target`."""
-        source.rename(target)
-
     def link(self, source: Path, target: Path) -> None:
         """Give a file a second name. Raises `FileExistsError` if that is taken."""
         target.hardlink_to(source)
@@ -88,15 +84,14 @@ class Disk:
         return shutil.disk_usage(path).free
 
 
-def write_file(disk: Disk, path: Path, chunks: Iterable[Buffer]) -> None:
+def write_file(disk: Disk, path: Path, data: Buffer) -> None:
     """Write a new file, and wait until its content is on the disk. For its name, call `fsync_dir`.
 
     After an error, this tries to delete the incomplete file.
     """
     fd = disk.create(path)
     try:
-        for chunk in chunks:
-            disk.write(fd, chunk)
+        disk.write(fd, data)
         disk.fsync(fd)
     except OSError:
         with suppress(OSError):

@@ -46,7 +46,7 @@ class FolderBlobs:
         with disk_errors(self._disk, path, len(body)):
             self._make_folder(path.parent)
             self._make_folder(temporary.parent)
-            write_file(self._disk, temporary, [body])
+            write_file(self._disk, temporary, body)
             try:
                 is_mine = self._link(temporary, path)
             finally:

@@ -24,8 +24,7 @@ COPIES = 8
 
 def moved_to(run: Recovered) -> str:
     """Where a run was moved to. Empty if it wasn't."""
-    last = run.entries[-1].facts if run.entries else ()
-    return next((fact.place for fact in last if isinstance(fact, Moved)), "")
+    return next((fact.place for fact in run.last_facts if isinstance(fact, Moved)), "")
 
 
 def move_run(source: Blobs, target: Blobs, place: str, say: Callable[[int, int], None]) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -11,7 +12,7 @@ from atoll.blobs.disk import Disk
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import is_bucket, store_at
 from atoll.run_log import LogDamaged, OtherVersion, RunNotFound
-from atoll.run_log.entries import Entry, checked_name, entry_name, number_in, unseal
+from atoll.run_log.entries import Begun, Entry, Fact, checked_name, entry_name, number_in, unseal
 from atoll.run_log.snapshots import SNAPSHOTS, Snapshot, read_snapshot
 
 LOG = "log"
@@ -70,7 +71,25 @@ class Recovered:
     end: Cursor
     owners: tuple[int, ...]
     """The first entry of each owner. These are never deleted."""
-    notes: tuple[str, ...] = field(default=())
+    notes: tuple[str, ...] = ()
+    """Warnings about damaged files that reading worked around."""
+
+    @property
+    def facts(self) -> list[Fact]:
+        """The facts of all entries, in order."""
+        return [fact for entry in self.entries for fact in entry.facts]
+
+    @property
+    def last_facts(self) -> tuple[Fact, ...]:
+        """The facts of the last entry."""
+        return self.entries[-1].facts if self.entries else ()
+
+    @property
+    def numbers(self) -> dict[str, Any]:
+        """The settings that can't change, from the snapshot or the run's first entry."""
+        if self.snapshot is not None:
+            return self.snapshot.numbers
+        return next(fact.numbers for fact in self.facts if isinstance(fact, Begun))
 
 
 def read_run(blobs: Blobs) -> Recovered:

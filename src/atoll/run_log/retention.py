@@ -18,25 +18,22 @@ from atoll.run_log.names import VERSIONS, read_name
 from atoll.run_log.reader import LOG
 from atoll.run_log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, snapshot_name
 
+KEEP_LAST = 2
+"""How many of the newest snapshots to keep, along with the log from the oldest of them onwards."""
+
 
 @dataclass(frozen=True, slots=True)
 class Retention:
     """Which snapshots to keep: the newest, and permanent ones spread evenly over the budget."""
 
-    keep_last: int = 2
-    """How many of the newest to keep, along with the log from the oldest of them onwards."""
     for_good: int = 0
     """How many to keep permanently. With 4, the first one after each quarter of the budget."""
     budget: int = 1
 
-    def __post_init__(self) -> None:
-        if self.keep_last < 1 or self.for_good < 0:
-            raise ValueError(f"keep_last has to be 1 or more, for_good 0 or more: {self}")
-
     def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
         """Why a snapshot is kept. Empty if it isn't. `among` are all snapshots, oldest first."""
         why = f"the first after {kept.mark} of the budget" if kept.mark else ""
-        if kept in among[-self.keep_last :]:
+        if kept in among[-KEEP_LAST:]:
             why = why or "among the newest"
         return f"{why}; undone by a rollback" if why and kept.is_undone else why
 
@@ -50,7 +47,7 @@ class Retention:
         return f"{now / self.for_good:.0%}" if now > before else ""
 
 
-def remove_unneeded(blobs: Blobs, newest: Snapshot, retention: Retention) -> None:
+def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
     """Delete everything that isn't needed for a restart or by a kept snapshot.
 
     A syncer that doesn't know yet that another one has taken over does no harm here. Its newest
@@ -60,7 +57,7 @@ def remove_unneeded(blobs: Blobs, newest: Snapshot, retention: Retention) -> Non
     stays = {snapshot_name(each.entry) for each in newest.kept}
     old = [name for name in blobs.names(SNAPSHOTS) if number_in(name) < newest.entry]
     unneeded = [name for name in old if name not in stays]
-    oldest = _oldest_to_recover_from(blobs, newest, retention)
+    oldest = _oldest_to_recover_from(blobs, newest)
     if oldest is not None:
         owners = {entry_name(number) for number in newest.owners}
         entries = [name for name in blobs.names(LOG) if number_in(name) <= oldest.entry]
@@ -69,17 +66,12 @@ def remove_unneeded(blobs: Blobs, newest: Snapshot, retention: Retention) -> Non
     blobs.delete(unneeded)
 
 
-def _oldest_to_recover_from(
-    blobs: Blobs, newest: Snapshot, retention: Retention
-) -> Snapshot | None:
+def _oldest_to_recover_from(blobs: Blobs, newest: Snapshot) -> Snapshot | None:
     """The oldest snapshot that a restart may need. None if we can't tell, so nothing is deleted."""
-    among = newest.kept[-retention.keep_last :]
-    if len(among) < retention.keep_last:
+    if len(newest.kept) < KEEP_LAST:
         return None  # there are too few, so a restart may need the log from its beginning
-    if among[0].entry == newest.entry:
-        return newest
     with suppress(LogDamaged):
-        return read_snapshot(blobs, snapshot_name(among[0].entry))
+        return read_snapshot(blobs, snapshot_name(newest.kept[-KEEP_LAST].entry))
     return None
 
 

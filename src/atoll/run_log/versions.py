@@ -15,7 +15,7 @@ from torch import Tensor
 
 from atoll.blobs.interface import Blobs
 from atoll.run_log import LogDamaged, RunNotFound
-from atoll.run_log.entries import Begun, Entry, LaidOut, NewVersion
+from atoll.run_log.entries import Fact, LaidOut, NewVersion
 from atoll.run_log.names import ALL, read_name
 from atoll.run_log.reader import Recovered, Trimmed, read_from_older, read_run
 from atoll.run_log.snapshots import Version
@@ -48,6 +48,8 @@ class StoredModel:
     """The layout, and the newest version of each fragment. At the beginning, some are missing."""
 
     layout: Layout
+    codec: Codec
+    """How the changes between versions are encoded."""
     held: dict[int, Held]
 
 
@@ -78,79 +80,57 @@ class Following:
         run, found = read_parameters(self._blobs, read_run(self._blobs))
         if found is None:
             raise RunNotFound("no learner has joined yet")
-        self._end, self._codec, self.parameters = run.end, _settings_in(run)[1], found
+        self._end, self.parameters = run.end, found
 
     def poll(self) -> None:
         """Read new versions."""
         try:
             while (entry := self._end.read()) is not None:
-                _apply(self._blobs, self.parameters, self._codec, _merges_in([entry]))
+                _apply(self._blobs, self.parameters, entry.facts)
         except (Trimmed, LogDamaged):  # probably a file was just deleted. If not, this raises again
             self._begin()
 
 
 def _read_versions(blobs: Blobs, run: Recovered) -> StoredModel | None:
-    layout, codec = _settings_in(run)
+    laid_out = (fact.layout for fact in run.facts if isinstance(fact, LaidOut))
+    layout = run.snapshot.layout if run.snapshot else next(laid_out, None)
     if layout is None:
         return None
-    held: dict[int, Held] = {}
+    model = StoredModel(Layout.from_dict(layout), run.numbers["merge"]["downlink_codec"], {})
     if run.snapshot is not None:
         for fragment, version in run.snapshot.versions.items():
-            held[fragment] = read_full(blobs, layout, fragment, version)
+            held = model.held[fragment] = read_full(blobs, model.layout, fragment, version)
             for name in version.recent:
                 increment = torch.frombuffer(_body(blobs, name), dtype=torch.uint8)
-                held[fragment].increments.append((name, increment))
-    found = StoredModel(layout, held)
-    _apply(blobs, found, codec, _merges_in(run.entries))
-    return found
+                held.increments.append((name, increment))
+    _apply(blobs, model, run.facts)
+    return model
 
 
-def _apply(blobs: Blobs, found: StoredModel, codec: Codec, merges: Sequence[NewVersion]) -> None:
-    layout, held = found.layout, found.held
-    for fact in merges:
-        fragment, name = fact.merge.fragment, fact.blob
-        if fragment in held and fact.merge.version <= held[fragment].published.version:
+def _apply(blobs: Blobs, model: StoredModel, facts: Sequence[Fact]) -> None:
+    """Bring the model up to date with the new versions among these facts."""
+    for fact in facts:
+        if not isinstance(fact, NewVersion):
+            continue
+        fragment, number, name = fact.merge.fragment, fact.merge.version, fact.blob
+        if fragment in model.held and number <= model.held[fragment].published.version:
             continue  # the snapshot has it
         if read_name(name).form == ALL:  # version 0, or after a rollback
-            version = Version(fact.merge.version, fact.digest, name)
-            held[fragment] = read_full(blobs, layout, fragment, version)
-        else:
-            _advance(blobs, layout, codec, held[fragment], fact)
-
-
-def _settings_in(run: Recovered) -> tuple[Layout | None, Codec]:
-    found: Layout | None = None
-    numbers = None if run.snapshot is None else run.snapshot.numbers
-    if run.snapshot is not None:
-        found = Layout.from_dict(run.snapshot.layout)
-    for entry in run.entries:
-        for fact in entry.facts:
-            if isinstance(fact, Begun):
-                numbers = fact.numbers
-            elif isinstance(fact, LaidOut):
-                found = found or Layout.from_dict(fact.layout)
-    assert numbers is not None, "the first entry of a run has its numbers"
-    return found, numbers["merge"]["downlink_codec"]
-
-
-def _merges_in(entries: Sequence[Entry]) -> Sequence[NewVersion]:
-    return [fact for entry in entries for fact in entry.facts if isinstance(fact, NewVersion)]
+            version = Version(number, fact.digest, name)
+            model.held[fragment] = read_full(blobs, model.layout, fragment, version)
+            continue
+        held, body = model.held[fragment], _body(blobs, name)
+        whole = model.layout.fragments[fragment]
+        update = Update(number, fact.digest, "increments", (body,))
+        held.published = _apply_version(held.published, update, model.codec, whole, name)
+        held.increments.append((name, torch.frombuffer(body, dtype=torch.uint8)))
 
 
 def read_full(blobs: Blobs, layout: Layout, fragment: int, version: Version) -> Held:
     """Read a version that has all its values in one file."""
     update = Update(version.number, version.digest, "full", (_body(blobs, version.blob),))
-    return Held(
-        _apply_version(None, update, "fp32", layout.fragments[fragment], version.blob), version
-    )
-
-
-def _advance(blobs: Blobs, layout: Layout, codec: Codec, held: Held, fact: NewVersion) -> None:
-    body = _body(blobs, fact.blob)
-    update = Update(fact.merge.version, fact.digest, "increments", (body,))
-    whole = layout.fragments[fact.merge.fragment]
-    held.published = _apply_version(held.published, update, codec, whole, fact.blob)
-    held.increments.append((fact.blob, torch.frombuffer(body, dtype=torch.uint8)))
+    whole = layout.fragments[fragment]
+    return Held(_apply_version(None, update, "fp32", whole, version.blob), version)
 
 
 def _apply_version(

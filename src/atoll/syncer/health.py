@@ -171,11 +171,8 @@ class Health:
         is_late = now_s - max(self._merged_s, self._could_s) > self._late_s(status)
         if waiting or is_late:
             refused = next((f["refused"] for f in status.get("fragments", []) if f["refused"]), "")
-            text = (
-                waiting
-                or "learners are training, but nothing is merged" + f": {refused}" * bool(refused)
-            )
-            return STOPPED, "\n".join(filter(None, [text, status["degraded"]]))
+            late = "learners are training, but nothing is merged" + (refused and f": {refused}")
+            return STOPPED, "\n".join(filter(None, [waiting or late, status["degraded"]]))
         risen = self._risen_loss(status)
         why = self._left_behind(now_s, status) or status["degraded"] or status["trouble"] or risen
         return (DEGRADED, why) if why else (HEALTHY, status["remark"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from prometheus_client.core import (
@@ -16,6 +16,14 @@ from prometheus_client.registry import Collector
 from atoll.syncer.health import STATES
 
 PHASES = ("starting", "initialising", "training", "finishing", "ended")
+
+
+def _by(label: str, name: str, text: str, values: Mapping[str, float]) -> Metric:
+    """A gauge with one label."""
+    gauge = GaugeMetricFamily(name, text, labels=[label])
+    for key, value in values.items():
+        gauge.add_metric([key], value)
+    return gauge
 
 
 class StatusCollector(Collector):
@@ -53,19 +61,14 @@ class StatusCollector(Collector):
         yield GaugeMetricFamily("atoll_degraded", text, int(bool(self._status["degraded"])))
         health = self._status["health"]
         text = "1 for the run's current state, see health in /api/status for the reason"
-        state = GaugeMetricFamily("atoll_health", text, labels=["state"])
-        for each in STATES:
-            state.add_metric([each], int(each == health["state"]))
-        yield state
+        yield _by("state", "atoll_health", text, {e: e == health["state"] for e in STATES})
         if health["last_merge_s"] is not None:
             text = "Seconds since the last merge"
             yield GaugeMetricFamily("atoll_last_merge_seconds", text, health["last_merge_s"])
         text = "Share of live learners that were merged, over the last minute"
         yield GaugeMetricFamily("atoll_participation", text, health["participation"])
-        phase = GaugeMetricFamily("atoll_phase", "1 for the run's phase", labels=["phase"])
-        for each in PHASES:
-            phase.add_metric([each], int(each == self._status["phase"]))
-        yield phase
+        phases = {each: each == self._status["phase"] for each in PHASES}
+        yield _by("phase", "atoll_phase", "1 for the run's phase", phases)
 
     def _run(self) -> Iterator[Metric]:
         status = self._status
@@ -90,13 +93,10 @@ class StatusCollector(Collector):
         text = "Current pass over the shared data"
         yield GaugeMetricFamily("atoll_data_pass", text, status["data_pass"])
         for name in ("merges", "thin", "solo", "abandoned"):
-            yield CounterMetricFamily(
-                f"atoll_rounds_{name}", f"Rounds: {name}", status["tally"][name]
-            )
-        version = GaugeMetricFamily("atoll_fragment_version", "Version", labels=["fragment"])
-        for fragment in status["fragments"]:
-            version.add_metric([str(fragment["fragment"])], fragment["version"])
-        yield version
+            count = status["tally"][name]
+            yield CounterMetricFamily(f"atoll_rounds_{name}", f"Rounds: {name}", count)
+        versions = {str(each["fragment"]): each["version"] for each in status["fragments"]}
+        yield _by("fragment", "atoll_fragment_version", "Version", versions)
 
     def _learners(self) -> Iterator[Metric]:
         step = GaugeMetricFamily("atoll_learner_step", "Steps taken", labels=["learner"])

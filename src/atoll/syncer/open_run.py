@@ -141,11 +141,10 @@ class GlobalParameters:
             return None
         return self._settings.merging(self.layout, {p: each.theta for p, each in states.items()})
 
-    def merge_as(self, merging: Merging | None) -> None:
+    def merge_as(self, merging: Merging) -> None:
         """That choice is now on disk. Nothing is merged before this."""
-        if merging is not None:
-            self.merging = merging
-            self.mergers = mergers_of(self.layout.fragments, merging.settings)
+        self.merging = merging
+        self.mergers = mergers_of(self.layout.fragments, merging.settings)
 
     def begin(self, fragment: int, state: FragmentState, increments: Sequence[Tensor] = ()) -> None:
         """Set the first version of a fragment: 0, or what was read from the log."""

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 from aiohttp import web
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from atoll import dashboard
 from atoll.access.passes import ANYBODY
@@ -28,9 +28,7 @@ from atoll.syncer import Refusal
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.metrics import StatusCollector
-from atoll.syncer.model_files import (
-    KeptFiles,
-)
+from atoll.syncer.model_files import KeptFiles
 from atoll.syncer.recovery import layout_refusal
 from atoll.syncer.status import status_of
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
@@ -140,8 +138,7 @@ class Pages:
         # Don't wait for requests that came through a bucket: they block a thread of the relay. Only
         # those have a pass then. The page on this machine has none.
         is_letter = self._context.in_bucket and "Authorization" in request.headers
-        num_looks = 0 if is_letter else LOOKS
-        for _ in range(num_looks):
+        for _ in range(0 if is_letter else LOOKS):
             if self._history.past.at > after:
                 break
             await asyncio.sleep(LOOK_S)
@@ -150,10 +147,7 @@ class Pages:
 
     async def metrics(self, _: web.Request) -> web.Response:
         """The status for Prometheus."""
-        plain = await self._status()
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(StatusCollector(plain))
-        body = await self._work(generate_latest, registry)
+        body = await self._work(generate_latest, StatusCollector(await self._status()))
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def settings(self, _: web.Request) -> web.Response:
@@ -232,7 +226,10 @@ class Pages:
                 log.catch_up()
             run = self._driver.run
             if run is not None:
-                _compare(run.parameters.layout, layout.beside(run.parameters.layout))
+                ours = run.parameters.layout
+                difference = first_difference(layout.beside(ours), ours, ("its model", "the run"))
+                if difference is not None:
+                    raise Refusal(409, "layout", f"its model doesn't match the run: {difference}")
                 return False
             if wrong := layout_refusal(self._context.settings, layout):
                 raise Refusal(409, "layout", wrong)
@@ -248,7 +245,7 @@ class Pages:
 
     async def put_model_files(self, request: web.Request) -> web.Response:
         """201: saved; 200: the run already has some; 409: they conflict with those."""
-        run, keep = self._driver.run, self._files.keep
+        run = self._driver.run
         if request[PASS].is_guest and run is not None and run.state.phase != INITIAL:
             # A guest that comes later has no say in the export. Its files are only compared, and
             # not even that if they are much larger: reading 64 MB stalls the syncer for seconds.
@@ -256,7 +253,7 @@ class Pages:
             if conventions is None or (request.content_length or 0) > 2 * len(ours) + SMALL_BYTES:
                 return web.Response(status=200)
         try:
-            is_new = await self._take_model(request, MODEL_FILES_BYTES, keep)
+            is_new = await self._take_model(request, MODEL_FILES_BYTES, self._files.keep)
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
         except StoreError as error:
@@ -313,13 +310,6 @@ def _number(request: web.Request, name: str) -> float:
 def _layout_in(raw: bytes) -> Layout:
     try:
         msgspec.json.decode(raw, type=_LayoutBody)
-        plain: dict[str, Any] = msgspec.json.decode(raw)
-        return Layout.from_dict(plain)
+        return Layout.from_dict(msgspec.json.decode(raw))
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Refusal(422, "malformed", f"not a layout: {error}") from error
-
-
-def _compare(ours: Layout, theirs: Layout) -> None:
-    difference = first_difference(theirs, ours, ("its model", "the run"))
-    if difference is not None:
-        raise Refusal(409, "layout", f"its model doesn't match the run: {difference}")

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from typing import Any
 
 from atoll.core import events as ev
 from atoll.core.settings import RunSettings
 from atoll.core.syncer import SyncerCore
-from atoll.run_log.entries import Begun, Chosen, Decided, Fact, NewVersion
+from atoll.run_log.entries import Chosen, Decided, NewVersion
 from atoll.run_log.reader import Recovered
-from atoll.run_log.snapshots import Snapshot
 from atoll.run_log.versions import Held, read_parameters
 from atoll.syncer import SyncerError
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
-from atoll.tensors.settings import Merging
 from atoll.tensors.sizes import encoded_bytes
 from atoll.wire.protocol import PART_BYTES
 from atoll.wire.records import unpack
@@ -54,17 +51,19 @@ def recover(context: Context, recovered: Recovered) -> tuple[OpenRun, dict[int, 
     recovered, found = read_parameters(context.log.blobs, recovered)
     for note in recovered.notes:
         log.warning("%s", note)
-    s, snapshot = context.settings, recovered.snapshot
-    if snapshot is not None:
-        _check_numbers(s, snapshot.numbers)
-    facts = [fact for entry in recovered.entries for fact in entry.facts]
-    for fact in facts:
-        if isinstance(fact, Begun):
-            _check_numbers(s, fact.numbers)
+    s, snapshot, facts = context.settings, recovered.snapshot, recovered.facts
+    for name, value in s.numbers().items():
+        if (before := recovered.numbers.get(name)) != value:
+            raise SyncerError(
+                f"{name} = {value}, but this run started with {before}: "
+                "set it back, or start a new run under another name"
+            )
     if found is None:
         return None
     parameters = GlobalParameters(found.layout, s)
-    parameters.merge_as(_merging_in(snapshot, facts))
+    chosen = (fact.merging for fact in facts if isinstance(fact, Chosen))
+    if merging := next(chosen, snapshot.merging if snapshot else None):
+        parameters.merge_as(merging)
     for fragment, held in found.held.items():
         increments = [increment for _, increment in held.increments]
         state = parameters.mergers[fragment].resumed(held.published, increments)
@@ -75,8 +74,8 @@ def recover(context: Context, recovered: Recovered) -> tuple[OpenRun, dict[int, 
     else:
         core = SyncerCore.restore(s.protocol, settings, unpack("SyncerState", snapshot.core))
         context.control.resume_clock(core.state.now_s)  # its time must not run backwards
-    if parameters.merging is not None and s.protocol.receipt == "auto":
-        core.state.receipt = parameters.merging.receipt
+    if merging is not None and s.protocol.receipt == "auto":
+        core.state.receipt = merging.receipt
     run = OpenRun(core, parameters, context.control.now_s, context.tapes)
     for fact in facts:
         if isinstance(fact, Decided):
@@ -86,22 +85,6 @@ def recover(context: Context, recovered: Recovered) -> tuple[OpenRun, dict[int, 
     return run, found.held
 
 
-def _merging_in(snapshot: Snapshot | None, facts: list[Fact]) -> Merging | None:
-    """How the run merges; None until version 0 is complete."""
-    found = None if snapshot is None else snapshot.merging
-    return next((fact.merging for fact in facts if isinstance(fact, Chosen)), found)
-
-
 def _with_layout(settings: SyncerSettings, layout: Layout) -> RunSettings:
     sizes = tuple(fragment.numel for fragment in layout.fragments)
     return replace(settings.run, layout=layout.fingerprint(), fragment_sizes=sizes)
-
-
-def _check_numbers(settings: SyncerSettings, kept: dict[str, Any]) -> None:
-    now = settings.numbers()
-    for name, value in now.items():
-        if kept.get(name) != value:
-            raise SyncerError(
-                f"{name} = {value}, but this run started with {kept.get(name)}: "
-                "set it back, or start a new run under another name"
-            )

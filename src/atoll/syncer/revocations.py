@@ -50,8 +50,7 @@ def revocations_in(recovered: Recovered | None) -> Revocations:
     found = Revocations()
     if recovered is not None:
         found.update({} if recovered.snapshot is None else recovered.snapshot.revoked)
-        facts = [fact for entry in recovered.entries for fact in entry.facts]
-        found.update({fact.name: fact.at_ms for fact in facts if isinstance(fact, Revoked)})
+        found.update({e.name: e.at_ms for e in recovered.facts if isinstance(e, Revoked)})
     return found
 
 
@@ -68,8 +67,7 @@ def revoke_in_log(blobs: Blobs, name: str, issued_ms: int) -> bool:
     run = read_run(blobs)
     if moved_to(run):
         return False
-    last = run.entries[-1].facts if run.entries else ()
-    has_ended = Stopped(has_ended=True) in last
+    has_ended = Stopped(has_ended=True) in run.last_facts
     at_ms = revocations_in(run).add(name, [issued_ms])
     take_over(blobs, run).append([Revoked(name, at_ms), Stopped(has_ended)])
     return True

@@ -136,7 +136,7 @@ class Snapshots:
                     raise
                 snapshot = self._written(taken)
             self._context.control.ask(self._saved, snapshot)
-            remove_unneeded(self._context.log.blobs, snapshot, self._context.settings.retention)
+            remove_unneeded(self._context.log.blobs, snapshot)
         except StoreError as error:
             trouble = (
                 f"can't write a snapshot. Nothing is lost, because the log has it all: {error}"
@@ -153,9 +153,7 @@ class Snapshots:
                 blob = keep(fragment, published, ALL, byte_view(published.values))
                 full = Version(published.version, published.digest, blob)
                 self._full[fragment] = full
-            versions[fragment] = Version(
-                full.number, full.digest, full.blob, taken.recent[fragment]
-            )
+            versions[fragment] = msgspec.structs.replace(full, recent=taken.recent[fragment])
         retention, entry = context.settings.retention, taken.snapshot.entry
         mark = retention.mark(self._last_spent, taken.spent)
         blobs = tuple(version.blob for version in versions.values())

@@ -72,14 +72,14 @@ class OwnerWatch:
         assert self._at is not None, "the log was read"
         entry, last = self._at.number, self._last
         who = "its syncer" if last is None else str(last.owner)
-        stopped = [fact for fact in last.facts if isinstance(fact, Stopped)] if last else []
-        moved = [fact for fact in last.facts if isinstance(fact, Moved)] if last else []
-        if moved:
-            return Turn(OVER, entry, f"the run was moved to {moved[-1].place}")
-        if stopped and stopped[-1].has_ended:
-            return Turn(OVER, entry, f"the run has ended, and {who} has stopped")
-        if stopped:
-            return Turn(TRY, entry, f"{who} has stopped")
+        for fact in last.facts if last else ():
+            match fact:
+                case Moved():
+                    return Turn(OVER, entry, f"the run was moved to {fact.place}")
+                case Stopped(has_ended=True):
+                    return Turn(OVER, entry, f"the run has ended, and {who} has stopped")
+                case Stopped():
+                    return Turn(TRY, entry, f"{who} has stopped")
         silent_s = self.clock() - self._since_s
         if last and last.owner.is_rollback and silent_s < ROLLBACK_S:
             return Turn(WAIT, entry, f"{who} is rolling the run back")

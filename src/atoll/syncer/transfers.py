@@ -59,6 +59,20 @@ SLICE_BYTES = 1 << 20
 SLICE_S = 60.0
 """A client that takes longer to read a slice is disconnected. It can continue from there."""
 
+_CUT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
+_CRC = re.compile(r"[0-9a-fA-F]{8}\Z")
+_RANGE = re.compile(r"bytes=([0-9]{1,15})-([0-9]{0,15})\Z")
+_NUMBER = re.compile(r"[0-9]{1,9}\Z")
+
+
+class CommitBody(msgspec.Struct, frozen=True):
+    """What a commit says about the uploaded parts."""
+
+    codec: str
+    bytes: int
+    sha256: str
+    cut: msgspec.Raw = msgspec.Raw(b"null")
+
 
 @dataclass(frozen=True)
 class UploadTarget:
@@ -173,18 +187,18 @@ class FragmentHandlers:
                 check_sha(parcel, body)
                 if cut is None:
                     self._store_initial(parcel, upload.fragment)
+                    memory.drop(parcel.place)
+                    return
             except Refusal as refused:
                 if refused.status == 422:
                     memory.drop(parcel.place)
                 raise
-            if cut is None:
-                memory.drop(parcel.place)
-                return
             whole = self._driver.open_run().parameters.mergers[upload.fragment].fragment
             finite = is_finite(upload.codec, parcel.body, whole.numel, whole.num_exact)
-            defect = "" if finite else "non_finite"
             memory.seal(parcel)
-            self._control.ask(self._driver.arrived, cut, defect, pass_).result()
+            self._control.ask(
+                self._driver.arrived, cut, "" if finite else "non_finite", pass_
+            ).result()
 
     def _store_initial(self, parcel: UploadBuffer, fragment: int) -> None:
         """Write version 0 of a fragment to disk. The first complete one wins. If its learner dies
@@ -293,8 +307,7 @@ def _span(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
     start = int(match[1])
     stop = min(num_bytes, int(match[2]) + 1) if match[2] else num_bytes
     if start >= stop:
-        text = f"byte {start} doesn't exist: there are {num_bytes}"
-        raise Refusal(416, "range", text)
+        raise Refusal(416, "range", f"byte {start} doesn't exist: there are {num_bytes}")
     return start, stop, 206
 
 
@@ -306,21 +319,6 @@ def _slices(body: Sequence[memoryview], start: int, stop: int) -> Iterator[memor
         for begin in range(first, last, SLICE_BYTES):
             yield part[begin : min(begin + SLICE_BYTES, last)]
         at += part.nbytes
-
-
-_CUT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
-_CRC = re.compile(r"[0-9a-fA-F]{8}\Z")
-_RANGE = re.compile(r"bytes=([0-9]{1,15})-([0-9]{0,15})\Z")
-_NUMBER = re.compile(r"[0-9]{1,9}\Z")
-
-
-class CommitBody(msgspec.Struct, frozen=True):
-    """What a commit says about the uploaded parts."""
-
-    codec: str
-    bytes: int
-    sha256: str
-    cut: msgspec.Raw = msgspec.Raw(b"null")
 
 
 def cut_of(request: web.Request) -> CutId:
@@ -378,8 +376,7 @@ def check_commit(body: CommitBody, upload: UploadTarget, parcel: UploadBuffer) -
         text = f"the codec has to be {upload.codec}, not {body.codec[:20]!r}"
         raise Refusal(422, "malformed", text)
     if body.bytes != upload.num_bytes:
-        text = f"it must be {upload.num_bytes} bytes, not {body.bytes}"
-        raise Refusal(413, "size", text)
+        raise Refusal(413, "size", f"it must be {upload.num_bytes} bytes, not {body.bytes}")
     missing = [index for index in range(num_parts(upload.num_bytes)) if index not in parcel.crcs]
     if missing:
         shown = ", ".join(str(each) for each in missing[:20])

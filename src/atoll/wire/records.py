@@ -7,7 +7,6 @@ of an older version can be read.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import is_dataclass
 from typing import Any
 
@@ -31,10 +30,6 @@ for _module in (messages, events, effects):
             assert _name not in RECORDS, "one kind, one name"
             RECORDS[_name] = _each
 
-_encode = msgspec.msgpack.Encoder().encode
-_unpackers: dict[str, Callable[[Any], Any]] = {}
-_BAD = (msgspec.MsgspecError, UnicodeError, RecursionError)
-
 
 def kind_of(record: object) -> str:
     """The name of the record's class, under which it is stored."""
@@ -48,18 +43,16 @@ def pack(record: object) -> tuple[str, bytes]:
     """Encode a record. Returns its kind and the bytes."""
     kind = kind_of(record)
     try:
-        return kind, _encode(record)
+        return kind, msgspec.msgpack.encode(record)
     except (UnicodeError, OverflowError) as error:
         raise RecordError(f"{kind} cannot be kept: {error}") from error
 
 
 def unpack(kind: str, data: bytes | msgspec.Raw) -> Any:
     """Decode a record. Raises RecordError if that isn't possible."""
+    if kind not in RECORDS:
+        raise RecordError(f"{kind!r} is not a record of this version")
     try:
-        if kind not in _unpackers:
-            if kind not in RECORDS:
-                raise RecordError(f"{kind!r} is not a record of this version")
-            _unpackers[kind] = msgspec.msgpack.Decoder(RECORDS[kind]).decode
-        return _unpackers[kind](data)
-    except _BAD as error:
+        return msgspec.msgpack.decode(data, type=RECORDS[kind])
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
         raise RecordError(f"{kind} does not fit this version: {error}") from error
