@@ -202,7 +202,7 @@ def test_log_is_limited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
         client = begun(service.address.port)
         driver = service.driver
         for n in range(2 * MOST_LINES):
-            driver._say("guest", Reason("layout", f"{n}" + 2000 * "x"))
+            driver._log_reason("guest", Reason("layout", f"{n}" + 2000 * "x"))
         assert MOST_LINES - 10 < len(caplog.messages) < MOST_LINES + 10
         assert "more than 300 messages in a minute" in caplog.text
         assert max(map(len, caplog.messages)) <= LONGEST_LINE
@@ -235,7 +235,7 @@ def test_oldest_connection_of_a_guest_makes_room(
 def test_guest_that_asks_too_much_is_refused_and_others_are_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(allowance, "DEAR_S", 1.0)
+    monkeypatch.setattr(allowance, "COSTLY_S", 1.0)
     with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as stack:
         merger = Merger(begun(service.address.port))
         for _ in range(30):

@@ -60,7 +60,7 @@ class Invite:
         return replace(self, pass_=self.pass_.looking())
 
     def with_pass(self, secret: Secret, name: str, role: Role, *limits: int) -> Invite:
-        """The same invite with a new pass. `limits` are the last parameters of `issue`."""
+        """The same invite with a new pass. `limits` are `ends`, `tokens` and `learners`."""
         return replace(self, pass_=issue(secret, name, role, *limits))
 
 

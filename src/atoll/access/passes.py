@@ -110,7 +110,10 @@ class Pass:
 
     @property
     def is_guest(self) -> bool:
-        """Whether the limits for guests apply. With a pass for any name they would be useless."""
+        """Whether the limits for guests apply.
+
+        They don't for a pass that allows any name, whose holder could evade them with new names.
+        """
         return self.name != ANYBODY and self.role < Role.TRUSTED
 
     def looking(self) -> Pass:
@@ -166,9 +169,9 @@ def read_pass(text: str) -> Pass:
 
 
 def claimed(claim: str, secret: Secret) -> Pass | None:
-    """The pass with this claim, and the right seal. None if the claim is malformed.
+    """Compute the pass for a claim, including its seal. None if the claim is malformed.
 
-    This doesn't prove anything yet: check that the sender knows the seal.
+    Anybody can make a claim, so the caller still has to check that the sender knows the seal.
     """
     if not _PASS.match(f"{claim}.{'0' * 64}"):
         return None

@@ -36,7 +36,7 @@ def write_private(path: Path, data: bytes) -> None:
 def read_private(path: Path, check: Callable[[bytes], T]) -> T:
     """Read a file, and parse it with `check`. Raises AccessError if others can read the file.
 
-    `check` comes first. Otherwise, users who pass the wrong file would be told to `chmod` it.
+    Parsing comes first. Otherwise, users who pass the wrong file would be told to `chmod` it.
     """
     # The mode is that of the opened file, so nobody can swap the file in between.
     try:

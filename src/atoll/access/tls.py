@@ -1,8 +1,8 @@
 """TLS with a certificate for each run, which is in its invites.
 
 Clients trust only this certificate, and need TLS 1.2 or newer. Verification can't be turned off.
-The certificate can't sign others, so only a server with the run's key passes. Checking its host
-name would add nothing, and would keep the syncer from moving to another address.
+The certificate can't sign others, so only a server with the run's key is accepted. Checking its
+host name would add nothing, and would keep the syncer from moving to another address.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def client_context(ca_pem: str) -> ssl.SSLContext:
     """The TLS settings of a client that trusts only this certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.set_ecdh_curve(CURVE)  # another first guess would cost a round trip
+    context.set_ecdh_curve(CURVE)  # offering another curve first would cost a round trip
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     try:
         context.load_verify_locations(cadata=ca_pem)

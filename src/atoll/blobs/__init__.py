@@ -51,7 +51,7 @@ class BucketFailed(StoreError):
 
     def __init__(self, address: str, error: Exception) -> None:
         said = " ".join(str(error).split())
-        if "169.254.169.254" in said:  # only the provider's own machines find keys there
+        if "169.254.169.254" in said:  # with no keys, the client tries this metadata service
             why = (
                 "this machine has no keys for it: log in with the provider's tool, or set "
                 "its variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"

@@ -24,7 +24,7 @@ SCHEMES = ("s3", "gs", "az")
 
 
 class BucketBlobs:
-    """Thread-safe. Open it after a fork, not before."""
+    """A store in a bucket. It is thread-safe, but must be opened after a fork, not before."""
 
     look_s = 0.5
 

@@ -29,7 +29,7 @@ _NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSY
 
 
 class FolderBlobs:
-    """Safe for several threads and processes."""
+    """A store in a folder. Several threads and processes may use it at once."""
 
     look_s = 0.1
 
@@ -52,7 +52,7 @@ class FolderBlobs:
             finally:
                 with suppress(OSError):
                     self._disk.unlink(temporary)
-            # Even if another process has made it: the caller relies on the name from now on.
+            # Sync even if another process won, because the caller now relies on that file.
             self._disk.fsync_dir(path.parent)
         return is_mine
 

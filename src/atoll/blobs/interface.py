@@ -30,7 +30,7 @@ class Blobs(Protocol):
         """
 
     def names(self, folder: str, after: str = "") -> list[str]:
-        """The names of all files below a folder, in byte order. Only those after `after`."""
+        """The names of the files below a folder that sort after `after`, in byte order."""
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete files. Some of them may be gone already."""

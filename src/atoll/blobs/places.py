@@ -27,9 +27,7 @@ def is_bucket(address: str) -> bool:
 
 
 def checked_place(address: str) -> str:
-    """The complete address, which doesn't depend on the current folder. Raises StoreError if this
-    can't be a store.
-    """
+    """The absolute form of an address. Raises StoreError if it is neither folder nor bucket."""
     if is_bucket(address):
         return address_of(address).rstrip("/")
     if "://" in address:

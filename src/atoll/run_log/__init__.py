@@ -20,7 +20,7 @@ ends at 42, and its owner, site-a, has frozen.
     site-b reads up to 42, hears nothing for a while, and creates 43: "I own the run now, epoch 3"
     site-a wakes up, and tries to write its latest merge as 43. The name is taken, so it stops
 
-Nobody has heard of that merge, because facts are only announced after their entry exists.
+No learner has seen that merge, because facts are only announced after their entry exists.
 
 **Entries are chained.** Each one has the digest of the one before it, so damaged and missing
 entries are noticed.

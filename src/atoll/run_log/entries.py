@@ -70,7 +70,7 @@ class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
 
 
 class Chosen(msgspec.Struct, frozen=True, tag="chosen"):
-    """How the run merges. Version 0 determines this, so it is in the entry that completes it."""
+    """How the run merges. This depends on version 0, and is saved with its last fragment."""
 
     merging: Merging
 
@@ -129,7 +129,7 @@ def number_in(name: str) -> int:
 
 
 def seal(value: msgspec.Struct) -> tuple[str, bytes]:
-    """Encode a value as JSON. Returns its digest, and the content for the file, which has both."""
+    """Encode a value as JSON. Returns its digest, and the file content: digest, then JSON."""
     text = msgspec.json.encode(value)
     digest = hashlib.sha256(text).hexdigest()
     return digest, b"%s\n%s\n" % (digest.encode(), text)

@@ -4,8 +4,8 @@
     f/03/00000016-0002-000028-90ac….all      all values of version 16
 
 There can be several files for the same version. For example, a syncer may have died before it wrote
-the log entry, and the next one may have merged that version again. The last attempt of the last
-owner counts. The digest in the name confirms it.
+the log entry, and the next one may have merged that version again. Readers use the last file of
+the latest owner, and check the result against the digest in the name.
 """
 
 from __future__ import annotations
@@ -43,8 +43,9 @@ def read_name(name: str) -> VersionName:
 
 
 def steps_to(version: int, digest: str, names: Iterable[str], base: int = -1) -> list[str] | None:
-    """Which files to read, in this order, to get from version `base` (-1: none) to `version`. None
-    if they don't exist, or no longer do.
+    """Which files to read, in order, to get from version `base` (-1: from scratch) to `version`.
+
+    Returns None if some of them haven't been written yet, or were deleted.
     """
     steps: dict[int, VersionName] = {}
     whole: dict[int, VersionName] = {}

@@ -98,13 +98,13 @@ def read_run(blobs: Blobs) -> Recovered:
         try:
             return _read(blobs)
         except Trimmed:
-            continue  # this took so long that there is a newer snapshot now
+            continue  # a newer snapshot replaced the entries while we were reading
 
 
 def read_from_older(blobs: Blobs, snapshot: Snapshot, damage: LogDamaged) -> Recovered:
     """Read the run again, from an older snapshot, because a file of this one is damaged.
 
-    Raises that error if there is no older one, or the log after it isn't complete.
+    Raises `damage` if there is no older one, or the log after it isn't complete.
     """
     try:
         found = _read(blobs, snapshot.entry)
@@ -151,9 +151,10 @@ def _read_on(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[i
 
 
 def _newest_snapshot(blobs: Blobs, before: int) -> tuple[Snapshot | None, LogDamaged | None]:
-    """The newest undamaged snapshot, and what was wrong with newer ones. With `before`, only those
-    before that entry. The log is kept from the second-newest snapshot onwards, so one damaged
-    snapshot can be tolerated.
+    """The newest undamaged snapshot, and the error of the newest damaged one that was skipped.
+
+    If `before` isn't 0, only snapshots before that entry count. The log is kept from the
+    second-newest snapshot onwards, so a run survives one damaged snapshot.
     """
     damage: LogDamaged | None = None
     for name in reversed(blobs.names(SNAPSHOTS)):

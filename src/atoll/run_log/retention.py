@@ -42,7 +42,7 @@ class Retention:
         return tuple(each for each in snapshots if self.reason(each, snapshots))
 
     def mark(self, spent_before: int, spent: int) -> str:
-        """The budget share just passed, if it calls for a permanent snapshot."""
+        """A share of the budget such as "25%", if passing it calls for a permanent snapshot."""
         before, now = (self.for_good * each // self.budget for each in (spent_before, spent))
         return f"{now / self.for_good:.0%}" if now > before else ""
 
@@ -76,6 +76,7 @@ def _oldest_to_recover_from(blobs: Blobs, newest: Snapshot) -> Snapshot | None:
 
 
 def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]:
+    """The version files that no kept snapshot and no restart needs."""
     used = {blob for each in newest.kept for blob in each.blobs}
     for snapshot in (newest, oldest):
         for version in snapshot.versions.values():

@@ -1,8 +1,8 @@
 """Goes back to an older model: its values become the next version of each fragment.
 
 This way version numbers never decrease. Learners drop their unmerged work, and download the old
-values. Later work no longer counts towards the budget. To write the log entry, this takes over the
-run. A running syncer waits meanwhile, and then takes the run back.
+values. The work that was undone no longer counts towards the budget. To write its log entry, a
+rollback takes over the run. A running syncer waits meanwhile, and then takes the run back.
 """
 
 from __future__ import annotations

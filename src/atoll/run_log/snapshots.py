@@ -30,7 +30,8 @@ class Version(msgspec.Struct, frozen=True):
 class Kept(msgspec.Struct, frozen=True):
     """A kept snapshot. By then, `tokens` had been merged and `spent` of the budget used.
 
-    With a `mark` it is kept permanently, as the first one after this share of the budget.
+    A `mark` such as "25%" means that it is the first snapshot after that share of the budget, and
+    is kept permanently.
     """
 
     entry: int

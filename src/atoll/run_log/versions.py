@@ -56,7 +56,8 @@ class StoredModel:
 def read_parameters(blobs: Blobs, run: Recovered) -> tuple[Recovered, StoredModel | None]:
     """Read the newest version of each fragment; None if the run has no layout yet.
 
-    Also returns the run. If a file of its snapshot is damaged, it was read again from an older one.
+    If a file of the snapshot is damaged, this reads the run again from an older snapshot. Use the
+    returned run from then on.
     """
     while True:
         try:

@@ -1,7 +1,10 @@
 """The syncer: a service on one port that carries out what its core decides.
 
-It does the I/O and the merges, but decides nothing about the protocol itself. Nobody sees anything
-that isn't on disk yet.
+This package does the I/O and the merges. All protocol decisions are made in `core/syncer.py`.
+Learners only hear of a version or a decision after it is on disk.
+
+Start with `driver.py`, which connects the core to everything else, and `threads.py`, which explains
+what runs where. `service.py` starts and stops it all.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 class Refusal(Exception):
     """Refuses a request, with an HTTP status, a code for programs, and a sentence for people.
 
-    `retry_s` > 0: it may work later.
+    If `retry_s` is above 0, the client may try again after that many seconds.
     """
 
     def __init__(self, status: int, code: str, sentence: str, retry_s: int = 0) -> None:

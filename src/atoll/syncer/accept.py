@@ -30,18 +30,20 @@ IDLE_S = 30.0
 MOST_NEW = 256
 """The limit on concurrent new connections per address. A whole site may share one address."""
 MOST_NEW_IN_ALL = 16384
-"""Each may fill buffers of about 1 MB. With 2048, a flood from 50 addresses left so few for each
-address that honest learners lost 2% of their work (`benchmarks/flood.py`)."""
+"""The limit for all addresses together. Each connection may fill buffers of about 1 MB. With a
+limit of 2048, a flood from 50 addresses cost honest learners 2% of their work
+(`benchmarks/flood.py`)."""
 FEW_NEW = 8
-"""What an address still gets after that, so that learners can connect during a flood."""
-SAID_AGAIN_S = 60.0
+"""The limit per address once `MOST_NEW_IN_ALL` is reached. It isn't 0, so that learners can still
+connect during a flood."""
+LOG_AGAIN_S = 60.0
 PAUSE_S = 0.1
 """How long to wait when the process has no file descriptors left."""
 BACKLOG = 512
 HEAD_BYTES = 16 << 10
-"""Room for the head of a request."""
+"""How many bytes a request's line and headers may have."""
 MOST_HELD_BYTES = 4 << 20
-"""Several times the most that one read can return."""
+"""The limit on unparsed bytes per connection. It is several times what one read can return."""
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -98,8 +100,10 @@ class MeteredHandler(web.RequestHandler):
 
 
 class RequestLog(logging.LoggerAdapter[logging.Logger]):
-    """Limits what aiohttp logs about failed requests, because anybody can send bad ones: each kind
-    once a minute, and in one line if it isn't valid HTTP. Our own bugs keep their traceback.
+    """Limits what aiohttp logs about failed requests, because anybody can send bad ones.
+
+    Each kind of error is logged once a minute. Invalid HTTP gets one line, while our own bugs keep
+    their traceback.
     """
 
     def __init__(self, logger: logging.Logger) -> None:
@@ -111,7 +115,7 @@ class RequestLog(logging.LoggerAdapter[logging.Logger]):
         error, now_s = more.get("exc_info"), time.monotonic()
         if self._again_s.get(type(error), 0.0) > now_s or not self.isEnabledFor(level):
             return
-        self._again_s[type(error)] = now_s + SAID_AGAIN_S
+        self._again_s[type(error)] = now_s + LOG_AGAIN_S
         if isinstance(error, HttpProcessingError | ConnectionError):
             level, more["exc_info"] = logging.INFO, None
             msg, args = f"{msg}: malformed or incomplete (%s)", (*args, type(error).__name__)
@@ -129,7 +133,7 @@ class Connections:
         self._num_new: Counter[str] = Counter()
         self._arriving: set[asyncio.Task[None]] = set()
         self._is_closed = False
-        self._said_s = -SAID_AGAIN_S
+        self._logged_s = -LOG_AGAIN_S
 
     def open(
         self,
@@ -163,8 +167,8 @@ class Connections:
         except (BlockingIOError, ConnectionAbortedError):
             return  # the client has already disconnected
         except OSError as error:
-            if self._loop.time() > self._said_s + SAID_AGAIN_S:
-                self._said_s = self._loop.time()
+            if self._loop.time() > self._logged_s + LOG_AGAIN_S:
+                self._logged_s = self._loop.time()
                 log.warning("can't accept connections right now: %s", error)
             self._loop.remove_reader(self._listener)
             self._loop.call_later(PAUSE_S, self._watch)
@@ -194,7 +198,7 @@ class Connections:
             log.debug("a connection failed in its handshake: %s", error)
             connection.close()
         finally:
-            self._loop.call_later(HEAD_S, self._let_go, protocol)
+            self._loop.call_later(HEAD_S, self._close_if_new, protocol)
 
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
         """Whether this address may open another connection. If so, count it."""
@@ -207,17 +211,17 @@ class Connections:
         self._new[protocol] = host
         return True
 
-    def _let_go(self, protocol: web.RequestHandler) -> None:
+    def _close_if_new(self, protocol: web.RequestHandler) -> None:
         """Close a connection that hasn't shown a pass in time."""
         if protocol in self._new:
             self.admit(protocol)
             protocol.force_close()
 
     def admit(self, protocol: web.RequestHandler) -> None:
-        """Stop counting a connection.
+        """Stop counting a connection as new.
 
-        One without a pass counts for all of `HEAD_S`, even if it is closed earlier. That limits
-        how many handshakes an address gets.
+        A connection that never shows a pass is counted for all of `HEAD_S`, even if it closes
+        earlier. That limits the rate of TLS handshakes per address.
         """
         host = self._new.pop(protocol, None)
         if host is not None:

@@ -17,9 +17,9 @@ from atoll.access.passes import Pass
 from atoll.syncer import Refusal
 
 MOST_CONNECTIONS = 32
-"""Per learner of an invite. Each needs seven, and seven more after its link is cut."""
+"""The limit per learner. A learner needs seven, and seven more after a link failure."""
 MANY_LEARNERS = 1024
-"""Assumed for an invite with a pattern and no limit."""
+"""How many learners to assume for an invite that has a name pattern and no limit."""
 BURST_S = 2.0
 """A guest may spend this much in advance."""
 LONGEST_WAIT_S = 5.0
@@ -28,7 +28,7 @@ CHEAP_S = 0.004
 """The price of a message, or of a part of a fragment. With 4 MiB parts, that allows 8 Gbit/s."""
 BYTE_S = 5e-7
 """The price of a byte in a message of more than 8 kB. Each message is also recorded on disk."""
-DEAR_S = 0.1
+COSTLY_S = 0.1
 """The price of everything else, such as the status, or a new connection."""
 
 
@@ -46,13 +46,13 @@ class Budget:
         return max(0.0, self._paid_at_s - BURST_S - time.monotonic())
 
     async def spend(self, price_s: float) -> None:
-        """Wait until there is enough."""
+        """Charge a price, then wait until the debt is down to `BURST_S`."""
         self._paid_at_s = max(self._paid_at_s, time.monotonic()) + price_s / self._num_learners
         await asyncio.sleep(self.wait_s)
 
 
 class Allowance:
-    """What all users of one invite share."""
+    """The budgets and connections that all users of one invite share."""
 
     def __init__(self, pass_: Pass) -> None:
         num_learners = pass_.learners or (MANY_LEARNERS if "*" in pass_.name else 1)
@@ -73,5 +73,5 @@ class Allowance:
                 # Close the oldest. After a link failure, dead connections would lock the learner
                 # out.
                 self._connections.pop(0).abort()
-            price_s = max(price_s, DEAR_S)  # for the TLS handshake
+            price_s = max(price_s, COSTLY_S)  # for the TLS handshake
         await self.requests.spend(price_s)

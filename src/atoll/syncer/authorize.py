@@ -1,7 +1,7 @@
 """Checks every request: first the pass, then the protocol's version, then the run.
 
-Without a valid pass, the answer says only that. Headers are never logged. Refusals are answered
-with `{code, sentence}`, and counted.
+A request without a valid pass learns nothing about the run. Headers are never logged. Refusals are
+counted, and answered with JSON: `{code, sentence}`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from atoll.access.addresses import is_loopback, parse_address
 from atoll.access.passes import Pass, Role, Secret, presented
 from atoll.syncer import Refusal
 from atoll.syncer.accept import HEAD_BYTES, Connections, MeteredHandler
-from atoll.syncer.allowance import CHEAP_S, DEAR_S, Allowance
+from atoll.syncer.allowance import CHEAP_S, COSTLY_S, Allowance
 from atoll.syncer.context import Context
 from atoll.wire import WireError
 from atoll.wire.protocol import (
@@ -64,7 +64,7 @@ def refusal(error: Refusal) -> web.Response:
 
 
 def guard(secret: Secret, context: Context, connections: Connections, is_local: bool) -> Middleware:
-    """Checks requests, and answers the refused ones.
+    """Make the middleware that checks each request, and turns a Refusal into a response.
 
     `is_local`: only this machine can reach the syncer, so its page needs no pass.
     """
@@ -80,7 +80,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
                 context.revocations.check(pass_, learner_of(request))
                 if pass_.is_guest:
                     request[ALLOWANCE] = allowances.setdefault(pass_.claim, Allowance(pass_))
-                    price_s = CHEAP_S if "fragment" in request.match_info else DEAR_S
+                    price_s = CHEAP_S if "fragment" in request.match_info else COSTLY_S
                     await request[ALLOWANCE].admit(request.transport, price_s)
                 connections.admit(request.protocol)
                 room = (request.content_length or 0) + HEAD_BYTES if pass_.is_guest else sys.maxsize
@@ -122,6 +122,7 @@ def _pass_of(request: web.Request, secret: Secret) -> Pass:
 
 
 def _check(request: web.Request, pass_: Pass, run: str) -> None:
+    """Raise Refusal if the protocol version or the run is wrong, or the role doesn't allow this."""
     if not request.path.startswith("/atoll/"):
         return
     if request.path != ROOT and not request.path.startswith(f"{ROOT}/"):
@@ -158,7 +159,7 @@ def handler_of(request: web.Request) -> MeteredHandler:
 
 
 def learner_of(request: web.Request) -> str:
-    """The learner named in the request; only for counting traffic."""
+    """The learner that the request claims to come from; empty if it names none."""
     return request.headers.get(LEARNER_HEADER, "")
 
 
@@ -183,7 +184,7 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
 
 
 async def fill(request: web.Request, scratch: memoryview, check: Callable[[], None]) -> None:
-    """Read a body into this memory. Raises Refusal if it is incomplete, or `check` objects."""
+    """Read a body into this memory. Raises Refusal if it is incomplete. So may `check`."""
     filled = 0
     async for chunk in _chunks(request, scratch.nbytes):
         check()
@@ -192,7 +193,7 @@ async def fill(request: web.Request, scratch: memoryview, check: Callable[[], No
 
 
 async def _chunks(request: web.Request, size: int) -> AsyncIterator[bytes]:
-    """A body as it arrives."""
+    """Yield a body in chunks, as it arrives."""
     filled = 0
     try:
         while filled < size:

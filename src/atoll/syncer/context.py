@@ -32,7 +32,7 @@ class Counts:
 
 @dataclass(frozen=True)
 class Context:
-    """What the driver and the handlers share."""
+    """The parts of a syncer that exist even before the run has a layout."""
 
     settings: SyncerSettings
     log: LogThread

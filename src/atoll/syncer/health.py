@@ -39,18 +39,18 @@ merge, and that was more than `LEFT_BEHIND_S` ago.
 LEFT_BEHIND_S = 60.0
 """Twice the longest first round."""
 RISE, LEAST_RISE = 1.25, 0.5
-"""How much the training loss has to rise above its best. The second one is for reinforcement
-learning, where the loss is always close to 0."""
+"""A warning needs the training loss to exceed its best by this factor, and by this amount. The
+amount matters in reinforcement learning, where the loss is always close to 0."""
 NOISE_FACTOR = 3
-"""It also has to rise by this many times its noise. With small batches, the best median so far
-was a lucky one, and an unlucky one would look like a rise."""
+"""On top of that, the loss has to rise by this many times its noise. With small batches, the best
+median so far was just lucky, and an unlucky one would look like a rise."""
 LOSSES = 20
 """Compare the median of this many consecutive losses, because a single one is mostly noise."""
 
 
 @dataclass(slots=True)
 class Health:
-    """Call `look` for every status."""
+    """Judges a run's health. Call `look` with every new status."""
 
     protocol: ProtocolSettings
     _state: str = ""
@@ -58,8 +58,8 @@ class Health:
     _merges: int = 0
     _merged_s: float = 0.0
     """When the last merge was seen; before the first one: when merging could begin."""
-    _could_s: float = 0.0
-    """When there were last too few learners for a merge."""
+    _excused_s: float = 0.0
+    """The last time that no merge could be expected, such as when no learner was training."""
     _has_merged: bool = False
     _rounds: deque[tuple[float, int, int]] = field(default_factory=deque)
     """Time, and the counts of merged and live learners since the run began."""
@@ -68,8 +68,9 @@ class Health:
     _losses: defaultdict[str, deque[float]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=LOSSES))
     )
-    """Each learner's latest losses, and the lowest median so far."""
+    """Each learner's latest losses."""
     _best: dict[str, float] = field(default_factory=dict)
+    """Each learner's lowest median loss so far."""
 
     def look(self, now_s: float, status: dict[str, Any]) -> dict[str, Any]:
         """The health, from the rest of the status."""
@@ -94,10 +95,10 @@ class Health:
         tally = status.get("tally", {"merges": 0, "learners_merged": 0, "learners_live": 0})
         merges = tally["merges"]
         # On a slow link a learner downloads the model for minutes before its first step.
-        do_train = any(map(_steps, status.get("learners", {}).values()))
-        if status["waiting"] or status.get("pause") or not do_train:
-            self._could_s = now_s
-        could_merge = self._has_merged or do_train
+        any_training = any(map(_is_training, status.get("learners", {}).values()))
+        if status["waiting"] or status.get("pause") or not any_training:
+            self._excused_s = now_s
+        could_merge = self._has_merged or any_training
         if not self._rounds or status["phase"] not in (TRAINING, FINISHING) or not could_merge:
             # Merges before this process started don't count.
             self._merges, self._merged_s = merges, now_s
@@ -168,7 +169,7 @@ class Health:
             return ENDING, waiting
         if phase != TRAINING or (waiting and not self._merges):
             return STARTING, waiting
-        is_late = now_s - max(self._merged_s, self._could_s) > self._late_s(status)
+        is_late = now_s - max(self._merged_s, self._excused_s) > self._late_s(status)
         if waiting or is_late:
             refused = next((f["refused"] for f in status.get("fragments", []) if f["refused"]), "")
             late = "learners are training, but nothing is merged" + (refused and f": {refused}")
@@ -179,12 +180,12 @@ class Health:
 
     def _late_s(self, status: dict[str, Any]) -> float:
         """How long the run may go without a merge."""
-        paces = sorted(each["pace_s"] for each in status["learners"].values() if _steps(each))
+        paces = sorted(each["pace_s"] for each in status["learners"].values() if _is_training(each))
         pace_s: float = paces[min(self.protocol.quorum, len(paces)) - 1] if paces else 0.0
         return max(SHORTEST_LATE_S, LATE_PERIODS * self.protocol.H * pace_s)
 
 
-def _steps(learner: dict[str, Any]) -> bool:
+def _is_training(learner: dict[str, Any]) -> bool:
     return bool(learner["state"] == LIVE and learner["step"] and learner["pace_s"] > 0)
 
 
@@ -193,16 +194,17 @@ def _tokens_per_s(status: dict[str, Any]) -> float:
     return math.fsum(
         each["tokens"] / each["step"] / each["pace_s"]
         for each in status.get("learners", {}).values()
-        if _steps(each)
+        if _is_training(each)
     )
 
 
 BUSY_SHARE = 0.8
-"""Above this share, rounds wait longer for a thread than the merge itself takes."""
+"""Warn if the merge threads are busy for more than this share of the time. Rounds then wait longer
+for a thread than the merge itself takes."""
 CALM_SHARE = 0.5
-"""Below this, the warning clears. With one threshold, it would be logged every second."""
+"""The warning clears below this share. With a single threshold, it would keep going on and off."""
 FEWEST, MOST = 8, 64
-"""How many merges to judge by."""
+"""The load is measured over at least and at most this many merges."""
 
 
 class MergeLoad:

@@ -115,7 +115,7 @@ class _Process:
                 return self.serve(self._options)
             except DiskFull as error:
                 if self._options.new:
-                    raise  # nobody needs this run yet
+                    raise  # no learner depends on this run yet, so report the error instead
                 if not has_said:
                     log.error("%s", error)
                 has_said = True
@@ -183,7 +183,7 @@ class _Process:
         return STOPPED
 
     def _take_over(self, turn: Turn) -> int:
-        """Take over. FENCED if another syncer has the run, now or later: then wait again."""
+        """Take over and serve. Returns FENCED if that fails, or if the run is lost again later."""
         try:
             code = self.serve(replace(self._options, after_entry=turn.entry))
         except (Fenced, DiskFull, DiskFailed) as error:
@@ -194,7 +194,7 @@ class _Process:
         return code
 
     def _check_address(self) -> None:
-        """Check now what would make a takeover fail."""
+        """Check now that this standby can listen, so that a takeover doesn't fail on that later."""
         service = self._settings.service
         if self._options.tls is None:
             refuse_plain_listener(service.host)
@@ -205,7 +205,7 @@ class _Process:
             raise SyncerError(f"{error}. {text}") from error
 
     def _say(self, turn: Turn) -> None:
-        """Say what it is doing, once for each change."""
+        """Print what this standby is doing, if that has changed."""
         if turn.why == self._said:
             return
         self._said = turn.why
@@ -245,4 +245,4 @@ def _raise_descriptor_limit() -> None:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError) as error:  # some systems don't allow their own maximum
-        log.info("%d descriptors, not %d: %s", soft, hard, error)
+        log.info("can't raise the limit on open files from %d to %d: %s", soft, hard, error)

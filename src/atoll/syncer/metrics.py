@@ -27,13 +27,13 @@ def _by(label: str, name: str, text: str, values: Mapping[str, float]) -> Metric
 
 
 class StatusCollector(Collector):
-    """The families for one scrape."""
+    """The metrics for one scrape."""
 
     def __init__(self, status: dict[str, Any]) -> None:
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
-        """All of them."""
+        """Yield all metrics."""
         yield from self._service()
         yield from self._run()
         yield from self._learners()

@@ -38,8 +38,9 @@ class KeptFiles:
             return self._kept
 
     def keep(self, body: bytes) -> bool:
-        """Save them, unless there are some already. Returns whether it did. Raises WireError,
-        StoreError, and Refusal if they conflict with the saved ones.
+        """Save the files, unless the run already has some. Returns whether they were saved.
+
+        Raises Refusal if they conflict with the saved ones. Also raises WireError and StoreError.
         """
         files = model_files_in(body)
         with self._lock:

@@ -1,6 +1,6 @@
 """The run that a syncer serves, once its layout is known: its core, and its parameters in memory.
 
-Only versions that are on disk get here.
+A version is only added here after it is on disk, so everything here may be sent to learners.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class OpenRun:
 
     def tell(self, event: ev.SyncerEvent) -> list[fx.Effect]:
         """Handle an event, and carry out its effects. Returns them."""
-        assert self.carry_out is not None, "somebody has to carry out effects"
+        assert self.carry_out is not None, "the driver sets carry_out when the run begins"
         assert not self._is_busy, "an effect may only post events for later"
         self._is_busy = True
         try:
@@ -134,15 +134,16 @@ class GlobalParameters:
         self._chains: dict[int, Chain] = {}
 
     def merging_of(self, states: Mapping[int, FragmentState]) -> Merging | None:
-        """How to merge, chosen by these states of version 0; None until all fragments are there.
-        The log entry that completes version 0 has to record it.
+        """Choose how to merge, from the values of version 0; None if a fragment is still missing.
+
+        The choice has to go into the same log entry as the last fragment of version 0.
         """
         if len(states) < self.layout.num_fragments:
             return None
         return self._settings.merging(self.layout, {p: each.theta for p, each in states.items()})
 
     def merge_as(self, merging: Merging) -> None:
-        """That choice is now on disk. Nothing is merged before this."""
+        """Apply the choice of `merging_of`, once it is on disk. Nothing is merged before that."""
         self.merging = merging
         self.mergers = mergers_of(self.layout.fragments, merging.settings)
 
@@ -154,7 +155,7 @@ class GlobalParameters:
             self._chains[fragment] = Chain(state.published, increments)
 
     def advance(self, fragment: int, state: FragmentState, increment: Tensor) -> None:
-        """The next version is on disk."""
+        """Add the next version of a fragment, once it is on disk."""
         with self._lock:
             self._chains[fragment].append(state.published, increment)
             self._states[fragment] = state
@@ -165,7 +166,7 @@ class GlobalParameters:
             return self._states.get(fragment)
 
     def update_from(self, fragment: int, base: int | None) -> Update | None:
-        """The update from version `base` (None: nothing) to the newest; None before version 0.
+        """The update from version `base` (None: from scratch) to the newest; None before version 0.
 
         Raises ValueError if the base was never published.
         """

@@ -53,11 +53,12 @@ NEWEST_EVENTS = 50
 LOOK_S = 0.1
 LARGE_BODIES = 4
 """How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed."""
-USUAL_S, REST = 0.5, 10
-"""If a large body takes more processor time than usual, its sender waits ten times the excess."""
+USUAL_S, PENALTY = 0.5, 10
+"""If a large body takes more than `USUAL_S` of CPU time, its sender has to wait `PENALTY` times the
+excess before it may send another."""
 SMALL_BYTES = 1 << 16
 LOOKS = 100
-"""After this many checks, tell a waiting page that there is nothing new."""
+"""A request for the history checks this many times for news, then returns without any."""
 
 
 class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -82,7 +83,7 @@ class Pages:
         self._layout_lock = threading.Lock()
         self._looking: Future[dict[str, Any]] | None = None
         self._next_s: dict[tuple[str, str], float] = {}
-        """When somebody may send the next large body; infinite while one arrives."""
+        """By path and sender: when the next large body is allowed; infinite while one arrives."""
 
     def routes(self, root: str) -> list[web.RouteDef]:
         return [
@@ -133,10 +134,10 @@ class Pages:
         return response
 
     async def history(self, request: web.Request) -> web.Response:
-        """What is new since `after`. Waits for something new."""
+        """The history since `?after=`. If there is nothing new, this waits up to ten seconds."""
         after = _number(request, "after")
-        # Don't wait for requests that came through a bucket: they block a thread of the relay. Only
-        # those have a pass then. The page on this machine has none.
+        # A request that came through a bucket must not wait, because it blocks a relay thread. We
+        # recognize it by its pass: the only other client is the local page, which has none.
         is_letter = self._context.in_bucket and "Authorization" in request.headers
         for _ in range(0 if is_letter else LOOKS):
             if self._history.past.at > after:
@@ -188,14 +189,14 @@ class Pages:
         return web.Response(status=202)
 
     async def evaluation(self, request: web.Request) -> web.Response:
-        """Somebody measured the loss of the merged model: show it on the run's page."""
+        """Record the held-out `?loss=` of the merged model, for the run's page."""
         loss, pass_ = _number(request, "loss"), request[PASS]
         if pass_.is_guest:
             text = "a guest can't report a held-out loss: use run.invite"
             raise Refusal(403, "role", text)
         best, best_at = self._history.best_held_out()
         self._history.held_out = loss
-        await self._control.answer(self._driver.judged, loss, best, best_at)
+        await self._control.answer(self._driver.held_out_measured, loss, best, best_at)
         return web.Response(status=202)
 
     # ------------------------------------------------------------ layout
@@ -219,6 +220,7 @@ class Pages:
         return web.Response(status=201 if is_new else 200)
 
     def _take_layout(self, raw: bytes) -> bool:
+        """On a worker: save a layout, or compare it with the run's. Returns whether it is new."""
         layout = _layout_in(raw)
         with self._layout_lock:
             log = self._context.log
@@ -263,8 +265,10 @@ class Pages:
     async def _take_model(
         self, request: web.Request, limit_bytes: int, take: Callable[[bytes], bool]
     ) -> bool:
-        """Read a large body, and `take` it on a worker. Nobody may send two at once, or keep the
-        syncer busy with them. If a learner's model doesn't match the run, the status says so.
+        """Read a large body, and pass it to `take` on a worker.
+
+        Each sender may only send one at a time, and has to pause after a slow one. If `take` finds
+        that the learner's model doesn't match the run, the status shows that.
         """
         name, pass_, took_s = learner_of(request), request[PASS], 0.0
         who = (request.path, name if pass_.name == ANYBODY else pass_.name)
@@ -276,7 +280,7 @@ class Pages:
 
         def take_and_time(raw: bytes) -> bool:
             nonlocal took_s
-            began_s = time.thread_time()  # waiting for the disk or a core is nobody's fault
+            began_s = time.thread_time()  # CPU time only: waiting isn't the sender's fault
             try:
                 return take(raw)
             finally:
@@ -289,7 +293,7 @@ class Pages:
                 await self._blame(request, refused.sentence)
             raise
         finally:
-            self._next_s[who] = time.monotonic() + REST * max(0.0, took_s - USUAL_S)
+            self._next_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - USUAL_S)
 
     async def _blame(self, request: web.Request, why: str) -> None:
         if request[PASS].admits(name := learner_of(request)):

@@ -31,13 +31,13 @@ def new_run(context: Context, layout: Layout) -> OpenRun:
 
 
 def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
-    """Why this run can't have a layout, if it can't."""
+    """Why this layout doesn't fit the run's settings; empty if it does."""
     P = settings.protocol.P
     if layout.num_fragments != P:
         return f"it has {layout.num_fragments} fragments, but this run has P = {P}"
     codec, fragments = settings.uplink, layout.fragments
     largest = max(encoded_bytes(codec, each.numel, each.num_exact) for each in fragments)
-    needed = settings.protocol.quorum * largest + min(largest, PART_BYTES)  # a part on its way
+    needed = settings.protocol.quorum * largest + min(largest, PART_BYTES)  # plus one arriving part
     if needed > settings.service.memory_bytes:
         return (
             f"merging its largest fragment takes {needed} bytes, and the syncer may use "

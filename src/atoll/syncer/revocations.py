@@ -1,7 +1,7 @@
 """Refuses passes that were revoked, or have expired.
 
-Revoking a name cancels all passes issued to it so far. It can get a new one later, and nobody has
-to keep a list of passes.
+Revoking a name cancels all passes issued to it until then. So the syncer needs no list of passes,
+and the same name can get a new pass later.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ class Revocations(dict[str, int]):
     """When each name's passes were revoked, in ms. Written by the control thread."""
 
     def add(self, name: str, issued_ms: Iterable[int]) -> int:
-        """Revoke the passes issued so far, and return that time. `issued_ms` has the times of known
-        ones: they may be in the future, if they come from another clock, or this one was set back.
+        """Revoke the passes issued so far, and return the cutoff time.
+
+        `issued_ms` says when the known passes were issued. That can be in the future, if they were
+        made on another machine or this clock was set back. They are revoked all the same.
         """
         self[name] = max(int(1000 * time.time()), self.get(name, 0), *issued_ms)
         return self[name]
@@ -46,7 +48,7 @@ _ANOTHER = "ask for a new one: `atoll invite FOLDER NAME` in the run's folder"
 
 
 def revocations_in(recovered: Recovered | None) -> Revocations:
-    """The revoked passes."""
+    """The revocations in a run's snapshot and log."""
     found = Revocations()
     if recovered is not None:
         found.update({} if recovered.snapshot is None else recovered.snapshot.revoked)
@@ -57,7 +59,8 @@ def revocations_in(recovered: Recovered | None) -> Revocations:
 def revoke_in_log(blobs: Blobs, name: str, issued_ms: int) -> bool:
     """Revoke the passes of a name while no syncer is running. The next one reads it in the log.
 
-    Returns False if one is running, or the run hasn't started. Finding out takes a few seconds.
+    Returns False if a syncer is running, or the run hasn't started or was moved. Finding out can
+    take a few seconds.
     """
     watch, until_s = OwnerWatch(blobs), time.monotonic() + 2 * SILENCE_S
     while (turn := watch.look()).do == WAIT:

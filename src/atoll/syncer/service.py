@@ -67,24 +67,24 @@ LASTS_S = 10.0
 
 @dataclass(frozen=True)
 class SyncerOptions:
-    """How to start a syncer, apart from the run's settings. The run is stored in `root`.
-
-    `new`: start a new run. `after_entry`: take over only if the log still ends with this entry (0:
-    unconditionally). `tapes`: a folder for a recording of all decisions. `run_file`: its text, for
-    learners. `layout`: the model's layout; by default the first learner sends it. `letters`:
-    learners can reach the store, but not this machine.
-    """
+    """How to start a syncer, apart from the run's settings. The run is stored in `root`."""
 
     root: Path | str
     secret: Secret
     new: bool = False
+    """Start a new run, instead of continuing one."""
     after_entry: int = 0
+    """Take over only if the log still ends with this entry; 0: take over in any case."""
     tls: ssl.SSLContext | None = None
     tapes: Path | None = None
+    """A folder for a recording of all decisions."""
     disk: Disk | None = None
     run_file: str = ""
+    """The text of the run file, which learners can download."""
     layout: Layout | None = None
+    """The model's layout. By default the first learner sends it."""
     letters: bool = False
+    """Learners can reach the store, but not this machine, so they send their messages as files."""
 
 
 class SyncerService:
@@ -117,7 +117,7 @@ class SyncerService:
         service, options = self.settings.service, self.options
         if options.tls is None:
             refuse_plain_listener(service.host)
-        listen(service.host, service.port).close()  # before taking over from a syncer on this port
+        listen(service.host, service.port).close()  # fail before fencing a syncer on this port
         if options.new:  # otherwise the log may have these weights already
             check_initial_file(service.initial_file)
         if options.layout is not None and (wrong := layout_refusal(self.settings, options.layout)):
@@ -293,7 +293,7 @@ class SyncerService:
         state, why = health["state"], health["why"]
         wrong = state in (DEGRADED, STOPPED)
         text = f"{state}: {why}".replace("\n", "\n  ") if wrong else ""
-        kind = re.sub(r"\d+", "", text)  # some count the seconds
+        kind = re.sub(r"\d+", "", text)  # the same problem, even if its numbers change
         if kind == self._last_problem or (wrong and health["for_s"] < LASTS_S):
             return
         self._last_problem = kind
@@ -324,7 +324,7 @@ class SyncerService:
         self._sweeping.cancel()
         await asyncio.wait([self._sweeping])
         await self._connections.close()
-        if snapshot:  # open pages show it, too
+        if snapshot:  # so that open pages show the last status
             self._history.look(status_of(self.driver))
         self.driver.close_all("the syncer is stopping")
         await runner.cleanup()

@@ -50,7 +50,7 @@ PENDING_LAYOUT = "pending"
 """Used as the layout's fingerprint until the first learner has sent the layout."""
 
 AUTO = "auto"
-"""In [merge] and [outer]: Atoll chooses."""
+"""As a value in [merge] or [outer], this lets Atoll choose."""
 
 T = TypeVar("T")
 
@@ -276,7 +276,7 @@ def _build(kind: type[T], table: Mapping[str, Any], *, strict: bool = True) -> T
 
 
 def _choices(kind: Any, error: str) -> str:
-    """The possible values of a setting, if there are only a few."""
+    """If the error is about a setting with fixed choices, a hint that lists them."""
     found = re.search(r"Invalid enum value .* - at `\$\.([\w.]+)`", error)
     if found is None:
         return ""

@@ -31,7 +31,8 @@ from atoll.wire.records import pack
 log = logging.getLogger("atoll.syncer")
 
 MOST_ENTRIES = 2000
-"""Write one at least this often: a restart reads all later entries, one per second if idle."""
+"""The most log entries between two snapshots. A restart reads them all, and even an idle syncer
+writes one per second."""
 
 
 @dataclass(frozen=True)
@@ -47,14 +48,15 @@ class _Taken:
 
 
 class Snapshots:
-    """For the control thread. A worker writes one snapshot at a time."""
+    """Decides on the control thread when a snapshot is due. A worker writes one at a time."""
 
     def __init__(self, context: Context, newest: Snapshot | None) -> None:
         self.trouble = ""
-        """Why the last one couldn't be written, if it couldn't."""
+        """Why the last snapshot couldn't be written; empty if it was."""
         self.newest = newest
         self._context = context
         self._recent: dict[int, deque[str]] = {}
+        """For each fragment, the files with its last changes."""
         self._full: dict[int, Version] = {}
         """For each fragment, a version that is stored in full."""
         self._num_merges = 0
@@ -129,12 +131,12 @@ class Snapshots:
         trouble = ""
         try:
             try:
-                snapshot = self._written(taken)
+                snapshot = self._write_files(taken)
             except DiskFull:
                 # Without new snapshots the log can't be cleaned up, and would fill the disk.
                 if self.newest is None or not make_room(self._context.log.blobs, self.newest):
                     raise
-                snapshot = self._written(taken)
+                snapshot = self._write_files(taken)
             self._context.control.ask(self._saved, snapshot)
             remove_unneeded(self._context.log.blobs, snapshot)
         except StoreError as error:
@@ -144,7 +146,8 @@ class Snapshots:
             log.error("%s", trouble)
         self._context.control.ask(self._finished, trouble)
 
-    def _written(self, taken: _Taken) -> Snapshot:
+    def _write_files(self, taken: _Taken) -> Snapshot:
+        """Write the fragments that have changed, then the snapshot that names them."""
         context, keep = self._context, self._context.log.keep_body
         versions = {}
         for fragment, state in taken.states.items():
@@ -159,6 +162,7 @@ class Snapshots:
         blobs = tuple(version.blob for version in versions.values())
         num_bytes = sum(state.published.values.nbytes for state in taken.states.values())
         kept = Kept(entry, taken.merged, taken.spent, mark, blobs, time.time(), num_bytes)
+        # An older snapshot can only have more tokens than this one if a rollback has undone it.
         before = [
             msgspec.structs.replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
             for each in (self.newest.kept if self.newest else ())

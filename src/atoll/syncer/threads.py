@@ -75,7 +75,7 @@ class ControlThread:
         self._zero_s -= core_s
 
     def start(self, next_deadline_s: Callable[[], float], tick: Callable[[], None]) -> None:
-        """Run the loop. The timer is for these deadlines."""
+        """Start the loop. It calls `tick` whenever `next_deadline_s` has passed."""
         self._next_deadline_s, self._tick = next_deadline_s, tick
         self._thread.start()
 
@@ -87,7 +87,10 @@ class ControlThread:
         self.loop.close()
 
     def ask(self, function: Callable[..., T], *args: object) -> Future[T]:
-        """Run this on the control thread, from any thread. A Refusal only goes to the caller."""
+        """Run a function on the control thread. Call this from any thread.
+
+        A Refusal is passed to the caller. Any other exception also stops the service.
+        """
         future: Future[T] = Future()
 
         def run() -> None:
@@ -129,6 +132,7 @@ class ControlThread:
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
 
     def _arm(self) -> None:
+        """Set the timer to the core's next deadline, which any call may have changed."""
         at_s = self._next_deadline_s()
         if at_s == self._armed_s:
             return
@@ -157,7 +161,7 @@ class Workers:
         self._on_fatal = on_fatal
 
     def submit(self, pool: Executor, function: Callable[..., None], *args: object) -> None:
-        """Run this on a worker. An unexpected error stops the service."""
+        """Run a function on a worker, without waiting. Any exception stops the service."""
 
         def check(done: Future[None]) -> None:
             error = None if done.cancelled() else done.exception()
@@ -167,7 +171,11 @@ class Workers:
         pool.submit(function, *args).add_done_callback(check)
 
     async def work(self, function: Callable[..., T], *args: object) -> T:
-        """Run this on a worker. Finish even if the client disconnects, because memory is in use."""
+        """Run a function on a worker, and return its result.
+
+        If the request is cancelled, this still waits for the worker, which may be using the
+        request's memory.
+        """
         work = asyncio.get_running_loop().run_in_executor(self.bulk, function, *args)
         try:
             return await asyncio.shield(work)
@@ -218,9 +226,9 @@ class LogThread:
         self.owners = writer.owners
         self.blobs = blobs
         self.trouble = ""
-        """Why the log can't be written right now, if it can't."""
+        """Why the log can't be written right now; empty if it can."""
         self.on_entry: Callable[[EntryId], None] = lambda _: None
-        """Called on the control thread after all facts of an entry."""
+        """Called on the control thread once all facts of an entry have been applied."""
         self._writer = writer
         self._ask = ask
         self._stopping = stopping
@@ -241,7 +249,11 @@ class LogThread:
         self._thread.start()
 
     def write(self, facts: Sequence[Fact], then: Callable[[], None]) -> Future[None]:
-        """Write these facts together. Call it from any thread."""
+        """Queue facts for one entry. Call this from any thread.
+
+        Once they are on disk, `then` runs on the control thread, and the future completes.
+        Callbacks run in the order of these calls.
+        """
         waiting = _Waiting(facts, then)
         self._queue.put(waiting)
         if self._is_over:
@@ -257,8 +269,10 @@ class LogThread:
             raise Refusal(507, "disk", self.trouble or "the disk is too slow", 5) from None
 
     def catch_up(self) -> None:
-        """Wait for a write that took too long for its request. It still takes effect, so a repeated
-        request must not write the same fact again. Raises Refusal.
+        """Wait for the last write that `wait_for` gave up on. Raises Refusal.
+
+        That write still takes effect. A repeated request has to wait for it, or it would write the
+        same fact twice.
         """
         if self._late is not None:
             self.wait_for(self._late)
@@ -267,7 +281,7 @@ class LogThread:
         """Store the bytes of a version, and return their name for a fact. Raises StoreError."""
         which = (published.version, self.epoch, next(self._numbers), published.digest)
         name = str(VersionName(fragment, *which, form))
-        self.blobs.create(name, body)  # only we use such names: if it exists, we wrote it
+        self.blobs.create(name, body)  # the name has our epoch, so if it exists, we wrote it
         return name
 
     def finish(self) -> None:
@@ -295,9 +309,9 @@ class LogThread:
             self._refuse_all()
 
     def _write_next(self) -> bool:
-        """Write one entry. False if it was the last."""
-        waiting, goes_on = self._take()
-        while waiting or goes_on:
+        """Write one entry, retrying until it succeeds. Returns False if it was the last."""
+        waiting, more_to_come = self._take()
+        while waiting or more_to_come:
             try:
                 self._writer.append([fact for each in waiting for fact in each.facts])
                 break
@@ -309,13 +323,13 @@ class LogThread:
                 self.trouble = str(error)
                 if self._stopping.wait(RETRY_S):
                     self._fail(waiting)
-                    return goes_on
+                    return more_to_come
         self.trouble = ""
         self._ask(self._tell, waiting, self.place)
-        return goes_on
+        return more_to_come
 
     def _take(self) -> tuple[list[_Waiting], bool]:
-        """Everything that has come in, perhaps nothing. False if no more will come."""
+        """Take all queued writes, waiting up to `IDLE_S`. The flag is False after `finish`."""
         found: list[_Waiting] = []
         try:
             item = self._queue.get(timeout=IDLE_S)

@@ -76,16 +76,17 @@ class CommitBody(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class UploadTarget:
-    """An upload and its progress. Version 0 counts as cut 0 of the life that was asked for it.
+    """What an upload's path refers to. Version 0 counts as cut 0 of the incarnation that sends it.
 
-    `is_done`: it is merged, or on disk, so the bytes are no longer needed.
+    `upload` is None if nothing is in memory. `is_done` means that the cut is already merged, or
+    version 0 is on disk, so the bytes are no longer needed.
     """
 
     cut: CutId
     fragment: int
     codec: Codec
     num_bytes: int
-    parcel: UploadBuffer | None
+    upload: UploadBuffer | None
     is_done: bool
 
 
@@ -115,20 +116,20 @@ class FragmentHandlers:
 
     async def put_part(self, request: web.Request) -> web.Response:
         """One part of a contribution, or of version 0."""
-        upload, memory = await self._upload(request), self._context.memory
-        index, size, crc = part_of(request, upload.num_bytes)
-        if not upload.is_done:
-            place = (upload.cut, upload.fragment)
+        target, memory = await self._target_of(request), self._context.memory
+        index, size, crc = part_of(request, target.num_bytes)
+        if not target.is_done:
+            key = (target.cut, target.fragment)
             guest = request[PASS].name if request[PASS].is_guest else ""
             try:
-                # Take this before the parcel. Otherwise parcels alone could fill the memory.
-                with memory.scratch(upload.cut.learner, size, guest) as scratch:
-                    parcel = upload.parcel or memory.open(place, upload.num_bytes, guest)
-                    with memory.pinned(parcel):
-                        await fill(request, scratch, parcel.check_wanted)
-                        self._driver.carried(learner_of(request), received=size)
-                        await self._work(memory.keep, parcel, index, scratch, crc)
-                        parcel.touched_s = time.monotonic()
+                # Reserve the part first, or open uploads could leave no memory for their parts.
+                with memory.scratch(target.cut.learner, size, guest) as scratch:
+                    upload = target.upload or memory.open(key, target.num_bytes, guest)
+                    with memory.pinned(upload):
+                        await fill(request, scratch, upload.check_wanted)
+                        self._driver.count_traffic(learner_of(request), received=size)
+                        await self._work(memory.keep, upload, index, scratch, crc)
+                        upload.touched_s = time.monotonic()
             except Refusal as refused:
                 if refused.code == "memory":
                     await self._control.answer(self._driver.open_run().tell, ev.OutOfMemory())
@@ -137,9 +138,9 @@ class FragmentHandlers:
 
     async def list_parts(self, request: web.Request) -> web.Response:
         """Which parts have arrived."""
-        upload = await self._upload(request)
-        parts = list(range(num_parts(upload.num_bytes))) if upload.is_done else []
-        return web.json_response({"parts": sorted(upload.parcel.crcs) if upload.parcel else parts})
+        target = await self._target_of(request)
+        parts = list(range(num_parts(target.num_bytes))) if target.is_done else []
+        return web.json_response({"parts": sorted(target.upload.crcs) if target.upload else parts})
 
     async def commit(self, request: web.Request) -> web.Response:
         """All parts have arrived: check them, then tell the core, or write version 0 to disk."""
@@ -149,16 +150,16 @@ class FragmentHandlers:
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             raise Refusal(422, "malformed", f"not a commit: {error}") from error
         async with self._commits.setdefault(request.path, asyncio.Lock()):
-            upload = await self._upload(request)
-            parcel = upload.parcel
-            if parcel is None and not upload.is_done:
+            target = await self._target_of(request)
+            upload = target.upload
+            if upload is None and not target.is_done:
                 raise Refusal(409, "missing", "all parts are missing: send them first")
-            if parcel is not None and not parcel.sealed:
-                cut = cut_in(body, upload) if upload.cut.number else None
-                check_commit(body, upload, parcel)
+            if upload is not None and not upload.sealed:
+                cut = cut_in(body, target) if target.cut.number else None
+                check_commit(body, target, upload)
                 if cut is not None:
                     await self._check_tokens(cut, request[PASS])
-                await self._work(self._take, parcel, body, upload, cut, request[PASS])
+                await self._work(self._take, upload, body, target, cut, request[PASS])
         return web.Response(status=202)
 
     async def _check_tokens(self, cut: Cut, pass_: Pass) -> None:
@@ -174,33 +175,33 @@ class FragmentHandlers:
 
     def _take(
         self,
-        parcel: UploadBuffer,
+        upload: UploadBuffer,
         body: CommitBody,
-        upload: UploadTarget,
+        target: UploadTarget,
         cut: Cut | None,
         pass_: Pass,
     ) -> None:
         """On a worker: check the bytes, then pass the cut to the core, or save version 0."""
         memory = self._context.memory
-        with memory.pinned(parcel):
+        with memory.pinned(upload):
             try:
-                check_sha(parcel, body)
+                check_sha(upload, body)
                 if cut is None:
-                    self._store_initial(parcel, upload.fragment)
-                    memory.drop(parcel.place)
+                    self._store_initial(upload, target.fragment)
+                    memory.drop(upload.key)
                     return
             except Refusal as refused:
                 if refused.status == 422:
-                    memory.drop(parcel.place)
+                    memory.drop(upload.key)
                 raise
-            whole = self._driver.open_run().parameters.mergers[upload.fragment].fragment
-            finite = is_finite(upload.codec, parcel.body, whole.numel, whole.num_exact)
-            memory.seal(parcel)
+            whole = self._driver.open_run().parameters.mergers[target.fragment].fragment
+            finite = is_finite(target.codec, upload.body, whole.numel, whole.num_exact)
+            memory.seal(upload)
             self._control.ask(
                 self._driver.arrived, cut, "" if finite else "non_finite", pass_
             ).result()
 
-    def _store_initial(self, parcel: UploadBuffer, fragment: int) -> None:
+    def _store_initial(self, upload: UploadBuffer, fragment: int) -> None:
         """Write version 0 of a fragment to disk. The first complete one wins. If its learner dies
         half-way, the next one sends the other fragments.
         """
@@ -211,7 +212,7 @@ class FragmentHandlers:
                 return
             merger = parameters.mergers[fragment]
             try:
-                state = merger.initial(decode("fp32", parcel.body, merger.fragment.numel))
+                state = merger.initial(decode("fp32", upload.body, merger.fragment.numel))
             except ValueError as error:
                 raise Refusal(422, "non_finite", str(error)) from error
             try:
@@ -220,15 +221,15 @@ class FragmentHandlers:
             except StoreError as error:
                 raise Refusal(507, "disk", str(error), 5) from error
 
-    async def _upload(self, request: web.Request) -> UploadTarget:
+    async def _target_of(self, request: web.Request) -> UploadTarget:
         """The upload that the path names. Raises Refusal if it isn't needed."""
         parameters, codec = self._driver.open_run().parameters, self._context.settings.uplink
         fragment = fragment_of(request, parameters)
         if "cut" in request.match_info:
             cut = cut_of(request)
             check_name(request, cut.learner)
-            parcel = self._context.memory.find((cut, fragment))
-            is_done = parcel is None and await self._control.answer(
+            upload = self._context.memory.find((cut, fragment))
+            is_done = upload is None and await self._control.answer(
                 self._driver.is_merged, cut, fragment
             )
             if not is_done:
@@ -240,10 +241,10 @@ class FragmentHandlers:
                 life, learner = await self._control.answer(self._driver.initialiser)
                 check_name(request, learner)
             cut = CutId("(version 0)", life, 0)
-            parcel = self._context.memory.find((cut, fragment))
+            upload = self._context.memory.find((cut, fragment))
         whole = parameters.mergers[fragment].fragment
         num_bytes = encoded_bytes(codec, whole.numel, whole.num_exact)
-        return UploadTarget(cut, fragment, codec, num_bytes, parcel, is_done)
+        return UploadTarget(cut, fragment, codec, num_bytes, upload, is_done)
 
     # ------------------------------------------------------------ downloads
 
@@ -278,7 +279,7 @@ class FragmentHandlers:
                 if request.transport is not None:
                     request.transport.abort()
                 return response
-            self._driver.carried(learner_of(request), sent=piece.nbytes)
+            self._driver.count_traffic(learner_of(request), sent=piece.nbytes)
         await response.write_eof()
         return response
 
@@ -357,35 +358,35 @@ def part_of(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
     return index, size, int(crc, 16)
 
 
-def cut_in(body: CommitBody, upload: UploadTarget) -> Cut:
+def cut_in(body: CommitBody, target: UploadTarget) -> Cut:
     """The cut in a commit. It has to be the one in the path."""
     try:
         cut = msgspec.json.decode(body.cut, type=Cut)
         check_limits(cut)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Refusal(422, "malformed", f"not the fields of a cut: {error}") from error
-    if (cut.id, cut.fragment) != (upload.cut, upload.fragment):
-        text = f"the path is for {upload.cut}/{upload.fragment}, the body {cut.id}/{cut.fragment}"
+    if (cut.id, cut.fragment) != (target.cut, target.fragment):
+        text = f"the path is for {target.cut}/{target.fragment}, the body {cut.id}/{cut.fragment}"
         raise Refusal(422, "malformed", text)
     return cut
 
 
-def check_commit(body: CommitBody, upload: UploadTarget, parcel: UploadBuffer) -> None:
-    """Raise Refusal unless a commit fits this parcel, and all parts have arrived."""
-    if body.codec != upload.codec:
-        text = f"the codec has to be {upload.codec}, not {body.codec[:20]!r}"
+def check_commit(body: CommitBody, target: UploadTarget, upload: UploadBuffer) -> None:
+    """Raise Refusal unless a commit fits this upload, and all parts have arrived."""
+    if body.codec != target.codec:
+        text = f"the codec has to be {target.codec}, not {body.codec[:20]!r}"
         raise Refusal(422, "malformed", text)
-    if body.bytes != upload.num_bytes:
-        raise Refusal(413, "size", f"it must be {upload.num_bytes} bytes, not {body.bytes}")
-    missing = [index for index in range(num_parts(upload.num_bytes)) if index not in parcel.crcs]
+    if body.bytes != target.num_bytes:
+        raise Refusal(413, "size", f"it must be {target.num_bytes} bytes, not {body.bytes}")
+    missing = [index for index in range(num_parts(target.num_bytes)) if index not in upload.crcs]
     if missing:
         shown = ", ".join(str(each) for each in missing[:20])
         raise Refusal(409, "missing", f"{len(missing)} parts are missing: {shown}")
 
 
-def check_sha(parcel: UploadBuffer, body: CommitBody) -> None:
-    """Check the hash of the whole; on a worker."""
-    found = hashlib.sha256(parcel.body).hexdigest()
+def check_sha(upload: UploadBuffer, body: CommitBody) -> None:
+    """Raise Refusal if the upload's SHA-256 is wrong. Call it on a worker."""
+    found = hashlib.sha256(upload.body).hexdigest()
     if found != body.sha256:
         text = f"its sha256 is {found[:12]}, not {body.sha256[:12]}: send it again"
         raise Refusal(422, "checksum", text)

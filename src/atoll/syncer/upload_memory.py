@@ -1,10 +1,11 @@
-"""Memory for uploads: parcels (contributions and version 0) that arrive in parts.
+"""Memory for uploads: contributions and version 0, which arrive in parts.
 
-The layout and codec give the exact size of a parcel before it takes any memory. All contributions
+The layout and codec give the exact size of an upload before it takes any memory. All contributions
 share one limit. Version 0 doesn't count, because it comes first, and the run needs three times as
-much memory later anyway. Each part is checked in its own memory before it is copied into the
-parcel, so a broken one does no harm. While a worker uses a parcel, it is pinned, and its memory
-isn't reused. Thread-safe.
+much memory later anyway.
+
+Each part is checked in scratch memory before it is copied into its upload, so a broken part does no
+harm. While a worker uses an upload, it is pinned, and its memory isn't reused. Thread-safe.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from atoll.wire.protocol import part_at
 FATES_KEPT = 4096
 MERGED = "merged"
 MOST_PARTS = 16
-"""The limit per learner at a time. It sends six, and may resend them after a lost connection."""
+"""How many parts one learner may send at once. It normally sends six, but may resend them after a
+lost connection."""
 
 UploadKey = tuple[CutId, int]
 """A cut, and the fragment's number."""
@@ -35,15 +37,17 @@ UploadKey = tuple[CutId, int]
 
 @dataclass(eq=False)
 class UploadBuffer:
-    """One upload. `crcs` are those of the parts that are here, `claims` also of those being copied.
-    `sealed`: complete, checked and known to the core.
+    """One upload.
+
+    `crcs` has the checksums of the parts that are in `body`. `claims` also has those of the parts
+    that are still being copied. `sealed` means complete, checked, and handed to the core.
     """
 
-    place: UploadKey
+    key: UploadKey
     body: memoryview
     """All bytes. Only use them while pinned."""
     owner: str
-    """Whose share it counts towards: its learner, or a guest's invite, which may have many."""
+    """Whose share it counts towards: its learner's, or for a guest that of its whole invite."""
     touched_s: float = field(default_factory=time.monotonic)
     claims: dict[int, int] = field(default_factory=dict)
     crcs: dict[int, int] = field(default_factory=dict)
@@ -58,13 +62,13 @@ class UploadBuffer:
 
 
 class UploadMemory:
-    """All parcels, and their shared memory."""
+    """All uploads, and their shared memory."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
         self._lock = threading.RLock()
-        self._parcels: dict[UploadKey, UploadBuffer] = {}
+        self._uploads: dict[UploadKey, UploadBuffer] = {}
         self._fates: OrderedDict[UploadKey, tuple[str, str]] = OrderedDict()
         self._free: dict[int, list[memoryview]] = {}
         self._free_bytes = 0
@@ -114,23 +118,23 @@ class UploadMemory:
                 self._guests_scratch[guest] -= num_bytes
                 self._give(buffer)
 
-    # ------------------------------------------------------------ parcels
+    # ------------------------------------------------------------ uploads
 
-    def find(self, place: UploadKey) -> UploadBuffer | None:
-        """The parcel at this place."""
+    def find(self, key: UploadKey) -> UploadBuffer | None:
+        """The upload with this key, if it is in memory."""
         with self._lock:
-            return self._parcels.get(place)
+            return self._uploads.get(key)
 
-    def open(self, place: UploadKey, num_bytes: int, guest: str = "") -> UploadBuffer:
-        """The parcel at this place, created if necessary. A new one replaces unfinished uploads of
+    def open(self, key: UploadKey, num_bytes: int, guest: str = "") -> UploadBuffer:
+        """The upload with this key, created if necessary. A new one replaces unfinished uploads of
         older cuts of the same learner and fragment. Raises Refusal if there is no room.
         """
-        cut, fragment = place
+        cut, fragment = key
         with self._lock:
-            if place not in self._parcels:
+            if key not in self._uploads:
                 unfinished = [
                     other
-                    for (other, of), each in self._parcels.items()
+                    for (other, of), each in self._uploads.items()
                     if not each.sealed and (other.learner, of) == (cut.learner, fragment)
                 ]
                 # Otherwise cuts with falling numbers would pile up. A learner sends two at most.
@@ -140,13 +144,13 @@ class UploadMemory:
                     if _age(other) < _age(cut):
                         self.drop((other, fragment), "replaced", f"its learner now sends {cut}")
                 owner = guest or cut.learner
-                if _is_initial(place):
-                    self._parcels[place] = UploadBuffer(place, _fresh(num_bytes), owner)
+                if _is_initial(key):
+                    self._uploads[key] = UploadBuffer(key, _fresh(num_bytes), owner)
                 else:
                     self._check_share(owner, num_bytes)
-                    self._parcels[place] = UploadBuffer(place, self._take(num_bytes), owner)
-                    self._allocated.add(self._parcels[place])
-            return self._parcels[place]
+                    self._uploads[key] = UploadBuffer(key, self._take(num_bytes), owner)
+                    self._allocated.add(self._uploads[key])
+            return self._uploads[key]
 
     def _check_share(self, owner: str, num_bytes: int) -> None:
         """Limit the unfinished uploads of one owner. A single one is always allowed."""
@@ -156,100 +160,100 @@ class UploadMemory:
             raise Refusal(503, "share", f"{text}: finish them first", 1)
 
     @contextmanager
-    def pinned(self, parcel: UploadBuffer) -> Iterator[None]:
-        """Keep its memory while it is read or written."""
+    def pinned(self, upload: UploadBuffer) -> Iterator[None]:
+        """Keep an upload's memory from being reused while it is read or written."""
         with self._lock:
-            parcel.check_wanted()
-            parcel.pins += 1
+            upload.check_wanted()
+            upload.pins += 1
         try:
             yield
         finally:
             with self._lock:
-                parcel.pins -= 1
-                self._give_unused(parcel)
+                upload.pins -= 1
+                self._give_unused(upload)
 
-    def _give_unused(self, parcel: UploadBuffer) -> None:
-        if parcel.dropped and parcel.pins == 0 and not _is_initial(parcel.place):
-            self._allocated.remove(parcel)
-            self._give(parcel.body)
+    def _give_unused(self, upload: UploadBuffer) -> None:
+        if upload.dropped and upload.pins == 0 and not _is_initial(upload.key):
+            self._allocated.remove(upload)
+            self._give(upload.body)
 
-    def keep(self, parcel: UploadBuffer, index: int, body: memoryview, crc: int) -> None:
-        """Check a part, and copy it into the parcel; on a worker, with a pin."""
+    def keep(self, upload: UploadBuffer, index: int, body: memoryview, crc: int) -> None:
+        """Check a part, and copy it into the upload. Call it on a worker, while pinned."""
         found = crc32(body)
         if found != crc:
             text = f"the crc32 of part {index} is {found:08x}, not {crc:08x}: send it again"
             raise Refusal(422, "checksum", text)
         with self._lock:
-            kept = parcel.claims.get(index)
+            kept = upload.claims.get(index)
             if kept is not None and kept != found:
                 raise Refusal(
                     409, "conflict", f"part {index} was already received with different bytes"
                 )
-            if kept is not None or parcel.dropped:
+            if kept is not None or upload.dropped:
                 return
             # Claim it before copying. If the same part comes twice at once, the second is ignored.
-            parcel.claims[index] = found
-        part_at(parcel.body, index)[:] = body
-        parcel.crcs[index] = found
+            upload.claims[index] = found
+        part_at(upload.body, index)[:] = body
+        upload.crcs[index] = found
 
-    def seal(self, parcel: UploadBuffer) -> None:
+    def seal(self, upload: UploadBuffer) -> None:
         """Mark it as complete and checked. Raises Refusal if a newer one has replaced it."""
         with self._lock:
-            if parcel.dropped:
+            if upload.dropped:
                 raise Refusal(409, "replaced", "a newer cut has replaced it")
-            parcel.sealed = True
+            upload.sealed = True
 
-    def sealed(self, place: UploadKey) -> memoryview:
+    def sealed(self, key: UploadKey) -> memoryview:
         """The bytes of a contribution for its merge. They stay until it is dropped."""
         with self._lock:
-            parcel = self._parcels[place]
-            assert parcel.sealed, "only what is complete is merged"
-            return parcel.body
+            upload = self._uploads[key]
+            assert upload.sealed, "only complete uploads are merged"
+            return upload.body
 
-    def drop(self, place: UploadKey, code: str = "", sentence: str = "") -> None:
-        """Free this memory. Remember for a while what became of the upload."""
+    def drop(self, key: UploadKey, code: str = "", sentence: str = "") -> None:
+        """Free an upload's memory. With a `code`, remember its fate for repeated requests."""
         with self._lock:
-            parcel = self._parcels.pop(place, None)
-            if parcel is not None:
-                parcel.dropped = True
-                self._give_unused(parcel)
+            upload = self._uploads.pop(key, None)
+            if upload is not None:
+                upload.dropped = True
+                self._give_unused(upload)
             if code:
-                self._fates[place] = (code, sentence)
+                self._fates[key] = (code, sentence)
                 while len(self._fates) > FATES_KEPT:
                     self._fates.popitem(last=False)
 
     def drop_unfinished(self, name: str) -> None:
         """Drop the unfinished uploads of a revoked learner or invite."""
         with self._lock:
-            for place, each in list(self._parcels.items()):
-                if not each.sealed and name in (each.owner, place[0].learner):
-                    self.drop(place)
+            for key, each in list(self._uploads.items()):
+                if not each.sealed and name in (each.owner, key[0].learner):
+                    self.drop(key)
 
-    def fate(self, place: UploadKey) -> tuple[str, str]:
-        """What became of a dropped parcel; an empty code if that is unknown."""
+    def fate(self, key: UploadKey) -> tuple[str, str]:
+        """What became of a dropped upload; an empty code if that is unknown."""
         with self._lock:
-            return self._fates.get(place, ("", ""))
+            return self._fates.get(key, ("", ""))
 
     def forget_idle(self, before_s: float) -> list[UploadKey]:
         """Drop stalled uploads, and return which ones they were."""
         with self._lock:
             idle = [
-                place
-                for place, each in self._parcels.items()
+                key
+                for key, each in self._uploads.items()
                 if not each.sealed and each.pins == 0 and each.touched_s < before_s
             ]
-            for place in idle:
-                self.drop(place)
+            for key in idle:
+                self.drop(key)
             return idle
 
     def sizes(self) -> dict[str, int]:
         """For the status page."""
         with self._lock:
-            sealed = len([1 for each in self._parcels.values() if each.sealed])
+            sealed = len([1 for each in self._uploads.values() if each.sealed])
             return {
                 "limit_bytes": self.limit_bytes,
                 "used_bytes": self.used_bytes,
-                "arriving": len(self._parcels) - sealed,
+                "arriving": len(self._uploads) - sealed,
                 "waiting": sealed,
             }
 
@@ -259,9 +263,9 @@ def _fresh(num_bytes: int) -> memoryview:
     return byte_view(torch.empty(num_bytes, dtype=torch.uint8))
 
 
-def _is_initial(place: UploadKey) -> bool:
-    """Cuts are numbered from 1."""
-    return place[0].number == 0
+def _is_initial(key: UploadKey) -> bool:
+    """Whether this is version 0. It uses cut number 0, because real cuts start at 1."""
+    return key[0].number == 0
 
 
 def _age(cut: CutId) -> tuple[int, int]:

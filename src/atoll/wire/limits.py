@@ -19,7 +19,7 @@ LARGEST = (1 << 53) - 1
 LONGEST_TEXT = 2000
 MOST_ITEMS = 1 << 16
 MOST_FIGURES = 32
-"""Figures that a training loop may show."""
+"""How many figures (values such as the loss) a training loop may report."""
 
 Limit = Callable[[Any], object]
 

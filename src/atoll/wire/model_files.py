@@ -63,7 +63,7 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """What the model's numbers mean, such as the label of output 0.
 
         Two sites may have tensors of the same shapes and still disagree here. Then each undoes what
-        the other one has learned, and no figure says why.
+        the other one has learned, and no metric shows why.
         """
         tokenizer = _read(self.texts.get("tokenizer.json", ""), _Tokenizer)
         labels = _read(self.texts.get("config.json", ""), _Config).id2label or {}
@@ -81,7 +81,7 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return found
 
     def misfit(self, conventions: Mapping[str, str]) -> str:
-        """A message with the fix, if the same number means something else in the run."""
+        """An error message if these files contradict the run's `conventions`; otherwise empty."""
         for what, meaning in self.conventions.items():
             if conventions.get(what, meaning) != meaning:
                 return (

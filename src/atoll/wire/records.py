@@ -27,7 +27,7 @@ for _module in (messages, events, effects):
     for _name, _each in vars(_module).items():
         is_record = isinstance(_each, type) and is_dataclass(_each)
         if is_record and _each.__module__ == _module.__name__:
-            assert _name not in RECORDS, "one kind, one name"
+            assert _name not in RECORDS, "two record classes have the same name"
             RECORDS[_name] = _each
 
 
