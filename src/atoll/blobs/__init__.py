@@ -51,7 +51,7 @@ class BucketFailed(StoreError):
 
     def __init__(self, address: str, error: Exception) -> None:
         said = " ".join(str(error).split())
-        if "169.254.169.254" in said:  # only the provider's own machines find keys there
+        if "169.254.169.254" in said:  # with no keys, the client tries this metadata service
             why = (
                 "this machine has no keys for it: log in with the provider's tool, or set "
                 "its variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
@@ -64,10 +64,7 @@ class BucketFailed(StoreError):
             if "Skewed" in said:
                 why = "this machine's clock is wrong, so its signature is refused: set the clock"
         else:
-            why = f"{_short(said)}; does the bucket exist?"
+            # Leave out the server's HTML page and the client's debug output.
+            short = said.partition(" - Server returned")[0].partition(" Debug source")[0][:300]
+            why = f"{short}; does the bucket exist?"
         super().__init__(f"{address}: {why}")
-
-
-def _short(said: str) -> str:
-    """An error message without the server's HTML page, and without the client's debug output."""
-    return said.partition(" - Server returned")[0].partition(" Debug source")[0][:300]

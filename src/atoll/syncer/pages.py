@@ -11,12 +11,11 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from functools import partial
 from typing import Any
 
 import msgspec
 from aiohttp import web
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from atoll import dashboard
 from atoll.access.passes import ANYBODY
@@ -25,15 +24,12 @@ from atoll.core.causes import ANOTHER_MODEL
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import INITIAL
 from atoll.dashboard.history import History
-from atoll.run_log.entries import LaidOut
 from atoll.syncer import Refusal
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.metrics import StatusCollector
-from atoll.syncer.model_files import (
-    KeptFiles,
-)
-from atoll.syncer.recovery import RunSetup, layout_refusal, new_run
+from atoll.syncer.model_files import KeptFiles
+from atoll.syncer.recovery import layout_refusal
 from atoll.syncer.status import status_of
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
 from atoll.wire import WireError
@@ -57,11 +53,12 @@ NEWEST_EVENTS = 50
 LOOK_S = 0.1
 LARGE_BODIES = 4
 """How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed."""
-USUAL_S, REST = 0.5, 10
-"""If a large body takes more processor time than usual, its sender waits ten times the excess."""
+USUAL_S, PENALTY = 0.5, 10
+"""If a large body takes more than `USUAL_S` of CPU time, its sender has to wait `PENALTY` times the
+excess before it may send another."""
 SMALL_BYTES = 1 << 16
 LOOKS = 100
-"""After this many checks, tell a waiting page that there is nothing new."""
+"""A request for the history checks this many times for news, then returns without any."""
 
 
 class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -76,18 +73,17 @@ class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Pages:
     """The handlers for everything but fragments."""
 
-    def __init__(self, driver: SyncerDriver, setup: RunSetup, history: History) -> None:
+    def __init__(self, driver: SyncerDriver, history: History) -> None:
         self._driver = driver
         self._history = history
         self._context = driver.context
-        self._work = driver.context.work
+        self._work = driver.context.workers.work
         self._control = driver.context.control
-        self._setup = setup
         self._files = KeptFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
         self._looking: Future[dict[str, Any]] | None = None
         self._next_s: dict[tuple[str, str], float] = {}
-        """When somebody may send the next large body; infinite while one arrives."""
+        """By path and sender: when the next large body is allowed; infinite while one arrives."""
 
     def routes(self, root: str) -> list[web.RouteDef]:
         return [
@@ -138,13 +134,12 @@ class Pages:
         return response
 
     async def history(self, request: web.Request) -> web.Response:
-        """What is new since `after`. Waits for something new."""
+        """The history since `?after=`. If there is nothing new, this waits up to ten seconds."""
         after = _number(request, "after")
-        # Don't wait for requests that came through a bucket: they block a thread of the relay. Only
-        # those have a pass then. The page on this machine has none.
+        # A request that came through a bucket must not wait, because it blocks a relay thread. We
+        # recognize it by its pass: the only other client is the local page, which has none.
         is_letter = self._context.in_bucket and "Authorization" in request.headers
-        num_looks = 0 if is_letter else LOOKS
-        for _ in range(num_looks):
+        for _ in range(0 if is_letter else LOOKS):
             if self._history.past.at > after:
                 break
             await asyncio.sleep(LOOK_S)
@@ -153,10 +148,7 @@ class Pages:
 
     async def metrics(self, _: web.Request) -> web.Response:
         """The status for Prometheus."""
-        plain = await self._status()
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(StatusCollector(plain))
-        body = await self._work(generate_latest, registry)
+        body = await self._work(generate_latest, StatusCollector(await self._status()))
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def settings(self, _: web.Request) -> web.Response:
@@ -197,14 +189,14 @@ class Pages:
         return web.Response(status=202)
 
     async def evaluation(self, request: web.Request) -> web.Response:
-        """Somebody measured the loss of the merged model: show it on the run's page."""
+        """Record the held-out `?loss=` of the merged model, for the run's page."""
         loss, pass_ = _number(request, "loss"), request[PASS]
         if pass_.is_guest:
             text = "a guest can't report a held-out loss: use run.invite"
             raise Refusal(403, "role", text)
         best, best_at = self._history.best_held_out()
         self._history.held_out = loss
-        await self._control.answer(self._driver.judged, loss, best, best_at)
+        await self._control.answer(self._driver.held_out_measured, loss, best, best_at)
         return web.Response(status=202)
 
     # ------------------------------------------------------------ layout
@@ -228,6 +220,7 @@ class Pages:
         return web.Response(status=201 if is_new else 200)
 
     def _take_layout(self, raw: bytes) -> bool:
+        """On a worker: save a layout, or compare it with the run's. Returns whether it is new."""
         layout = _layout_in(raw)
         with self._layout_lock:
             log = self._context.log
@@ -235,13 +228,14 @@ class Pages:
                 log.catch_up()
             run = self._driver.run
             if run is not None:
-                _compare(run.parameters.layout, layout.beside(run.parameters.layout))
+                ours = run.parameters.layout
+                difference = first_difference(layout.beside(ours), ours, ("its model", "the run"))
+                if difference is not None:
+                    raise Refusal(409, "layout", f"its model doesn't match the run: {difference}")
                 return False
-            wrong = layout_refusal(self._setup.settings, layout)
-            if wrong:
+            if wrong := layout_refusal(self._context.settings, layout):
                 raise Refusal(409, "layout", wrong)
-            fresh = new_run(self._setup, layout, log.epoch)
-            log.wait_for(log.write([LaidOut(layout.to_dict())], partial(self._driver.begin, fresh)))
+            log.wait_for(self._driver.lay_out_now(layout))
             return True
 
     # ------------------------------------------------------------ the model's files
@@ -253,7 +247,7 @@ class Pages:
 
     async def put_model_files(self, request: web.Request) -> web.Response:
         """201: saved; 200: the run already has some; 409: they conflict with those."""
-        run, keep = self._driver.run, self._files.keep
+        run = self._driver.run
         if request[PASS].is_guest and run is not None and run.state.phase != INITIAL:
             # A guest that comes later has no say in the export. Its files are only compared, and
             # not even that if they are much larger: reading 64 MB stalls the syncer for seconds.
@@ -261,7 +255,7 @@ class Pages:
             if conventions is None or (request.content_length or 0) > 2 * len(ours) + SMALL_BYTES:
                 return web.Response(status=200)
         try:
-            is_new = await self._take_model(request, MODEL_FILES_BYTES, keep)
+            is_new = await self._take_model(request, MODEL_FILES_BYTES, self._files.keep)
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
         except StoreError as error:
@@ -271,8 +265,10 @@ class Pages:
     async def _take_model(
         self, request: web.Request, limit_bytes: int, take: Callable[[bytes], bool]
     ) -> bool:
-        """Read a large body, and `take` it on a worker. Nobody may send two at once, or keep the
-        syncer busy with them. If a learner's model doesn't match the run, the status says so.
+        """Read a large body, and pass it to `take` on a worker.
+
+        Each sender may only send one at a time, and has to pause after a slow one. If `take` finds
+        that the learner's model doesn't match the run, the status shows that.
         """
         name, pass_, took_s = learner_of(request), request[PASS], 0.0
         who = (request.path, name if pass_.name == ANYBODY else pass_.name)
@@ -284,7 +280,7 @@ class Pages:
 
         def take_and_time(raw: bytes) -> bool:
             nonlocal took_s
-            began_s = time.thread_time()  # waiting for the disk or a core is nobody's fault
+            began_s = time.thread_time()  # CPU time only: waiting isn't the sender's fault
             try:
                 return take(raw)
             finally:
@@ -297,7 +293,7 @@ class Pages:
                 await self._blame(request, refused.sentence)
             raise
         finally:
-            self._next_s[who] = time.monotonic() + REST * max(0.0, took_s - USUAL_S)
+            self._next_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - USUAL_S)
 
     async def _blame(self, request: web.Request, why: str) -> None:
         if request[PASS].admits(name := learner_of(request)):
@@ -318,13 +314,6 @@ def _number(request: web.Request, name: str) -> float:
 def _layout_in(raw: bytes) -> Layout:
     try:
         msgspec.json.decode(raw, type=_LayoutBody)
-        plain: dict[str, Any] = msgspec.json.decode(raw)
-        return Layout.from_dict(plain)
+        return Layout.from_dict(msgspec.json.decode(raw))
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Refusal(422, "malformed", f"not a layout: {error}") from error
-
-
-def _compare(ours: Layout, theirs: Layout) -> None:
-    difference = first_difference(theirs, ours, ("its model", "the run"))
-    if difference is not None:
-        raise Refusal(409, "layout", f"its model doesn't match the run: {difference}")

@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any
+from dataclasses import replace
 
-from atoll.blobs.interface import Blobs
 from atoll.core import events as ev
 from atoll.core.settings import RunSettings
 from atoll.core.syncer import SyncerCore
-from atoll.run_log.entries import Begun, Chosen, Decided, Fact, NewVersion
+from atoll.run_log.entries import Chosen, Decided, NewVersion
 from atoll.run_log.reader import Recovered
-from atoll.run_log.snapshots import Snapshot
 from atoll.run_log.versions import Held, read_parameters
 from atoll.syncer import SyncerError
+from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
-from atoll.tensors.settings import Merging
 from atoll.tensors.sizes import encoded_bytes
 from atoll.wire.protocol import PART_BYTES
 from atoll.wire.records import unpack
@@ -28,30 +23,21 @@ from atoll.wire.records import unpack
 log = logging.getLogger("atoll.syncer")
 
 
-@dataclass(frozen=True, slots=True)
-class RunSetup:
-    """What a new core needs."""
-
-    settings: SyncerSettings
-    clock: Callable[[], float]
-    tapes: Path | None = None
-
-
-def new_run(setup: RunSetup, layout: Layout, epoch: int) -> OpenRun:
+def new_run(context: Context, layout: Layout) -> OpenRun:
     """A new run, with nothing but a layout."""
-    s = setup.settings
-    core = SyncerCore(s.protocol, _with_layout(s, layout), epoch)
-    return OpenRun(core, GlobalParameters(layout, s), setup.clock, setup.tapes)
+    s = context.settings
+    core = SyncerCore(s.protocol, _with_layout(s, layout), context.log.epoch)
+    return OpenRun(core, GlobalParameters(layout, s), context.control.now_s, context.tapes)
 
 
 def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
-    """Why this run can't have a layout, if it can't."""
+    """Why this layout doesn't fit the run's settings; empty if it does."""
     P = settings.protocol.P
     if layout.num_fragments != P:
         return f"it has {layout.num_fragments} fragments, but this run has P = {P}"
     codec, fragments = settings.uplink, layout.fragments
     largest = max(encoded_bytes(codec, each.numel, each.num_exact) for each in fragments)
-    needed = settings.protocol.quorum * largest + min(largest, PART_BYTES)  # a part on its way
+    needed = settings.protocol.quorum * largest + min(largest, PART_BYTES)  # plus one arriving part
     if needed > settings.service.memory_bytes:
         return (
             f"merging its largest fragment takes {needed} bytes, and the syncer may use "
@@ -60,27 +46,24 @@ def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
     return ""
 
 
-def recover(
-    setup: RunSetup, blobs: Blobs, recovered: Recovered, set_clock: Callable[[float], None]
-) -> tuple[OpenRun, dict[int, Held]] | None:
-    """The run, and the versions that were read; None if it has no layout yet.
-
-    `set_clock` gets the time of the restored core, because time must not run backwards.
-    """
-    recovered, found = read_parameters(blobs, recovered)
+def recover(context: Context, recovered: Recovered) -> tuple[OpenRun, dict[int, Held]] | None:
+    """The restored run, and the versions that were read; None if the run has no layout yet."""
+    recovered, found = read_parameters(context.log.blobs, recovered)
     for note in recovered.notes:
         log.warning("%s", note)
-    s, snapshot = setup.settings, recovered.snapshot
-    if snapshot is not None:
-        _check_numbers(s, snapshot.numbers)
-    facts = [fact for entry in recovered.entries for fact in entry.facts]
-    for fact in facts:
-        if isinstance(fact, Begun):
-            _check_numbers(s, fact.numbers)
+    s, snapshot, facts = context.settings, recovered.snapshot, recovered.facts
+    for name, value in s.numbers().items():
+        if (before := recovered.numbers.get(name)) != value:
+            raise SyncerError(
+                f"{name} = {value}, but this run started with {before}: "
+                "set it back, or start a new run under another name"
+            )
     if found is None:
         return None
     parameters = GlobalParameters(found.layout, s)
-    parameters.merge_as(_merging_in(snapshot, facts))
+    chosen = (fact.merging for fact in facts if isinstance(fact, Chosen))
+    if merging := next(chosen, snapshot.merging if snapshot else None):
+        parameters.merge_as(merging)
     for fragment, held in found.held.items():
         increments = [increment for _, increment in held.increments]
         state = parameters.mergers[fragment].resumed(held.published, increments)
@@ -90,10 +73,10 @@ def recover(
         core = SyncerCore(s.protocol, settings, recovered.end.epoch)
     else:
         core = SyncerCore.restore(s.protocol, settings, unpack("SyncerState", snapshot.core))
-        set_clock(core.state.now_s)
-    if parameters.merging is not None and s.protocol.receipt == "auto":
-        core.state.receipt = parameters.merging.receipt
-    run = OpenRun(core, parameters, setup.clock, setup.tapes)
+        context.control.resume_clock(core.state.now_s)  # its time must not run backwards
+    if merging is not None and s.protocol.receipt == "auto":
+        core.state.receipt = merging.receipt
+    run = OpenRun(core, parameters, context.control.now_s, context.tapes)
     for fact in facts:
         if isinstance(fact, Decided):
             run.replay(ev.RecordRecovered(fact.number, fact.kind, fact.fields))
@@ -102,22 +85,6 @@ def recover(
     return run, found.held
 
 
-def _merging_in(snapshot: Snapshot | None, facts: list[Fact]) -> Merging | None:
-    """How the run merges; None until version 0 is complete."""
-    found = None if snapshot is None else snapshot.merging
-    return next((fact.merging for fact in facts if isinstance(fact, Chosen)), found)
-
-
 def _with_layout(settings: SyncerSettings, layout: Layout) -> RunSettings:
     sizes = tuple(fragment.numel for fragment in layout.fragments)
     return replace(settings.run, layout=layout.fingerprint(), fragment_sizes=sizes)
-
-
-def _check_numbers(settings: SyncerSettings, kept: dict[str, Any]) -> None:
-    now = settings.numbers()
-    for name, value in now.items():
-        if kept.get(name) != value:
-            raise SyncerError(
-                f"{name} = {value}, but this run started with {kept.get(name)}: "
-                "set it back, or start a new run under another name"
-            )

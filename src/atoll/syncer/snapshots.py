@@ -10,9 +10,8 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 
 import msgspec
 
@@ -22,8 +21,8 @@ from atoll.run_log.retention import make_room, remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot
 from atoll.run_log.versions import Held
 from atoll.syncer.context import Context
-from atoll.syncer.log_thread import EntryId
 from atoll.syncer.open_run import OpenRun
+from atoll.syncer.threads import EntryId
 from atoll.tensors.merge import FragmentState
 from atoll.tensors.raw_bytes import byte_view
 from atoll.wire.protocol import KEPT_INCREMENTS
@@ -32,7 +31,8 @@ from atoll.wire.records import pack
 log = logging.getLogger("atoll.syncer")
 
 MOST_ENTRIES = 2000
-"""Write one at least this often: a restart reads all later entries, one per second if idle."""
+"""The most log entries between two snapshots. A restart reads them all, and even an idle syncer
+writes one per second."""
 
 
 @dataclass(frozen=True)
@@ -48,14 +48,15 @@ class _Taken:
 
 
 class Snapshots:
-    """For the control thread. A worker writes one snapshot at a time."""
+    """Decides on the control thread when a snapshot is due. A worker writes one at a time."""
 
     def __init__(self, context: Context, newest: Snapshot | None) -> None:
         self.trouble = ""
-        """Why the last one couldn't be written, if it couldn't."""
+        """Why the last snapshot couldn't be written; empty if it was."""
         self.newest = newest
         self._context = context
         self._recent: dict[int, deque[str]] = {}
+        """For each fragment, the files with its last changes."""
         self._full: dict[int, Version] = {}
         """For each fragment, a version that is stored in full."""
         self._num_merges = 0
@@ -93,9 +94,8 @@ class Snapshots:
         if is_due and not self._under_way:
             self._under_way, self._num_merges = True, 0
             self._last_s, self._last_entry = now_s, place.entry
-            self._context.submit(
-                self._context.workers.snapshot, self._write, self._taken(run, place)
-            )
+            workers = self._context.workers
+            workers.submit(workers.snapshot, self._write, self._taken(run, place))
 
     @property
     def _last_spent(self) -> int:
@@ -119,12 +119,11 @@ class Snapshots:
         recent = {fragment: tuple(names) for fragment, names in self._recent.items()}
         return _Taken(snapshot, parameters.states(), recent, run.state.merged, run.state.spent)
 
-    def last(self, run: OpenRun | None) -> Callable[[], None]:
-        """A function that writes the last snapshot, when everything else has stopped."""
+    def write_last(self, run: OpenRun | None) -> None:
+        """Write the last snapshot. Everything else has stopped, so this may block the thread."""
         place = self._context.log.place
-        if run is None or (self.newest is not None and self.newest.entry == place.entry):
-            return lambda: None
-        return partial(self._write, self._taken(run, place))
+        if run is not None and (self.newest is None or self.newest.entry != place.entry):
+            self._write(self._taken(run, place))
 
     # ------------------------------------------------------------ on a worker
 
@@ -132,14 +131,14 @@ class Snapshots:
         trouble = ""
         try:
             try:
-                snapshot = self._written(taken)
+                snapshot = self._write_files(taken)
             except DiskFull:
                 # Without new snapshots the log can't be cleaned up, and would fill the disk.
                 if self.newest is None or not make_room(self._context.log.blobs, self.newest):
                     raise
-                snapshot = self._written(taken)
+                snapshot = self._write_files(taken)
             self._context.control.ask(self._saved, snapshot)
-            remove_unneeded(self._context.log.blobs, snapshot, self._context.settings.retention)
+            remove_unneeded(self._context.log.blobs, snapshot)
         except StoreError as error:
             trouble = (
                 f"can't write a snapshot. Nothing is lost, because the log has it all: {error}"
@@ -147,7 +146,8 @@ class Snapshots:
             log.error("%s", trouble)
         self._context.control.ask(self._finished, trouble)
 
-    def _written(self, taken: _Taken) -> Snapshot:
+    def _write_files(self, taken: _Taken) -> Snapshot:
+        """Write the fragments that have changed, then the snapshot that names them."""
         context, keep = self._context, self._context.log.keep_body
         versions = {}
         for fragment, state in taken.states.items():
@@ -156,14 +156,13 @@ class Snapshots:
                 blob = keep(fragment, published, ALL, byte_view(published.values))
                 full = Version(published.version, published.digest, blob)
                 self._full[fragment] = full
-            versions[fragment] = Version(
-                full.number, full.digest, full.blob, taken.recent[fragment]
-            )
+            versions[fragment] = msgspec.structs.replace(full, recent=taken.recent[fragment])
         retention, entry = context.settings.retention, taken.snapshot.entry
         mark = retention.mark(self._last_spent, taken.spent)
         blobs = tuple(version.blob for version in versions.values())
         num_bytes = sum(state.published.values.nbytes for state in taken.states.values())
         kept = Kept(entry, taken.merged, taken.spent, mark, blobs, time.time(), num_bytes)
+        # An older snapshot can only have more tokens than this one if a rollback has undone it.
         before = [
             msgspec.structs.replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
             for each in (self.newest.kept if self.newest else ())

@@ -19,7 +19,7 @@ from atoll.run_log.reader import Cursor, Trimmed, read_run
 SILENCE_S = 5.0
 """A syncer that is silent for this long counts as gone. An idle one writes every second."""
 ROLLBACK_S = 600.0
-"""The same for `atoll rollback`, which is silent while it copies the model."""
+"""The same limit for `atoll rollback`, which writes no entries while it copies the model."""
 LOOK_S = 0.5
 
 WAIT, TRY, OVER = "wait", "try", "over"
@@ -72,14 +72,14 @@ class OwnerWatch:
         assert self._at is not None, "the log was read"
         entry, last = self._at.number, self._last
         who = "its syncer" if last is None else str(last.owner)
-        stopped = [fact for fact in last.facts if isinstance(fact, Stopped)] if last else []
-        moved = [fact for fact in last.facts if isinstance(fact, Moved)] if last else []
-        if moved:
-            return Turn(OVER, entry, f"the run was moved to {moved[-1].place}")
-        if stopped and stopped[-1].has_ended:
-            return Turn(OVER, entry, f"the run has ended, and {who} has stopped")
-        if stopped:
-            return Turn(TRY, entry, f"{who} has stopped")
+        for fact in last.facts if last else ():
+            match fact:
+                case Moved():
+                    return Turn(OVER, entry, f"the run was moved to {fact.place}")
+                case Stopped(has_ended=True):
+                    return Turn(OVER, entry, f"the run has ended, and {who} has stopped")
+                case Stopped():
+                    return Turn(TRY, entry, f"{who} has stopped")
         silent_s = self.clock() - self._since_s
         if last and last.owner.is_rollback and silent_s < ROLLBACK_S:
             return Turn(WAIT, entry, f"{who} is rolling the run back")
