@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from atoll.blobs.folder import FolderBlobs
 from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
 from atoll.learner.follower import follow_run
 from atoll.links.endpoint import find_invite
-from atoll.links.letters import IN, NOBODY, TO, Asked, Letter, Postbox, seal
+from atoll.links.letters import IN, NOBODY, TO, Asked, Letter, Postbox, Reply, open_letter, seal
 from atoll.links.relay import MOST_PROCESSES
 from atoll.run.watcher import ask_to_revoke, fetch_status
 from atoll.syncer import pages
@@ -247,3 +247,31 @@ def test_learner_whose_reply_was_deleted_gets_another_when_it_reconnects(tmp_pat
             blobs.create(name, seal(pass_, name, Letter(heard=0, link=link)))
             until(lambda: blobs.get(place.reply(1)), "the reply that it waits for")
             blobs.delete([place.reply(1)])
+
+
+def test_refusal_is_answered_even_if_its_parts_cannot_be_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blobs, place, pass_ = FolderBlobs(tmp_path / RUN), Postbox("guest", "0"), issue(SECRET, "guest")
+    part, delete, failed = f"{place.parts('x')}/0", FolderBlobs.delete, threading.Event()
+
+    def flaky(blobs: FolderBlobs, names: Iterable[str]) -> None:
+        names = list(names)
+        if part in names:
+            failed.set()
+            raise StoreError("503 Slow Down")
+        delete(blobs, names)
+
+    monkeypatch.setattr(FolderBlobs, "delete", flaky)
+    blobs.create(part, b"")
+    with (
+        serving(tmp_path, settings_of(), new=True, letters=True),
+        joined(tmp_path, "site-a") as learner,
+    ):
+        train_until(learner, 1)
+        asked = Asked(1, "POST", f"{ROOT}/contributions/guest.1.1/0/commit", parts=(part,))
+        blobs.create(place.letter(1), seal(pass_, place.letter(1), Letter(0, asked=(asked,))))
+        body = until(lambda: blobs.get(place.reply(1)), "the reply")
+    reply = open_letter(pass_, place.reply(1), body, Reply)
+    assert failed.is_set()
+    assert reply is not None and [each.number for each in reply.answered] == [1]

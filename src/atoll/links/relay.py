@@ -17,6 +17,7 @@ import logging
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from zlib import crc32
 
@@ -293,7 +294,9 @@ class _Caller:
         except RefusedError as error:
             answered = _refusal(asked.number, error)
             if is_final(error):
-                self._relay.store.delete(asked.parts)
+                # The learner needs its answer in any case. `_sweep` deletes what is left over.
+                with suppress(StoreError):
+                    self._relay.store.delete(asked.parts)
         except (LinkError, StoreError) as error:
             log.info(
                 "a request from %s failed; its next message will retry it: %s",
