@@ -1,6 +1,6 @@
 """A learner that doesn't train: it follows the protocol, and sends random numbers.
 
-It uses the connections, the uploader and the downloader of real learners.
+It uses the connections and the transport of real learners.
 """
 
 from __future__ import annotations
@@ -20,10 +20,9 @@ from atoll.core.ids import Cut, CutId
 from atoll.core.messages import FragmentNews, News, Standing
 from atoll.core.syncer_state import INITIAL
 from atoll.learner.run_terms import FirstContact
-from atoll.links.bulk_connection import BulkConnection, RateLimit
 from atoll.links.endpoint import endpoint_of
-from atoll.links.over_network import Parcel, Uploader, parcel_of
-from atoll.links.transfer_threads import TransferThreads
+from atoll.links.over_network import NetworkWay
+from atoll.links.way import Parcel, parcel_of
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
 from atoll.tensors.raw_bytes import byte_view
@@ -67,12 +66,9 @@ class Scripted:
         self.endpoint = endpoint_of(invite)
         self.name = name
         self.layout = layout
-        self.own = BulkConnection(self.endpoint, RateLimit())
         self.crashes: list[BaseException] = []
-        self.workers = TransferThreads(
-            num_connections, lambda: BulkConnection(self.endpoint, RateLimit()), self.crashes.append
-        )
-        self.uploader = Uploader(self.workers)
+        self.way = NetworkWay(self.endpoint, self.crashes.append, num_connections=num_connections)
+        self.own = self.way.connect()
         self.incarnation = self.step = self.cuts = self.num_dropped = 0
         self.calls: deque[FragmentNews] = deque()
         self.called: dict[int, int] = {}
@@ -114,7 +110,7 @@ class Scripted:
                 parcel_bytes = encode("fp32", theta)
                 for fragment in range(self.layout.num_fragments):
                     parcel = parcel_of(fragment, "fp32", parcel_bytes)
-                    self.uploader.send(self.own, parcel, lambda: True, again=False)
+                    self.way.upload(self.own, parcel, lambda: True, again=False)
 
     def say(self, *sending: Cut) -> None:
         """Send the learner's state."""
@@ -174,10 +170,10 @@ class Scripted:
         """Answer a call: send a cut with all its parts, and the commit."""
         cut = self.next_cut(call.fragment, call.call)
         self.say(cut)
-        self.uploader.send(self.own, what.parcel(cut), lambda: True, again=False)
+        self.way.upload(self.own, what.parcel(cut), lambda: True, again=False)
         self._through[call.fragment] = cut.end_token
 
     def close(self) -> None:
         self.socket.close()
-        self.workers.stop(2.0)
+        self.way.workers.stop(2.0)
         self.own.close()

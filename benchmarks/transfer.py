@@ -1,6 +1,6 @@
 """How fast bytes travel between a learner and the syncer, including checksums.
 
-There is one learner, which uses the real connections, uploader and downloader, but doesn't train.
+There is one learner, which uses the real connections and transport, but doesn't train.
 It measures in turn (A B A B), with and without TLS:
 
 * in, parts: upload a contribution in parts, with a CRC32 for each.
@@ -38,9 +38,9 @@ from _scripted import Displacement, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
 from atoll.access.invite import Invite
-from atoll.learner.transfers import NUM_CONNECTIONS
 from atoll.links.bulk_connection import BulkConnection
-from atoll.links.over_network import Downloader, Parcel, Uploader
+from atoll.links.over_network import NetworkWay
+from atoll.links.way import NUM_CONNECTIONS, Parcel
 from atoll.wire.protocol import num_parts
 
 SEED = 0
@@ -52,17 +52,14 @@ LINK_AIM = 0.95
 LATENCY_AIM_MS = 100.0
 
 
-class PartsOnly(Uploader):
-    """Sends the parts without a commit. The next upload replaces this one."""
-
-    def parts(self, own: BulkConnection, parcel: Parcel) -> None:
-        self._send_parts(own, parcel, range(num_parts(parcel.body.nbytes)), lambda: True)
-
-
-class TimedDownloader(Downloader):
-    """Notes when the last byte has arrived."""
+class TimedWay(NetworkWay):
+    """Notes when the last byte of a download has arrived."""
 
     there_s = 0.0
+
+    def parts(self, own: BulkConnection, parcel: Parcel) -> None:
+        """Send the parts without a commit. The next upload replaces this one."""
+        self._send_parts(own, parcel, range(num_parts(parcel.body.nbytes)), lambda: True)
 
     def _other_parts(self, *args: Any) -> None:
         super()._other_parts(*args)
@@ -95,13 +92,13 @@ class Bench:
         self.one = Scripted(syncer.invite, "a", layout_of(1, numel), NUM_CONNECTIONS)
         self.one.join(torch.zeros(numel))
         self.what = Displacement(numel, SEED)
-        self.parts = PartsOnly(self.one.workers)
-        self.down = TimedDownloader(self.one.workers, "bf16")
+        self.way = TimedWay(self.one.endpoint)
+        self.way.workers = self.one.way.workers  # `Scripted` stops them
 
     def send_parts(self) -> float:
         parcel = self.what.parcel(self.one.next_cut(0))
         begin_s = time.perf_counter()
-        self.parts.parts(self.one.own, parcel)
+        self.way.parts(self.one.own, parcel)
         return time.perf_counter() - begin_s
 
     def hand_over(self) -> float:
@@ -121,8 +118,8 @@ class Bench:
 
     def fetch(self, checked: bool) -> float:
         begin_s = time.perf_counter()
-        self.down.fetch(self.one.own, 0, self.one.layout.fragments[0], None)
-        return (time.perf_counter() if checked else self.down.there_s) - begin_s
+        self.way.download(self.one.own, 0, self.one.layout.fragments[0], "bf16", None)
+        return (time.perf_counter() if checked else self.way.there_s) - begin_s
 
     def rows(self, link: str, repeats: int) -> list[Row]:
         works: dict[str, tuple[Callable[[], float], int]] = {

@@ -13,14 +13,14 @@ import pytest
 import torch
 
 from atoll.core.ids import Cut, CutId
-from atoll.links import GivenUpError, LinkBrokenError, RefusedError
+from atoll.links import BadCopyError, GivenUpError, LinkBrokenError, RefusedError, is_final
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import Endpoint, endpoint_of
-from atoll.links.over_network import BadCopyError, Downloader, Uploader, is_final, parcel_of
-from atoll.links.transfer_threads import TransferThreads
+from atoll.links.over_network import NetworkWay
+from atoll.links.way import parcel_of
 from atoll.tensors import FragmentLayout, Piece
 from atoll.tensors.codecs import encode
-from atoll.tensors.published import Chain, digest_of, first_version, publish
+from atoll.tensors.published import Chain, Published, digest_of, first_version, publish
 from atoll.tensors.settings import Codec
 from atoll.wire.protocol import PART_BYTES
 from learner.scripted_syncer import Rule, ScriptedSyncer
@@ -36,14 +36,11 @@ PLACE = "contributions/ann.3.7/1"
 class Rig:
     syncer: ScriptedSyncer
     endpoint: Endpoint
-    workers: TransferThreads
+    way: NetworkWay
     own: BulkConnection
 
-    def up(self) -> Uploader:
-        return Uploader(self.workers)
-
-    def down(self) -> Downloader:
-        return Downloader(self.workers, self.syncer.downlink)
+    def fetch(self, whole: FragmentLayout, base: Published | None) -> Published:
+        return self.way.download(self.own, 0, whole, self.syncer.downlink, base)
 
 
 @pytest.fixture
@@ -51,10 +48,10 @@ def rig(new_syncer: Callable[..., ScriptedSyncer]) -> Iterator[Rig]:
     syncer = new_syncer()
     endpoint = endpoint_of(syncer.invite)
     crashes: list[BaseException] = []
-    workers = TransferThreads(3, lambda: BulkConnection(endpoint, RateLimit()), crashes.append)
-    own = BulkConnection(endpoint, RateLimit())
-    yield Rig(syncer, endpoint, workers, own)
-    workers.stop()
+    way = NetworkWay(endpoint, crashes.append, num_connections=3)
+    own = way.connect()
+    yield Rig(syncer, endpoint, way, own)
+    way.workers.stop()
     own.close()
     assert crashes == []
 
@@ -68,7 +65,7 @@ def values(seed: int = 0) -> torch.Tensor:
 
 
 def send(rig: Rig, again: bool = False, wanted: Callable[[], bool] = lambda: True) -> None:
-    rig.up().send(rig.own, parcel(values()), wanted, again)  # type: ignore[arg-type]
+    rig.way.upload(rig.own, parcel(values()), wanted, again)  # type: ignore[arg-type]
 
 
 def test_parts_arrive_and_are_committed(rig: Rig) -> None:
@@ -149,7 +146,7 @@ def chain_of(num_versions: int, codec: Codec = "fp32") -> Chain:
 
 def test_full_copy_is_downloaded_in_parts(rig: Rig) -> None:
     rig.syncer.chains[0] = chain_of(1)
-    found = rig.down().fetch(rig.own, 0, WHOLE, None)
+    found = rig.fetch(WHOLE, None)
     assert (found.version, found.digest) == (1, digest_of(found.values))
     assert torch.equal(found.values, rig.syncer.chains[0].published.values)
     assert len(rig.syncer.asked) == 3
@@ -160,18 +157,18 @@ def test_increments_are_applied_over_the_base(rig: Rig) -> None:
     chain, base = chain_of(3, "int8"), chain_of(0).published
     rig.syncer.chains[0] = chain
     before = base.values.clone()
-    found = rig.down().fetch(rig.own, 0, WHOLE, base)
+    found = rig.fetch(WHOLE, base)
     assert found.version == 3
     assert torch.equal(found.values, chain.published.values)
     assert torch.equal(base.values, before), "the base is never written to"
-    assert rig.down().fetch(rig.own, 0, WHOLE, found) is found
+    assert rig.fetch(WHOLE, found) is found
 
 
 def test_download_continues_after_a_broken_connection(rig: Rig) -> None:
     rig.syncer.chains[0] = chain_of(0)
     rig.syncer.rules.append(Rule("GET", "fragments/0", cut_after_bytes=1000))
     rig.syncer.rules.append(Rule("GET", "fragments/0", cut_after_bytes=1 << 20))
-    found = rig.down().fetch(rig.own, 0, WHOLE, None)
+    found = rig.fetch(WHOLE, None)
     assert torch.equal(found.values, rig.syncer.chains[0].published.values)
 
 
@@ -186,7 +183,7 @@ def test_download_starts_again_if_the_version_changes(rig: Rig) -> None:
         return answer
 
     rig.syncer.update_from = update_from  # type: ignore[method-assign]
-    found = rig.down().fetch(rig.own, 0, WHOLE, None)
+    found = rig.fetch(WHOLE, None)
     assert found.version == 1
     assert torch.equal(found.values, rig.syncer.chains[0].published.values)
 
@@ -195,7 +192,7 @@ def test_versions_that_change_during_every_download_are_retried_later(rig: Rig) 
     rig.syncer.chains[0] = chain_of(0)
     rig.syncer.rules += [Rule("GET", "fragments/0", 412, "changed") for _ in range(3)]
     with pytest.raises(RefusedError, match="scripted changed") as caught:
-        rig.down().fetch(rig.own, 0, WHOLE, None)
+        rig.fetch(WHOLE, None)
     assert caught.value.retryable, "or a full copy is asked for, which takes longer"
 
 
@@ -204,13 +201,13 @@ def test_wrong_digest_asks_for_a_full_copy(rig: Rig) -> None:
     rig.syncer.chains[0] = chain_of(1, "int8")
     other = first_version(values(9))
     with pytest.raises(BadCopyError, match="should have digest"):
-        rig.down().fetch(rig.own, 0, WHOLE, other)
+        rig.fetch(WHOLE, other)
 
 
 def test_response_larger_than_the_layout_is_refused_unread(rig: Rig) -> None:
     rig.syncer.chains[0] = chain_of(0)
     with pytest.raises(LinkBrokenError, match="instead of 40"):
-        rig.down().fetch(rig.own, 0, FragmentLayout((replace(PARAMETERS, numel=10),)), None)
+        rig.fetch(FragmentLayout((replace(PARAMETERS, numel=10),)), None)
 
 
 def test_rate_limit_slows_uploads(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,11 +17,9 @@ from atoll.access.invite import Invite
 from atoll.blobs import StoreError
 from atoll.blobs.places import store_at
 from atoll.learner.run_terms import FirstContact, RunTerms
-from atoll.links import LinkBrokenError, LinkError, RefusedError
-from atoll.links.bulk_connection import RateLimit
+from atoll.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of
-from atoll.links.over_network import BadCopyError, NetworkWay
-from atoll.links.transfer_threads import TransferThreads
+from atoll.links.over_network import NetworkWay
 from atoll.run_log.versions import Following
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
@@ -87,12 +85,9 @@ class _OfSyncer(Follower):
     def __init__(self, endpoint: Endpoint, terms: RunTerms, layout: Layout):
         super().__init__(layout)
         self._crashes: list[BaseException] = []
-        way = NetworkWay(endpoint)
-        self._workers = TransferThreads(
-            NUM_CONNECTIONS, lambda: way.connect(RateLimit()), self._crashes.append
-        )
-        self._own = way.connect(RateLimit())
-        self._down = way.downloads(self._workers, terms.codecs.downlink)
+        self._way = NetworkWay(endpoint, self._crashes.append, num_connections=NUM_CONNECTIONS)
+        self._own = self._way.connect()
+        self._codec = terms.codecs.downlink
 
     def _fetch(self) -> None:
         for fragment, whole in enumerate(self.layout.fragments):
@@ -100,16 +95,16 @@ class _OfSyncer(Follower):
                 raise LinkError("a transfer failed unexpectedly") from self._crashes[0]
             base = self._held.get(fragment)
             try:
-                newest = self._down.fetch(self._own, fragment, whole, base)
+                newest = self._way.download(self._own, fragment, whole, self._codec, base)
             except BadCopyError:
                 if base is None:
                     raise
-                newest = self._down.fetch(self._own, fragment, whole, None)
+                newest = self._way.download(self._own, fragment, whole, self._codec, None)
             self._held[fragment] = newest
 
     def close(self) -> None:
         """See `Follower`."""
-        self._workers.stop(CLOSE_S)
+        self._way.workers.stop(CLOSE_S)
         self._own.close()
 
 

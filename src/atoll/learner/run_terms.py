@@ -17,9 +17,9 @@ import msgspec
 
 from atoll.core.settings import ProtocolSettings, SettingsError, from_mapping
 from atoll.links import LinkBrokenError, LinkError, RefusedError
-from atoll.links.bulk_connection import RateLimit, Request
+from atoll.links.bulk_connection import Request
+from atoll.links.choice import way_to
 from atoll.links.endpoint import Endpoint
-from atoll.links.over_store import way_to
 from atoll.tensors import Layout, Strategy, first_difference
 from atoll.tensors.settings import Codec
 from atoll.wire import WireError
@@ -48,7 +48,7 @@ class FirstContact:
         self.endpoint = endpoint
         self.until_s = until_s
         self._way = way_to(endpoint)
-        self._connection = self._way.connect(RateLimit())
+        self._connection = self._way.connect()
 
     def close(self) -> None:
         """Close the connection."""

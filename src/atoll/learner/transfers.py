@@ -21,18 +21,16 @@ from atoll.core.ids import Cut
 from atoll.core.learner_state import NON_FINITE
 from atoll.learner.model_access import DriversModel, Staging
 from atoll.learner.run_terms import RunTerms
-from atoll.links import GivenUpError, LinkError, RefusedError
-from atoll.links.bulk_connection import RateLimit, Uplink
-from atoll.links.over_network import BadCopyError, is_final, parcel_of
-from atoll.links.over_store import Way
-from atoll.links.transfer_threads import Connection, TransferThreads
+from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
+from atoll.links.bulk_connection import Uplink
+from atoll.links.transfer_threads import Connection
+from atoll.links.way import Way, parcel_of
 from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.published import Published, digest_of
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
 
-NUM_CONNECTIONS = 6
 INITIAL_PAUSE_S = 1.0
 
 log = logging.getLogger("atoll.learner")
@@ -69,22 +67,15 @@ class Transfers:
     """Uploads and downloads for the driver. `tell` gets the results."""
 
     def __init__(
-        self,
-        way: Way,
-        terms: RunTerms,
-        model: DriversModel,
-        tell: Callable[[object], None],
-        max_up_mbit_s: float,
+        self, way: Way, terms: RunTerms, model: DriversModel, tell: Callable[[object], None]
     ):
         self.terms = terms
         self.model = model
         self._tell = tell
         self._stopped = threading.Event()
         self._uplink = Uplink()
-        pace = self.pace = RateLimit(max_up_mbit_s)
-        self.workers = TransferThreads(NUM_CONNECTIONS, lambda: way.connect(pace), tell)
-        self._up = way.uploads(self.workers, pace)
-        self._down = way.downloads(self.workers, terms.codecs.downlink)
+        self.way = way
+        self.workers = way.workers
 
     def stop(self, limit_s: float) -> None:
         """Stop the threads."""
@@ -109,7 +100,7 @@ class Transfers:
                 again, kept.tried = kept.tried, True
             parcel = parcel_of(cut.fragment, self.terms.codecs.uplink, payload, cut)
             began_s = time.monotonic()
-            self._up.send(own, parcel, lambda: kept.wanted, again)
+            self.way.upload(own, parcel, lambda: kept.wanted, again)
             self._uplink.sent(parcel.body.nbytes, began_s, time.monotonic())
         except ValueError as error:  # a garbled answer, not a broken model
             return ev.UploadFailed(cut.id, f"not sent: {error}", False)
@@ -165,8 +156,8 @@ class Transfers:
             if digest_of(values) == order.digest:
                 return FetchedVersion(fragment, Published(0, values, order.digest))
         try:
-            whole = self.model.layout.fragments[fragment]
-            found = self._down.fetch(own, fragment, whole, base, (version, order.digest))
+            whole, codec = self.model.layout.fragments[fragment], self.terms.codecs.downlink
+            found = self.way.download(own, fragment, whole, codec, base, (version, order.digest))
         except LinkError as error:
             is_bad = isinstance(error, BadCopyError)
             full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
@@ -198,7 +189,7 @@ class Transfers:
             parcel = parcel_of(fragment, "fp32", encode("fp32", values))
             while True:
                 try:
-                    self._up.send(own, parcel, lambda: not self._stopped.is_set(), again=True)
+                    self.way.upload(own, parcel, lambda: not self._stopped.is_set(), again=True)
                     break
                 except LinkError as error:
                     if is_final(error):

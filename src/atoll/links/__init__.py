@@ -54,3 +54,18 @@ class RefusedError(LinkError):
 
 class GivenUpError(LinkError):
     """The transfer was cancelled, because its result is no longer needed."""
+
+
+class BadCopyError(LinkError):
+    """The download has the wrong size or digest, or no longer exists. A full copy is needed."""
+
+
+RESEND = ("checksum", "missing")
+"""Refusal codes that are fixed by sending the damaged or missing parts again."""
+
+
+def is_final(error: LinkError) -> bool:
+    """Whether an upload failed for good, so that sending the same bytes again is useless."""
+    if isinstance(error, RefusedError):
+        return error.status in (409, 410, 413, 422) and error.code not in RESEND
+    return isinstance(error, GivenUpError)

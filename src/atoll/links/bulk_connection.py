@@ -132,7 +132,7 @@ class BulkConnection:
         if broke or response.will_close or not response.isclosed():
             self.close()
         if answer.status >= 300:
-            raise refusal_in(answer)
+            raise refusal_in(answer.status, answer.body)
         return answer
 
     def _send(self, connection: http.client.HTTPConnection, request: Request) -> bool:
@@ -238,16 +238,16 @@ def _read(response: http.client.HTTPResponse, into: memoryview | None) -> Answer
     return Answer(response.status, headers, b"", filled)
 
 
-def refusal_in(answer: Answer) -> RefusedError:
+def refusal_in(status: int, body: bytes) -> RefusedError:
     """The error for an answer that refuses a request, with the syncer's reason."""
     code, sentence = "", ""
     try:
-        plain = json.loads(answer.body or b"{}")
+        plain = json.loads(body or b"{}")
         code, sentence = str(plain.get("code", "")), str(plain.get("sentence", ""))
     except (ValueError, AttributeError):
         pass
-    reason = http.client.responses.get(answer.status, "refused")
-    return RefusedError(answer.status, code, sentence or f"the syncer answered: {reason}")
+    reason = http.client.responses.get(status, "refused")
+    return RefusedError(status, code, sentence or f"the syncer answered: {reason}")
 
 
 BURST_S = 0.05

@@ -25,7 +25,7 @@ from websockets.sync.client import ClientConnection, connect
 from atoll.access.addresses import Address
 from atoll.core import events as ev
 from atoll.links import words_of
-from atoll.links.bulk_connection import Answer, ask_for_bbr, break_off, refusal_in
+from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
 from atoll.wire.protocol import CONTROL, SYNCER_FRAME_BYTES
@@ -46,14 +46,7 @@ _websocket_log.setLevel(logging.CRITICAL)
 
 
 class ControlLink:
-    """Passes everything that happens to `tell`, from its own threads.
-
-    LinkUp             connected
-    LinkDown           the connection was lost, or couldn't be made
-    a string           a frame from the syncer
-    RefusedError       the syncer doesn't accept this pass
-    another exception  a thread of the link has crashed
-    """
+    """The network's `way.Control`. See there for what `tell` gets."""
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None]):
         self.endpoint = endpoint
@@ -120,8 +113,7 @@ class ControlLink:
                     self._serve(connection)
             except (OSError, WebSocketException, EOFError) as error:
                 if isinstance(error, InvalidStatus) and error.response.status_code == 403:
-                    body = bytes(error.response.body or b"")
-                    self._tell(refusal_in(Answer(403, {}, body)))
+                    self._tell(refusal_in(403, bytes(error.response.body or b"")))
                     continue
                 where.control_lost(place, len(addresses))
                 self._tell(ev.LinkDown(f"{addresses[place]}: {_reason(error)}"))

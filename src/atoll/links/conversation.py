@@ -31,12 +31,11 @@ SILENT_S = 20.0
 class Conversation:
     """The threads start with the first request, and end with `close`."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
         self.place = Postbox(endpoint.learner or NOBODY, secrets.token_hex(8))
         self._changed = threading.Condition(threading.RLock())
-        self.tell: Callable[[object], None] = lambda _: None
-        """Gets everything that the control connection receives, as from `ControlLink`."""
+        self._tell = tell
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Asked, Future[Answer]]] = {}
         self._num_links = self._link = self._heard = 0
@@ -76,7 +75,7 @@ class Conversation:
                 self._asked.pop(number, None)
             raise LinkBrokenError(f"{self.endpoint}: no answer for {limit_s:g} s") from None
         if answer.status >= 300:
-            raise refusal_in(answer)
+            raise refusal_in(answer.status, answer.body)
         return answer
 
     def connect(self) -> None:
@@ -124,7 +123,7 @@ class Conversation:
     def _disconnected(self, why: str) -> None:
         if self._link:
             self._link, self._is_up = 0, False
-            self.tell(ev.LinkDown(f"{self.endpoint}: {why}"))
+            self._tell(ev.LinkDown(f"{self.endpoint}: {why}"))
 
     # ------------------------------------------------------------ writing
 
@@ -189,11 +188,10 @@ class Conversation:
                 return
             if not self._is_up and not reply.down:
                 self._is_up = True
-                self.tell(ev.LinkUp())
+                self._tell(ev.LinkUp())
             for frame in reply.frames:
-                self.tell(frame)
+                self._tell(frame)
             if reply.refused is not None:
-                each = reply.refused
-                self.tell(refusal_in(Answer(each.status, {}, each.body)))
+                self._tell(refusal_in(reply.refused.status, reply.refused.body))
             if reply.down:
                 self._disconnected(reply.down)

@@ -8,34 +8,24 @@ result.
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from zlib import crc32
 
-import msgspec
-from torch import Tensor
-
-from atoll.core.ids import Cut
-from atoll.links import GivenUpError, LinkBrokenError, LinkError, RefusedError
-from atoll.links.bulk_connection import Answer, BulkConnection, RateLimit, Request
+from atoll.links import RESEND, BadCopyError, GivenUpError, LinkBrokenError, RefusedError
+from atoll.links.bulk_connection import Answer, BulkConnection, Request
 from atoll.links.control_link import ControlLink
-from atoll.links.endpoint import Endpoint
-from atoll.links.transfer_threads import Connection, TransferThreads
+from atoll.links.transfer_threads import Connection
+from atoll.links.way import Announced, Parcel, Way
 from atoll.tensors import FragmentLayout
 from atoll.tensors.published import DigestMismatchError, Published, Update, apply_update
-from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
 from atoll.wire.protocol import (
-    COMMIT,
-    CONTRIBUTION,
     CRC_HEADER,
     FORM_HEADER,
     FRAGMENT,
-    INITIAL,
     KEPT_INCREMENTS,
     PART_BYTES,
     PARTS,
@@ -46,100 +36,38 @@ from atoll.wire.protocol import (
 
 TRIES = 3
 """Attempts without a pause. After that, the core decides when to try again."""
-PASSING = ("checksum", "missing")
-"""Reasons for a refusal that go away when the missing or damaged parts are sent again."""
 
 
-Announced = tuple[int, str]
-"""A version that the syncer has announced, and its digest."""
-
-
-class BadCopyError(LinkError):
-    """The download has the wrong size or digest, or no longer exists. A full copy is needed."""
-
-
-class NetworkWay:
+class NetworkWay(Way):
     """Talks to the syncer directly."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
-        self.endpoint = endpoint
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._buffers: deque[bytearray] = deque()
+        """The buffers of finished downloads, for reuse."""
 
-    def connect(self, pace: RateLimit) -> BulkConnection:
-        """A new connection for requests and transfers."""
-        return BulkConnection(self.endpoint, pace)
+    def connect(self) -> BulkConnection:
+        """See `Way`."""
+        return BulkConnection(self.endpoint, self.pace)
 
-    def control(self, tell: Callable[[object], None]) -> ControlLink:
-        """The control link, not connected yet."""
-        return ControlLink(self.endpoint, tell)
+    def control(self) -> ControlLink:
+        """See `Way`."""
+        return ControlLink(self.endpoint, self.tell)
 
-    def uploads(self, workers: TransferThreads, pace: RateLimit) -> Uploader:
-        """Create the uploader. `pace` isn't needed, because `connect` has given it to `workers`."""
-        return Uploader(workers)
+    # ------------------------------------------------------------ uploads
 
-    def downloads(self, workers: TransferThreads, codec: Codec) -> Downloader:
-        """Create the downloader."""
-        return Downloader(workers, codec)
-
-    def close(self) -> None:
-        """Nothing to do: connections are closed where they were opened."""
-
-
-# ---------------------------------------------------------------- sending
-
-
-@dataclass(frozen=True)
-class Parcel:
-    """An upload. `place` is its URL path in the run, and `commit` the body of the last request."""
-
-    place: str
-    body: memoryview
-    commit: bytes
-
-
-def parcel_of(fragment: int, codec: Codec, payload: Tensor, cut: Cut | None = None) -> Parcel:
-    """A parcel with a cut, or with version 0 if `cut` is None."""
-    place = INITIAL.format(fragment=fragment)
-    if cut is not None:
-        place = CONTRIBUTION.format(cut=cut.id, fragment=fragment)
-    body = byte_view(payload)
-    sha256 = hashlib.sha256(body).hexdigest()
-    commit = {
-        "codec": codec,
-        "bytes": body.nbytes,
-        "sha256": sha256,
-        "cut": msgspec.to_builtins(cut),
-    }
-    return Parcel(place, body, json.dumps(commit).encode())
-
-
-def commit_of(endpoint: Endpoint, parcel: Parcel) -> Request:
-    """The request that ends an upload."""
-    path = endpoint.path(f"{parcel.place}/{COMMIT}")
-    return Request("POST", path, parcel.commit, {"Content-Type": "application/json"})
-
-
-@dataclass(frozen=True)
-class Uploader:
-    """Sends parcels through the connections of a few threads."""
-
-    workers: TransferThreads
-
-    def send(
+    def upload(
         self, own: Connection, parcel: Parcel, wanted: Callable[[], bool], again: bool
     ) -> None:
-        """Send all parts and commit. Raises LinkBrokenError, RefusedError or GivenUpError.
-
-        If this upload was tried before (`again`), send only the parts that the syncer doesn't have.
-        `wanted` says before each part whether the upload is still needed.
-        """
+        """See `Way`."""
         for attempt in range(1, TRIES + 1):
             missing = self._missing(own, parcel) if again else range(num_parts(parcel.body.nbytes))
             try:
                 self._send_parts(own, parcel, missing, wanted)
-                own.ask(commit_of(own.endpoint, parcel))
+                own.ask(parcel.commit_request(self.endpoint))
                 return
             except (LinkBrokenError, RefusedError) as error:
-                retryable = isinstance(error, LinkBrokenError) or error.code in PASSING
+                retryable = isinstance(error, LinkBrokenError) or error.code in RESEND
                 if attempt == TRIES or not retryable:
                     raise
                 again = True
@@ -151,7 +79,7 @@ class Uploader:
             if not wanted():
                 raise GivenUpError("this cut isn't needed any more")
             body = part_at(parcel.body, index)
-            path = own.endpoint.path(f"{parcel.place}/{PARTS}/{index}")
+            path = self.endpoint.path(f"{parcel.place}/{PARTS}/{index}")
             headers = {CRC_HEADER: f"{crc32(body):08x}"}
             connection.ask(Request("PUT", path, body, headers))
 
@@ -159,57 +87,43 @@ class Uploader:
 
     def _missing(self, own: Connection, parcel: Parcel) -> list[int]:
         """The parts that the syncer doesn't have."""
-        answer = own.ask(Request("GET", own.endpoint.path(f"{parcel.place}/{PARTS}")))
+        answer = own.ask(Request("GET", self.endpoint.path(f"{parcel.place}/{PARTS}")))
         try:
             arrived = set(json.loads(answer.body)["parts"])
         except (ValueError, KeyError, TypeError) as error:
             raise LinkBrokenError(f"can't read the syncer's list of parts: {error}") from error
         return [index for index in range(num_parts(parcel.body.nbytes)) if index not in arrived]
 
+    # ------------------------------------------------------------ downloads
 
-def is_final(error: LinkError) -> bool:
-    """Whether sending the same bytes again is useless."""
-    if isinstance(error, RefusedError):
-        return error.status in (409, 410, 413, 422) and error.code not in PASSING
-    return isinstance(error, GivenUpError)
-
-
-# ---------------------------------------------------------------- fetching
-
-
-class Downloader:
-    """Fetches versions through the connections of a few threads. Reuses its buffers."""
-
-    def __init__(self, workers: TransferThreads, codec: Codec):
-        self.workers = workers
-        self.codec = codec
-        self._buffers: deque[bytearray] = deque()
-
-    def fetch(
+    def download(
         self,
         own: Connection,
         fragment: int,
         whole: FragmentLayout,
+        codec: Codec,
         base: Published | None,
         announced: Announced | None = None,
     ) -> Published:
-        """The newest version: the announced one, or a later one.
-
-        Raises LinkBrokenError, RefusedError or BadCopyError.
-        """
+        """See `Way`. The syncer always sends its newest version, so `announced` isn't needed."""
         for _ in range(TRIES - 1):
             try:
-                return self._fetch(own, fragment, whole, base)
+                return self._download(own, fragment, whole, codec, base)
             except RefusedError as refused:
                 # 412: a newer version was published between two parts of this one.
                 if refused.status != 412:
                     raise
-        return self._fetch(own, fragment, whole, base)
+        return self._download(own, fragment, whole, codec, base)
 
-    def _fetch(
-        self, own: Connection, fragment: int, whole: FragmentLayout, base: Published | None
+    def _download(
+        self,
+        own: Connection,
+        fragment: int,
+        whole: FragmentLayout,
+        codec: Codec,
+        base: Published | None,
     ) -> Published:
-        path = own.endpoint.path(FRAGMENT.format(fragment=fragment))
+        path = self.endpoint.path(FRAGMENT.format(fragment=fragment))
         if base is not None:
             path += f"?base={base.version}"
         # Large enough for both forms: the syncer sends increments only if they are smaller.
@@ -218,38 +132,13 @@ class Downloader:
             view = memoryview(buffer)
             span = {"Range": f"bytes=0-{PART_BYTES - 1}"}
             first = _ask_again(own, Request("GET", path, headers=span), view)
-            update = self._update(first, view, whole, base)
+            update = _update_in(first, view, whole, codec, base)
             self._other_parts(own, path, update, view)
-            return apply_update(base, update, self.codec, whole.numel, whole.num_exact)
+            return apply_update(base, update, codec, whole.numel, whole.num_exact)
         except DigestMismatchError as error:
             raise BadCopyError(str(error)) from error
         finally:
             self._buffers.append(buffer)
-
-    def _update(
-        self, first: Answer, view: memoryview, whole: FragmentLayout, base: Published | None
-    ) -> Update:
-        """What the download consists of, according to the first answer. Raises BadCopyError if the
-        layout and the codec give a different size.
-        """
-        headers = first.headers
-        total = headers.get("content-range", "").rpartition("/")[2]
-        num_bytes = int(total) if total.isdecimal() else first.num_bytes
-        version, form = (headers.get(each.lower(), "") for each in (VERSION_HEADER, FORM_HEADER))
-        if not version.isdecimal() or form not in ("full", "increments"):
-            raise LinkBrokenError(
-                f"the answer isn't from an Atoll syncer: it has version {version!r}, form {form!r}"
-            )
-        size, count = encoded_bytes("fp32", whole.numel), 1
-        if form == "increments":
-            size = encoded_bytes(self.codec, whole.numel, whole.num_exact)
-            count = -1 if base is None else int(version) - base.version
-        if not 0 <= count <= KEPT_INCREMENTS or num_bytes != count * size:
-            raise BadCopyError(
-                f"version {version} ({form}) has an unexpected size: {num_bytes} bytes"
-            )
-        body = tuple(view[index * size : (index + 1) * size] for index in range(count))
-        return Update(int(version), headers.get("etag", "").strip('"'), form, body)
 
     def _other_parts(self, own: Connection, path: str, update: Update, view: memoryview) -> None:
         body = view[: sum(each.nbytes for each in update.body)]
@@ -270,6 +159,30 @@ class Downloader:
         except IndexError:
             buffer = bytearray()
         return buffer if len(buffer) >= num_bytes else bytearray(num_bytes)
+
+
+def _update_in(
+    first: Answer, view: memoryview, whole: FragmentLayout, codec: Codec, base: Published | None
+) -> Update:
+    """What the download consists of, according to the first answer. Raises BadCopyError if the
+    layout and the codec give a different size.
+    """
+    headers = first.headers
+    total = headers.get("content-range", "").rpartition("/")[2]
+    num_bytes = int(total) if total.isdecimal() else first.num_bytes
+    version, form = (headers.get(each.lower(), "") for each in (VERSION_HEADER, FORM_HEADER))
+    if not version.isdecimal() or form not in ("full", "increments"):
+        raise LinkBrokenError(
+            f"the answer isn't from an Atoll syncer: it has version {version!r}, form {form!r}"
+        )
+    size, count = encoded_bytes("fp32", whole.numel), 1
+    if form == "increments":
+        size = encoded_bytes(codec, whole.numel, whole.num_exact)
+        count = -1 if base is None else int(version) - base.version
+    if not 0 <= count <= KEPT_INCREMENTS or num_bytes != count * size:
+        raise BadCopyError(f"version {version} ({form}) has an unexpected size: {num_bytes} bytes")
+    body = tuple(view[index * size : (index + 1) * size] for index in range(count))
+    return Update(int(version), headers.get("etag", "").strip('"'), form, body)
 
 
 def _ask_again(connection: Connection, request: Request, into: memoryview) -> Answer:

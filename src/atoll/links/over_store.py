@@ -9,16 +9,14 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 from atoll.blobs import StoreError
-from atoll.links import GivenUpError, LinkBrokenError
-from atoll.links.bulk_connection import Answer, RateLimit, Request
+from atoll.links import BadCopyError, GivenUpError, LinkBrokenError
+from atoll.links.bulk_connection import Answer, Request
 from atoll.links.conversation import Conversation
-from atoll.links.endpoint import Endpoint
 from atoll.links.letters import LONGEST_BYTES
-from atoll.links.over_network import Announced, BadCopyError, NetworkWay, Parcel, commit_of
-from atoll.links.transfer_threads import Connection, TransferThreads
+from atoll.links.transfer_threads import Connection
+from atoll.links.way import Announced, Parcel, Way
 from atoll.run_log.names import ALL, VERSIONS, read_name, steps_to
 from atoll.tensors import FragmentLayout
 from atoll.tensors.published import DigestMismatchError, Published, Update, apply_update
@@ -26,12 +24,11 @@ from atoll.tensors.settings import Codec
 
 
 class StoreConnection:
-    """Sends requests as letters. All connections of a learner share one conversation."""
+    """Sends requests as letters. All connections of a process share one conversation."""
 
     sock: socket.socket | None = None
 
-    def __init__(self, endpoint: Endpoint, talk: Conversation) -> None:
-        self.endpoint = endpoint
+    def __init__(self, talk: Conversation) -> None:
         self._talk = talk
 
     def ask(self, request: Request, into: memoryview | None = None) -> Answer:
@@ -40,55 +37,37 @@ class StoreConnection:
         return self._talk.ask(request)
 
     def close(self) -> None:
-        """Nothing to do: `StoreWay.close` ends the conversation, and the store stays the same when
-        another syncer takes over.
+        """Nothing to do: `StoreWay.close` ends the conversation, and the store stays the same
+        when another syncer takes over.
         """
 
     abort = reconnect = close
 
 
-class StoreWay:
+class StoreWay(Way):
     """Talks to the syncer through a store."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
-        self.endpoint = endpoint
-        self._talk = Conversation(endpoint)
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._talk = Conversation(self.endpoint, self.tell)
 
-    def connect(self, pace: RateLimit) -> StoreConnection:
-        """A connection for requests. `pace` isn't needed: `uploads` limits the speed."""
-        return StoreConnection(self.endpoint, self._talk)
+    def connect(self) -> StoreConnection:
+        """See `Way`."""
+        return StoreConnection(self._talk)
 
-    def control(self, tell: Callable[[object], None]) -> Conversation:
-        """The control link, not connected yet."""
-        self._talk.tell = tell
+    def control(self) -> Conversation:
+        """See `Way`."""
         return self._talk
 
-    def uploads(self, workers: TransferThreads, pace: RateLimit) -> StoreUploader:
-        """Create the uploader."""
-        return StoreUploader(workers, self._talk, pace)
-
-    def downloads(self, workers: TransferThreads, codec: Codec) -> StoreDownloader:
-        """Create the downloader."""
-        return StoreDownloader(workers, self._talk, codec)
-
     def close(self) -> None:
-        """End the conversation."""
+        """See `Way`."""
         self._talk.close(2.0)
 
-
-@dataclass(frozen=True)
-class StoreUploader:
-    """Writes parcels to the store, and tells the syncer their names."""
-
-    workers: TransferThreads
-    talk: Conversation
-    pace: RateLimit
-
-    def send(
+    def upload(
         self, own: Connection, parcel: Parcel, wanted: Callable[[], bool], again: bool
     ) -> None:
-        """Write all parts and commit. See `over_network.Uploader.send`."""
-        store, place = self.talk.store(), self.talk.place
+        """See `Way`. Writes the parts to the store, and sends their names with the commit."""
+        store, place = self._talk.store(), self._talk.place
         folder = place.parts(parcel.place)
         starts = range(0, max(1, parcel.body.nbytes), LONGEST_BYTES)
         names = tuple(f"{folder}/{index:04d}" for index in range(len(starts)))
@@ -105,31 +84,20 @@ class StoreUploader:
             written = {*store.names(folder)} if again else set()
         missing = [index for index, name in enumerate(names) if name not in written]
         self.workers.carry(own, missing, put)
-        self.talk.ask(commit_of(own.endpoint, parcel), names)
+        self._talk.ask(parcel.commit_request(self.endpoint), names)
 
-
-@dataclass(frozen=True)
-class StoreDownloader:
-    """Reads versions from the run's log."""
-
-    workers: TransferThreads
-    talk: Conversation
-    codec: Codec
-
-    def fetch(
+    def download(
         self,
         own: Connection,
         fragment: int,
         whole: FragmentLayout,
+        codec: Codec,
         base: Published | None,
         announced: Announced,
     ) -> Published:
-        """The announced version.
-
-        Raises LinkBrokenError, RefusedError or BadCopyError.
-        """
+        """See `Way`. Reads exactly the announced version from the run's files."""
         version, digest = announced
-        store = self.talk.store()
+        store = self._talk.store()
         with _as_link_errors():
             names = store.names(f"{VERSIONS}/{fragment:02d}")
         files = steps_to(version, digest, names, -1 if base is None else base.version)
@@ -151,7 +119,7 @@ class StoreDownloader:
                 base = apply_update(None, update, "fp32", whole.numel)
             steps = tuple(bodies[index] for index in sorted(bodies))
             update = Update(version, digest, "increments", steps)
-            return apply_update(base, update, self.codec, whole.numel, whole.num_exact)
+            return apply_update(base, update, codec, whole.numel, whole.num_exact)
         except (DigestMismatchError, ValueError, RuntimeError) as error:
             raise BadCopyError(str(error)) from error
 
@@ -162,11 +130,3 @@ def _as_link_errors() -> Iterator[None]:
         yield
     except StoreError as error:
         raise LinkBrokenError(str(error)) from error
-
-
-Way = NetworkWay | StoreWay
-
-
-def way_to(endpoint: Endpoint) -> Way:
-    """The way to the syncer that the run's invite describes."""
-    return StoreWay(endpoint) if endpoint.store else NetworkWay(endpoint)

@@ -28,7 +28,7 @@ from atoll.access.passes import Secret, claimed, run_id
 from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.core import events as ev
-from atoll.links import LinkError, RefusedError
+from atoll.links import LinkError, RefusedError, is_final
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Endpoint
@@ -47,7 +47,6 @@ from atoll.links.letters import (
     open_letter,
     seal,
 )
-from atoll.links.over_network import is_final
 from atoll.wire.protocol import COMMIT, CRC_HEADER, PART_BYTES, PARTS
 
 ALIVE_S = 5.0

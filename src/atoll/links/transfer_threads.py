@@ -22,13 +22,11 @@ from typing import Protocol
 
 from atoll.links import LinkError
 from atoll.links.bulk_connection import Answer, Request
-from atoll.links.endpoint import Endpoint
 
 
 class Connection(Protocol):
     """A thread's connection to the syncer, over the network or through a store."""
 
-    endpoint: Endpoint
     sock: socket.socket | None
 
     def ask(self, request: Request, into: memoryview | None = None) -> Answer:
