@@ -34,7 +34,7 @@ class Conversation:
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
         self.place = Postbox(endpoint.learner or NOBODY, secrets.token_hex(8))
-        self._changed = threading.Condition(threading.RLock())
+        self._changed = threading.Condition()
         self._tell = tell
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Asked, Future[Answer]]] = {}
@@ -101,8 +101,7 @@ class Conversation:
         until_s = time.monotonic() + limit_s
         for thread in self._threads:
             thread.join(max(0.0, until_s - time.monotonic()))
-        with self._changed:
-            self._fail("this learner has left")
+        self._fail("this learner has left")
 
     def _write_soon(self, is_urgent: bool) -> None:
         self._is_new, self._is_urgent = True, self._is_urgent or is_urgent
@@ -115,10 +114,11 @@ class Conversation:
 
     def _fail(self, why: str) -> None:
         """The syncer can't be reached: fail all open requests, and the control connection."""
-        asked, self._asked = self._asked, {}
-        for _, answered in asked.values():
-            answered.set_exception(LinkBrokenError(f"{self.endpoint}: {why}"))
-        self._disconnected(why)
+        with self._changed:
+            asked, self._asked = self._asked, {}
+            for _, answered in asked.values():
+                answered.set_exception(LinkBrokenError(f"{self.endpoint}: {why}"))
+            self._disconnected(why)
 
     def _disconnected(self, why: str) -> None:
         if self._link:
@@ -134,8 +134,7 @@ class Conversation:
             try:
                 self.store().create(name, seal(self.endpoint.pass_, name, letter))
             except StoreError as error:
-                with self._changed:
-                    self._fail(str(error))
+                self._fail(str(error))
             if self._is_closing and not letter.link and not letter.asked:
                 return
 
@@ -162,15 +161,13 @@ class Conversation:
             try:
                 body = self.store().get(name)
             except StoreError as error:
-                with self._changed:
-                    self._fail(str(error))
+                self._fail(str(error))
                 continue
             if body is not None:
                 heard_s = time.monotonic()
                 self._take(open_letter(self.endpoint.pass_, name, body, Reply))
             elif time.monotonic() > heard_s + SILENT_S:
-                with self._changed:
-                    self._fail(f"the syncer hasn't written anything for {SILENT_S:g} s")
+                self._fail(f"the syncer hasn't written anything for {SILENT_S:g} s")
             else:
                 time.sleep(self.store().look_s)
 

@@ -24,7 +24,7 @@ from zlib import crc32
 import msgspec
 
 from atoll.access.addresses import Address
-from atoll.access.passes import Secret, claimed, run_id
+from atoll.access.passes import Pass, Secret, claimed, run_id
 from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.core import events as ev
@@ -54,7 +54,7 @@ ALIVE_S = 5.0
 SILENT_S = 30.0
 """A learner that hasn't written for this long has lost its connection."""
 GOODBYE_S = 2.0
-MOST_UNREAD = 1000
+MOST_DELETED = 1000
 """The maximum number of replies to delete because of one letter. Without a limit, a letter with a
 false number could keep the relay busy forever.
 """
@@ -77,14 +77,14 @@ class Relay:
     def __init__(self, store: Blobs, run: str, secret: Secret, address: Address) -> None:
         self.store = store
         self.changed = threading.Condition()
-        self._pool = ThreadPoolExecutor(NUM_THREADS, "atoll-relay")
+        self._write_pool = ThreadPoolExecutor(NUM_THREADS, "atoll-relay")
         self._run, self._secret, self._address = run, secret, address
         self._callers: dict[Postbox, _Caller] = {}
-        self._unowned: set[str] = set()
+        self._orphans: set[str] = set()
         self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=task, name="atoll-relay", daemon=True)
-            for task in (self._read, self._write)
+            for task in (self._read_loop, self._write_loop)
         ]
 
     def start(self) -> None:
@@ -99,13 +99,13 @@ class Relay:
             self.changed.notify_all()
         for thread in self._threads:
             thread.join()
-        self._pool.shutdown(cancel_futures=True)
+        self._write_pool.shutdown(cancel_futures=True)
         for caller in self._callers.values():
             caller.close(wait=True)
 
     # ------------------------------------------------------------ reading
 
-    def _read(self) -> None:
+    def _read_loop(self) -> None:
         trouble, swept_s = "", time.monotonic()
         while not self._stopping.is_set():
             try:
@@ -130,11 +130,11 @@ class Relay:
                 newest[Postbox(*found.groups())] = name
                 letters.append(name)
         for place, name in newest.items():
-            self._take(place, name)
+            self._read_letter(place, name)
         self.store.delete(letters)
         return bool(letters)
 
-    def _take(self, place: Postbox, name: str) -> None:
+    def _read_letter(self, place: Postbox, name: str) -> None:
         body = self.store.get(name, most_bytes=LONGEST_BYTES) or b""
         pass_ = claimed(claim_in(body), self._secret)
         letter = None if pass_ is None else open_letter(pass_, name, body, Letter)
@@ -145,17 +145,19 @@ class Relay:
             text = "ignored a message for %s: its sender's invite is missing or doesn't match"
             log.warning(text, place.learner)
             return
-        if caller is None:
-            theirs = [each for each in self._callers if each.learner == place.learner]
-            if len(theirs) >= MOST_PROCESSES:
-                oldest = min(theirs, key=lambda each: self._callers[each].seen_s)
-                self._callers.pop(oldest).close()
-            learner = "" if place.learner == NOBODY else place.learner
-            endpoint = Endpoint(
-                self._run, run_id(self._secret), (self._address,), pass_, None, learner=learner
-            )
-            caller = self._callers[place] = _Caller(self, place, endpoint)
-        caller.take(letter)
+        (caller or self._new_caller(place, pass_)).take(letter)
+
+    def _new_caller(self, place: Postbox, pass_: Pass) -> _Caller:
+        theirs = [each for each in self._callers if each.learner == place.learner]
+        if len(theirs) >= MOST_PROCESSES:
+            oldest = min(theirs, key=lambda each: self._callers[each].seen_s)
+            self._callers.pop(oldest).close()
+        learner = "" if place.learner == NOBODY else place.learner
+        endpoint = Endpoint(
+            self._run, run_id(self._secret), (self._address,), pass_, None, learner=learner
+        )
+        self._callers[place] = _Caller(self, place, endpoint)
+        return self._callers[place]
 
     def _sweep(self) -> None:
         """Disconnect silent processes, and delete files that belong to no known process.
@@ -170,12 +172,12 @@ class Relay:
         known = {place.token for place in self._callers}
         names = {name: name.split("/")[1] for name in self.store.names(TO)}
         names |= {name: (*name.split("/"), "")[2] for name in self.store.names(IN)}
-        gone, self._unowned = self._unowned - known, {*names.values()} - known
+        gone, self._orphans = self._orphans - known, {*names.values()} - known
         self.store.delete(name for name, token in names.items() if token in gone)
 
     # ------------------------------------------------------------ writing
 
-    def _write(self) -> None:
+    def _write_loop(self) -> None:
         while True:
             with self.changed:
                 self.changed.wait_for(lambda: self._stopping.is_set() or self._due(), RETRY_S)
@@ -183,7 +185,7 @@ class Relay:
                     return
                 due = self._due()
             try:
-                list(self._pool.map(_Caller.write, due))
+                list(self._write_pool.map(_Caller.write, due))
             except StoreError as error:
                 log.warning("can't write to the learners: %s", error)
                 self._stopping.wait(RETRY_S)
@@ -200,57 +202,75 @@ class _Caller:
         self.seen_s = time.monotonic()
         self.pass_ = endpoint.pass_
         self._relay, self._place, self._endpoint = relay, place, endpoint
-        self._number = self._removed = 0
-        """The numbers of the last reply that was written, and of the last one that was deleted."""
-        self._wrote_s = time.monotonic()
+
+        # Its requests.
         self._asked: set[int] = set()
+        """The numbers of the requests in its newest letter that are running or answered."""
         self._requests = ThreadPoolExecutor(2, "atoll-relay")
-        """Its own threads, because the syncer may make a guest's requests wait."""
-        self._room = threading.Semaphore(MOST_ASKED)
+        """Not shared with other callers, because the syncer may make a guest's requests wait."""
+        self._free_slots = threading.Semaphore(MOST_ASKED)
+
+        # Its control connection.
         self._link = 0
+        """The number that the process gave the connection. 0: it wants none."""
         self._control: ControlLink | None = None
         self._is_up = False
         self._frame = ""
+        """The newest frame from the process. It is sent as soon as the connection is up."""
+
+        # The replies to it.
         self._news = Reply()
+        """The next reply. It grows until the writer takes it."""
         self._has_news = False
+        self._wrote_s = time.monotonic()
+        self._last_written = self._last_deleted = 0
+        """The numbers of the last reply that was written, and of the last one that was deleted."""
 
     # ------------------------------------------------------------ letters in
 
     def take(self, letter: Letter) -> None:
-        """Do what this letter asks for, except for what earlier letters asked for already."""
+        """Do what a letter asks for, skipping what earlier letters already started."""
         with self._relay.changed:
             self.seen_s = time.monotonic()
-            self._number = max(self._number, letter.heard)
-            known, self._asked = self._asked, {each.number for each in letter.asked}
-            for asked in letter.asked:
-                if asked.number in known:
-                    continue
-                if self._room.acquire(blocking=False):
-                    answer = self._requests.submit(self._answer, asked)
-                    answer.add_done_callback(lambda _: self._room.release())
-                else:
-                    self._asked.discard(asked.number)  # its next letter repeats it
-            is_new, self._frame = letter.frame != self._frame, letter.frame
-            if letter.link not in (self._link, 0):
-                self._number = letter.heard  # it may have given up on a reply that got lost
-                self.hang_up()
-                self._control = ControlLink(self._endpoint, partial(self._received, letter.link))
-                self._control.connect()
-            elif is_new and self._control is not None and self._is_up:
-                self._control.send(letter.frame)
-            if not letter.link:  # that was its last frame
-                self.hang_up()
-            self._link = letter.link
-        read = range(max(self._removed, letter.heard - MOST_UNREAD) + 1, letter.heard + 1)
+            self._last_written = max(self._last_written, letter.heard)
+            self._start_requests(letter.asked)
+            self._update_control(letter)
+        read = range(max(self._last_deleted, letter.heard - MOST_DELETED) + 1, letter.heard + 1)
         self._relay.store.delete(self._place.reply(number) for number in read)
-        self._removed = max(self._removed, letter.heard)
+        self._last_deleted = max(self._last_deleted, letter.heard)
+
+    def _start_requests(self, requests: tuple[Asked, ...]) -> None:
+        """Every letter repeats all unanswered requests. Start only the new ones."""
+        started, self._asked = self._asked, {each.number for each in requests}
+        for asked in requests:
+            if asked.number in started:
+                continue
+            if self._free_slots.acquire(blocking=False):
+                answer = self._requests.submit(self._answer, asked)
+                answer.add_done_callback(lambda _: self._free_slots.release())
+            else:
+                self._asked.discard(asked.number)  # so that it counts as new in the next letter
+
+    def _update_control(self, letter: Letter) -> None:
+        """Open, use or close the control connection, as the letter says."""
+        is_new_frame, self._frame = letter.frame != self._frame, letter.frame
+        if letter.link not in (self._link, 0):  # it asks for a new connection
+            self._last_written = letter.heard  # it may have given up on a reply that got lost
+            self._hang_up()
+            self._control = ControlLink(self._endpoint, partial(self._received, letter.link))
+            self._control.connect()
+        elif is_new_frame and self._control is not None and self._is_up:
+            self._control.send(letter.frame)
+        if not letter.link:  # it wants no connection, so that was its last frame
+            self._hang_up()
+        self._link = letter.link
 
     def close(self, wait: bool = False) -> None:
         """Forget its requests, and hang up."""
         self._requests.shutdown(wait, cancel_futures=True)
-        self.hang_up()
+        self._hang_up()
 
-    def hang_up(self) -> None:
+    def _hang_up(self) -> None:
         """Close the control connection."""
         control, self._control, self._is_up = self._control, None, False
         if control is not None:
@@ -267,16 +287,16 @@ class _Caller:
                     self._is_up = True
                     if self._frame and self._control is not None:
                         self._control.send(self._frame)
-                    self._add(Reply(link))
+                    self._add_news(Reply(link))
                 case str():
-                    self._add(Reply(link, (item,)))
+                    self._add_news(Reply(link, (item,)))
                 case ev.LinkDown():
                     self._is_up = False
-                    self._add(Reply(link, down=item.why))
+                    self._add_news(Reply(link, down=item.why))
                 case RefusedError():
-                    self._add(Reply(link, refused=_refusal(0, item)))
+                    self._add_news(Reply(link, refused=_refusal(0, item)))
                 case _:
-                    self._add(Reply(link, down=str(item)))
+                    self._add_news(Reply(link, down=str(item)))
 
     # ------------------------------------------------------------ requests
 
@@ -297,18 +317,15 @@ class _Caller:
                 with suppress(StoreError):
                     self._relay.store.delete(asked.parts)
         except (LinkError, StoreError) as error:
-            log.info(
-                "a request from %s failed; its next message will retry it: %s",
-                self._place.learner,
-                error,
-            )
+            text = "a request from %s failed; its next message will retry it: %s"
+            log.info(text, self._place.learner, error)
             with self._relay.changed:
                 self._asked.discard(asked.number)
             return
         finally:
             connection.close()
         with self._relay.changed:
-            self._add(Reply(self._link, answered=(answered,)))
+            self._add_news(Reply(self._link, answered=(answered,)))
 
     def _upload_parts(self, connection: BulkConnection, asked: Asked) -> None:
         """Read a request's parts from the store, and upload them to the syncer."""
@@ -339,27 +356,28 @@ class _Caller:
         try:
             # If a name is taken, it is an unread reply, perhaps from the previous syncer.
             while not is_written:
-                number = self._number + 1
+                number = self._last_written + 1
                 name = self._place.reply(number)
                 is_written = self._relay.store.create(name, seal(self.pass_, name, news))
-                self._number = max(self._number, number)
+                self._last_written = max(self._last_written, number)
         except StoreError:
             # The learner waits for this very number, and maybe for an answer in this reply.
             with self._relay.changed:
                 later, self._news = self._news, news
-                self._add(later)
+                self._add_news(later)
             raise
 
-    def _add(self, more: Reply) -> None:
+    def _add_news(self, more: Reply) -> None:
+        """Add to the next reply, and wake the writer. Call it with the lock held."""
         news = self._news
-        if news.link != more.link:  # answers don't belong to a control connection
+        if news.link != more.link:  # drop the old connection's news. Answers don't depend on it
             news = Reply(more.link, answered=news.answered)
         self._news = Reply(
             more.link,
             (*news.frames, *more.frames),
             more.down or news.down,
             more.refused or news.refused,
-            (*self._news.answered, *more.answered),
+            (*news.answered, *more.answered),
         )
         self._has_news = True
         self._relay.changed.notify_all()
