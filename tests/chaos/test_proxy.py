@@ -200,7 +200,7 @@ def test_the_rate_is_shared_by_all_connections_of_a_link_and_the_delay_added() -
 
 
 def test_lost_packets_delay_bytes() -> None:
-    line, same = (Direction(Shape(loss=0.1, again_s=0.2), seed=7) for _ in range(2))
+    line, same = (Direction(Shape(loss=0.1), seed=7) for _ in range(2))
     waits = [line.wait_s(1460 * 10, now_s=0.0) for _ in range(50)]
     assert waits == [same.wait_s(1460 * 10, now_s=0.0) for _ in range(50)]
     assert 0.5 * 10 < sum(waits) < 2 * 10, "500 packets, a tenth lost, 0.2 s each"

@@ -90,10 +90,10 @@ class Campaign:
         self.links = Links(folder.address().port, len(names))
         try:
             self.links.open()
-            self._invite(folder, names)
-            self.session = Session(folder, self.run_file, self._disturb)
-            self.injector = self._injector(folder, names)
-            yield from self._looks()
+            self._write_invites(folder, names)
+            self.session = Session(folder, self.run_file, self._on_progress)
+            self.injector = self._make_injector(folder, names)
+            yield from self._run_session()
         finally:
             self.links.close()
 
@@ -129,7 +129,7 @@ class Campaign:
 
     # ------------------------------------------------------------ inside
 
-    def _looks(self) -> Generator[Progress, None, None]:
+    def _run_session(self) -> Generator[Progress, None, None]:
         looks = self.session.run()
         try:
             for progress in looks:
@@ -149,7 +149,7 @@ class Campaign:
         """How long it takes until every fragment has been merged once."""
         return self.run_file.syncer.protocol.H * self.run_file.local.min_step_s
 
-    def _invite(self, folder: RunFolder, names: list[str]) -> None:
+    def _write_invites(self, folder: RunFolder, names: list[str]) -> None:
         """Give each learner an invite with the address of its own link. Liars are guests."""
         liars = {each.who for each in self.faults if KINDS[each.kind].group == "lie"}
         for name, port in zip(names, self.links.ports, strict=True):
@@ -160,7 +160,7 @@ class Campaign:
             path.parent.mkdir(parents=True, exist_ok=True)
             write_invite(path, replace(invite, addresses=(Address(LOOPBACK, port),)))
 
-    def _injector(self, folder: RunFolder, names: list[str]) -> Injector:
+    def _make_injector(self, folder: RunFolder, names: list[str]) -> Injector:
         local = self.session.local
         orders = folder.root / "links"
         orders.mkdir()
@@ -169,18 +169,18 @@ class Campaign:
         targets = Targets(
             processes={**local.learners, "syncer": local.syncer},
             links=self.links,
-            ways={name: number for number, name in enumerate(names)},
+            link_of={name: number for number, name in enumerate(names)},
             run_dir=folder.state / self.run_file.name,
             orders=orders,
         )
         return Injector(self.faults, targets, local.say, lambda: self.now_s)
 
-    def _disturb(self, session: Session) -> None:
+    def _on_progress(self, session: Session) -> None:
         """Called regularly in the main thread: check what has recovered, and start the faults once
         all learners are training.
         """
         progress = session.local.progress
-        answers = progress.status is not self._status
+        answers = progress.status is not self._status  # each answer is a new object
         self._status = progress.status
         self.injector.look(self._status if answers else {})
         if self.begun_s < 0:

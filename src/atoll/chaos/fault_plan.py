@@ -141,34 +141,30 @@ def parse_plan(plain: Mapping[str, Any]) -> FaultPlan:
 def faults_of(plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
     """All faults of a plan, in order of time."""
     for fault in plan.fault:
-        if fault.who not in (SYNCER, *learners):
-            raise SettingsError(
-                f"fault '{fault.kind}': there is no learner '{fault.who}'. "
-                f"Name one from {learners[0]} to {learners[-1]}"
-            )
-    drawn = []
-    if plan.storm is not None:
-        _check_spares(plan.storm, learners)
-        drawn = draw(plan.storm, plan, learners)
+        if fault.who != SYNCER:
+            _check_learner(f"fault '{fault.kind}'", fault.who, learners)
+    drawn = [] if plan.storm is None else _draw_storm(plan.storm, plan, learners)
     return sorted([*plan.fault, *drawn], key=lambda each: (each.at_s, each.kind, each.who))
 
 
-def _check_spares(storm: StormSettings, learners: Sequence[str]) -> None:
+def _check_learner(where: str, name: str, learners: Sequence[str]) -> None:
+    if name not in learners:
+        raise SettingsError(
+            f"{where}: there is no learner '{name}'. Name one from {learners[0]} to {learners[-1]}"
+        )
+
+
+def _draw_storm(
+    storm: StormSettings, plan: FaultPlan, learners: Sequence[str]
+) -> list[PlannedFault]:
+    """The random faults of a storm. All of them end before the plan does."""
     for name in storm.spares:
-        if name not in learners:
-            raise SettingsError(
-                f"storm.spares: there is no learner '{name}'. "
-                f"Name one from {learners[0]} to {learners[-1]}"
-            )
+        _check_learner("storm.spares", name, learners)
     if storm.shares.get("kill") and set(learners) <= set(storm.spares):
         raise SettingsError(
             "storm.spares lists every learner, so none can be killed: remove one, or set kill = 0 "
             "in [storm.mix]"
         )
-
-
-def draw(storm: StormSettings, plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
-    """The faults of a storm. All of them end before the plan does."""
     dice, length_s = random.Random(plan.seed), 60 * plan.minutes
     num_faults = max(1, round(storm.faults_per_hour * plan.minutes / 60))
     times = sorted(dice.uniform(0, length_s) for _ in range(num_faults))

@@ -75,12 +75,12 @@ class Struck:
 class Targets:
     """Everything that faults can hit: processes by name, and the links of the learners.
 
-    `ways` has the index of each learner's link.
+    `link_of` has the index of each learner's link.
     """
 
     processes: Mapping[str, Child]
     links: Links
-    ways: Mapping[str, int]
+    link_of: Mapping[str, int]
     run_dir: Path
     """The run's folder in the store."""
     orders: Path
@@ -93,10 +93,9 @@ class Targets:
         if process is None or process.poll() is not None:
             return None
         if fault.kind in SHAPES:
-            up, down = SHAPES[fault.kind]
-            self.links.shape([self.ways[fault.who]], up, down)
+            self.links.shape([self.link_of[fault.who]], *SHAPES[fault.kind])
         elif fault.kind in ("reset", "half_open"):
-            self.links.act([self.ways[fault.who]], fault.kind)
+            self.links.act([self.link_of[fault.who]], fault.kind)
         elif fault.kind == "disk_full":
             (self.orders / DISK_FULL).touch()
         elif KINDS[fault.kind].group == "clock":
@@ -119,7 +118,7 @@ class Targets:
     def lift(self, fault: PlannedFault) -> None:
         """End a fault."""
         if fault.kind in SHAPES:
-            self.links.shape([self.ways[fault.who]])
+            self.links.shape([self.link_of[fault.who]])
         elif fault.kind == "disk_full":
             (self.orders / DISK_FULL).unlink(missing_ok=True)
         elif KINDS[fault.kind].group == "clock":
@@ -138,7 +137,7 @@ class Targets:
         for name in self.processes:
             clock_order(self.orders, name).unlink(missing_ok=True)
             lie_order(self.orders, name).unlink(missing_ok=True)
-        self.links.shape(list(self.ways.values()))
+        self.links.shape(list(self.link_of.values()))
 
     def _tell_frozen(self) -> None:
         self.links.frozen([each.pid for each in self._frozen.values()])

@@ -46,15 +46,13 @@ class Injector:
     begun_s: float = 0.0
     _lives: dict[str, int] = field(default_factory=dict)
     """The newest life of each learner that a status has shown."""
-    _last: dict[str, Struck] = field(default_factory=dict)
-    _active: list[Struck] = field(default_factory=list)
     _stop: threading.Event = field(default_factory=threading.Event)
     _thread: threading.Thread | None = None
 
     def begin(self) -> None:
         """Start the thread. The times of the faults count from now."""
         self.begun_s = self.clock()
-        self._thread = threading.Thread(target=self._guarded, name="atoll-faults", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="atoll-faults", daemon=True)
         self._thread.start()
 
     @property
@@ -97,34 +95,32 @@ class Injector:
         if self._thread is not None:
             self._thread.join(STOP_S)
         self.targets.lift_all()
-        for each in self._active:
-            self._lifted(each)
-        self._active.clear()
+        for each in self._active():
+            each.lifted_s = self.clock()
 
-    def _guarded(self) -> None:
-        try:
-            self._run()
-        except BaseException as error:  # noqa: BLE001  # the edge of a thread: `Campaign` raises it
-            self.error = error
+    def _active(self) -> list[Struck]:
+        return [each for each in self.struck if not each.is_lifted]
 
     def _run(self) -> None:
         waiting = list(self.faults)
-        while (waiting or self._active) and not self._stop.is_set():
-            now_s = self.clock() - self.begun_s
-            for fault in [each for each in waiting if each.at_s <= now_s]:
-                if self._try(fault, now_s - fault.at_s):
-                    waiting.remove(fault)
-            ended = [s for s in self._active if self.clock() >= s.done_s + s.fault.for_s]
-            for each in ended:
-                self.targets.lift(each.fault)
-                self._active.remove(each)
-                self._lifted(each)
-            time.sleep(TICK_S)
-        self.left_out = waiting
+        try:
+            while (waiting or self._active()) and not self._stop.is_set():
+                now_s = self.clock() - self.begun_s
+                for fault in [each for each in waiting if each.at_s <= now_s]:
+                    if self._try(fault, now_s - fault.at_s):
+                        waiting.remove(fault)
+                for each in self._active():
+                    if self.clock() >= each.done_s + each.fault.for_s:
+                        self.targets.lift(each.fault)
+                        each.lifted_s = self.clock()
+                time.sleep(TICK_S)
+            self.left_out = waiting
+        except BaseException as error:  # noqa: BLE001  # the edge of a thread: `Campaign` raises it
+            self.error = error
 
     def _try(self, fault: PlannedFault, late_s: float) -> bool:
         """Inject a fault if its target is ready. Returns whether it was."""
-        last = self._last.get(fault.who)
+        last = next((each for each in reversed(self.struck) if each.who == fault.who), None)
         if last is not None and not last.is_lifted:
             return False
         if last is not None and not last.is_back and late_s < PATIENCE_S:
@@ -133,15 +129,9 @@ class Injector:
         note = self.targets.begin(fault)
         if note is None:
             return False
-        self._last[fault.who] = struck
         self.struck.append(struck)
         lasts = f" for {fault.for_s:g} s" if fault.for_s else ""
         self.say(fault.who, f"has a fault: {fault.kind}{lasts}{note and f' ({note})'}")
-        if fault.for_s:
-            self._active.append(struck)
-        else:
-            self._lifted(struck)
+        if not fault.for_s:
+            struck.lifted_s = self.clock()
         return True
-
-    def _lifted(self, struck: Struck) -> None:
-        struck.lifted_s = max(self.clock(), struck.done_s)

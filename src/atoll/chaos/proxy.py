@@ -33,6 +33,8 @@ from dataclasses import dataclass
 
 CHUNK_BYTES = 128 << 10
 PACKET_BYTES = 1460
+RESEND_S = 0.2
+"""How long a lost packet delays its connection."""
 CREDIT_S = 0.005
 """If a sleep took too long, up to this much time is made up for."""
 
@@ -47,8 +49,6 @@ class Shape:
     """How much later everything arrives."""
     loss: float = 0.0
     """The share of packets that are lost and sent again, from 0 to below 1."""
-    again_s: float = 0.2
-    """How long a lost packet delays its connection."""
     cut: bool = False
     """Nothing gets through, but connections aren't closed."""
 
@@ -79,8 +79,8 @@ class Direction:
             wait_s += max(0.0, self._free_at_s - now_s)
         if shape.loss > 0:
             packets = -(-num_bytes // PACKET_BYTES)
-            lost = len([1 for _ in range(packets) if self._dice.random() < shape.loss])
-            wait_s += lost * shape.again_s
+            lost = sum(self._dice.random() < shape.loss for _ in range(packets))
+            wait_s += lost * RESEND_S
         return wait_s
 
 
