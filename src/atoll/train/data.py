@@ -199,12 +199,10 @@ def _rows(settings: DataSettings) -> Iterator[tuple[bytes, bytes]]:
     for row in rows:
         text = row.get(settings.field)
         if not isinstance(text, str):
-            fields = ", ".join(
-                sorted(name for name, value in row.items() if isinstance(value, str))
-            )
+            fields = sorted(name for name, value in row.items() if isinstance(value, str))
             raise SettingsError(
                 f"{settings.path} has no text in {settings.field!r}: set data.field to a field "
-                f"with text ({fields or 'there is none'})"
+                f"with text ({', '.join(fields) or 'there is none'})"
             )
         yield text.encode(), text.encode()
 

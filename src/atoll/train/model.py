@@ -8,7 +8,6 @@ every machine.
 
 from __future__ import annotations
 
-import functools
 import math
 from typing import Any
 
@@ -30,7 +29,7 @@ BALANCE = 0.01
 
 
 class Linear(nn.Linear):
-    """A matrix without bias; its weights are drawn by `init_weights`."""
+    """A matrix without bias. `build_model` draws its weights."""
 
     def __init__(self, in_features: int, out_features: int) -> None:
         super().__init__(in_features, out_features, bias=False)
@@ -40,7 +39,7 @@ class Linear(nn.Linear):
 
 
 class Embedding(nn.Embedding):
-    """A table of vectors; its weights are drawn by `init_weights`."""
+    """A table of vectors. `build_model` draws its weights."""
 
     def reset_parameters(self) -> None:
         """Do nothing, as in `Linear`."""
@@ -208,14 +207,15 @@ class Decoder(nn.Module):
 
 
 @torch.no_grad()
-def init_weights(model: Decoder, seed: int) -> None:
-    """Draw all weights.
+def build_model(settings: ModelSettings, seed: int) -> Decoder:
+    """Make a decoder with random weights, in float32 on the CPU.
 
     Matrices have a variance of 1 / inputs, so that their output is about as large as their input.
     Those that add to the residual stream are smaller. Otherwise it would grow with the depth.
     """
+    model = Decoder(settings)
     generator = torch.Generator().manual_seed(seed)
-    residual_scale = 1.0 / math.sqrt(2 * model.settings.num_layers)
+    residual_scale = 1.0 / math.sqrt(2 * settings.num_layers)
     for name, parameter in model.named_parameters():
         if parameter.dim() == 1:
             parameter.fill_(1.0)
@@ -227,12 +227,6 @@ def init_weights(model: Decoder, seed: int) -> None:
             std *= residual_scale
         drawn = torch.empty(parameter.shape).normal_(0.0, std, generator=generator)
         parameter.copy_(drawn)
-
-
-def build_model(settings: ModelSettings, seed: int) -> Decoder:
-    """Make a decoder with random weights, in float32 on the CPU."""
-    model = Decoder(settings)
-    init_weights(model, seed)
     return model
 
 
@@ -288,7 +282,6 @@ def to_hf_state(model: Decoder) -> dict[str, Tensor]:
     if not model.settings.num_experts:
         return state
     names = {".mlp.": ".block_sparse_moe.", "gate_proj": "w1", "up_proj": "w3", "down_proj": "w2"}
-    return {
-        functools.reduce(lambda name, old: name.replace(old, names[old]), names, name): tensor
-        for name, tensor in state.items()
-    }
+    for ours, mixtrals in names.items():
+        state = {name.replace(ours, mixtrals): tensor for name, tensor in state.items()}
+    return state

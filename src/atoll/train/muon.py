@@ -16,28 +16,31 @@ from torch import Tensor, nn
 from atoll.train.settings import OptimizerSettings
 
 
+def build_adamw(
+    parameters: Sequence[Tensor], settings: OptimizerSettings, fused: bool | None = None
+) -> torch.optim.AdamW:
+    """AdamW, without weight decay for vectors such as the weights of norms."""
+    groups = [
+        {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": settings.weight_decay},
+        {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},
+    ]
+    betas = (settings.beta1, settings.beta2)
+    return torch.optim.AdamW(groups, lr=settings.learning_rate, betas=betas, fused=fused)
+
+
 class MuonWithAdamW(torch.optim.Optimizer):
-    """Trains `matrices` with Muon, and `others` with AdamW. Vectors have no weight decay."""
+    """Trains `matrices` with Muon, and `others` with AdamW."""
 
     def __init__(
         self, matrices: Sequence[Tensor], others: Sequence[Tensor], settings: OptimizerSettings
     ):
-        rate, decay = settings.learning_rate, settings.weight_decay
         muon = torch.optim.Muon(
             matrices,
-            lr=rate,
-            weight_decay=decay,
+            lr=settings.learning_rate,
+            weight_decay=settings.weight_decay,
             adjust_lr_fn="match_rms_adamw",
         )
-        adamw = torch.optim.AdamW(
-            [
-                {"params": [p for p in others if p.dim() >= 2], "weight_decay": decay},
-                {"params": [p for p in others if p.dim() < 2], "weight_decay": 0.0},
-            ],
-            lr=rate,
-            betas=(settings.beta1, settings.beta2),
-        )
-        self._parts: list[torch.optim.Optimizer] = [muon, adamw]
+        self._parts: list[torch.optim.Optimizer] = [muon, build_adamw(others, settings)]
         super().__init__([group for part in self._parts for group in part.param_groups], {})
         self._share()
 

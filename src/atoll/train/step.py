@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from atoll.train.data import Batch, TokenSource, load_batch
-from atoll.train.muon import MuonWithAdamW, split
+from atoll.train.muon import MuonWithAdamW, build_adamw, split
 from atoll.train.settings import OptimizerSettings, StepSettings
 
 
@@ -25,16 +25,8 @@ def build_optimizer(model: nn.Module, settings: OptimizerSettings) -> torch.opti
     if settings.kind == "muon":
         return MuonWithAdamW(*split(model), settings)
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    groups = [
-        {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": settings.weight_decay},
-        {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},
-    ]
-    return torch.optim.AdamW(
-        groups,
-        lr=settings.learning_rate,
-        betas=(settings.beta1, settings.beta2),
-        fused=all(parameter.device.type in ("cpu", "cuda") for parameter in parameters),
-    )
+    fused = all(parameter.device.type in ("cpu", "cuda") for parameter in parameters)
+    return build_adamw(parameters, settings, fused)
 
 
 def set_learning_rate(optimizer: torch.optim.Optimizer, learning_rate: float) -> None:
@@ -48,7 +40,7 @@ def train_step(
 ) -> Tensor:
     """Train on a batch. Returns the mean loss in nats per token, as a tensor on the device."""
     optimizer.zero_grad(set_to_none=True)
-    with _products(batch.inputs.device, settings):
+    with _matmul_precision(batch.inputs.device, settings):
         loss = _loss(model, batch, settings)
         torch.autograd.backward(loss)
     if math.isfinite(settings.clip_norm):
@@ -75,7 +67,7 @@ def evaluate(
     try:
         for start in range(0, num_windows, batch_size):
             batch = load_batch(source, indices[start : start + batch_size]).to(device)
-            with _products(device, settings):
+            with _matmul_precision(device, settings):
                 loss = _loss(model, batch, settings)
             total += float(loss) * len(batch.inputs)
     finally:
@@ -104,7 +96,7 @@ def _compiled() -> Callable[[nn.Module, Tensor, Tensor], Tensor]:
 
 
 @contextmanager
-def _products(device: torch.device, settings: StepSettings) -> Iterator[None]:
+def _matmul_precision(device: torch.device, settings: StepSettings) -> Iterator[None]:
     """Set the precision of float32 matrix products, for the forward and the backward pass."""
     before = torch.get_float32_matmul_precision()
     with ExitStack() as stack:
