@@ -177,28 +177,14 @@ class History:
             status = status | {"learners": with_missing(past.status, status)}
         is_restarted = status["epoch"] != past.status.get("epoch", status["epoch"])
         if is_restarted:
-            silent_s = now - past.at
-            text = f"the syncer restarted after {silent_s:.0f} s"
+            text = f"the syncer restarted after {now - past.at:.0f} s"
             self._add_event(now, "restarted", "", text)
         if "tally" in status and not is_over:  # a learner has joined
             self._note_learners(now, status["learners"], is_restarted)
             past.figures.append(self._figures(now, status))
         elif past.figures and past.figures[-1].held_out != self.held_out:  # measured after the end
             past.figures.append(past.figures[-1]._replace(at=now, held_out=self.held_out))
-        health = status["health"]
-        state, text = health["state"], ": ".join(filter(None, [health["state"], health["why"]]))
-        # After a restart of the syncer, all learners are away.
-        away = [name for name, each in status["learners"].items() if each["state"] == AWAY]
-        lost = {*past.lost, *away}
-        if state == "degraded" and lost and {*status["troubles"]} <= lost:
-            # The loss has an event already. Add one only if the run had stopped and merges again.
-            merges_again = self._state == "stopped"
-            state, text = ("healthy", "merging again") if merges_again else (self._state, "")
-        if state == "stopped" and health["for_s"] < BRIEF_S:
-            state = self._state  # for example, all learners take a long step together
-        if state != self._state:
-            self._state = state
-            self._add_event(now, state, "", text)
+        self._note_health(now, status)
         if len(past.figures) > MOST_FIGURES:
             past.figures = thinned(past.figures)
         del past.events[:-MOST_EVENTS], past.changes[:-MOST_CHANGES]
@@ -221,6 +207,23 @@ class History:
 
     def _add_event(self, now: float, kind: str, learner: str, text: str) -> None:
         self.past.events.append(Event(now, kind, learner, text))
+
+    def _note_health(self, now: float, status: dict[str, Any]) -> None:
+        """Add an event if the run's health has changed, unless it would only be noise."""
+        health = status["health"]
+        state, text = health["state"], ": ".join(filter(None, [health["state"], health["why"]]))
+        # After a restart of the syncer, all learners are away.
+        away = [name for name, each in status["learners"].items() if each["state"] == AWAY]
+        lost = {*self.past.lost, *away}
+        if state == "degraded" and lost and {*status["troubles"]} <= lost:
+            # The loss has an event already. Add one only if the run had stopped and merges again.
+            merges_again = self._state == "stopped"
+            state, text = ("healthy", "merging again") if merges_again else (self._state, "")
+        if state == "stopped" and health["for_s"] < BRIEF_S:
+            state = self._state  # for example, all learners take a long step together
+        if state != self._state:
+            self._state = state
+            self._add_event(now, state, "", text)
 
     def _note_learners(
         self, now: float, learners: dict[str, dict[str, Any]], is_restarted: bool
@@ -289,10 +292,14 @@ class History:
             for name, value in each["figures"].items():
                 figures.setdefault(name, []).append(value)
         losses = figures.pop("loss", [])
-        totals, tally = totals_of(status), status["tally"]
-        before = self._totals or (*totals[:-2], 0, 0)  # a new syncer counts bytes from 0
+        tally, counts = status["tally"], status["counts"]
+        saved = (status["merged"], tally["learners_merged"], tally["learners_live"])
+        totals = (*saved, counts["bytes_in"], counts["bytes_out"])
+        before = self._totals or (*saved, 0, 0)  # a new syncer counts bytes from 0
         self._totals = totals
-        risen = [max(0, to - since) for since, to in zip(before, totals, strict=True)]
+        tokens, learners_merged, learners_live, bytes_in, bytes_out = (
+            max(0, to - since) for since, to in zip(before, totals, strict=True)
+        )
         self._token_s = merged_token_s(self.past.status, status) or self._token_s
         asked_s = len(learners) * min(LONGEST_GAP_S, now - last.at) if status["trained"] else 0.0
         return Sample(
@@ -303,23 +310,16 @@ class History:
             min(losses, default=None),
             max(losses, default=None),
             self.held_out,
-            last.merged_s + risen[0] * self._token_s,
+            last.merged_s + tokens * self._token_s,
             last.asked_s + asked_s,
-            last.learners_merged + risen[1],
-            last.learners_live + risen[2],
-            last.bytes_in + risen[3],
-            last.bytes_out + risen[4],
+            last.learners_merged + learners_merged,
+            last.learners_live + learners_live,
+            last.bytes_in + bytes_in,
+            last.bytes_out + bytes_out,
             tally["waited_s"],
             tally["grace_s"],
             {name: median(values) for name, values in sorted(figures.items())},
         )
-
-
-def totals_of(status: dict[str, Any]) -> tuple[int, ...]:
-    """The counts that only grow. The last two, of bytes, start at 0 in each process."""
-    tally, counts = status["tally"], status["counts"]
-    learners = tally["learners_merged"], tally["learners_live"]
-    return (status["merged"], *learners, counts["bytes_in"], counts["bytes_out"])
 
 
 def doing_of(learner: dict[str, Any]) -> str:

@@ -30,9 +30,6 @@ from atoll.wire.records import RecordError, unpack
 
 _Pair = tuple[str, msgspec.Raw]
 _entry = msgspec.msgpack.Decoder(tuple[float, str, msgspec.Raw, list[_Pair]])
-_formatted = msgspec.msgpack.Decoder(Formatted)
-_header = msgspec.msgpack.Decoder(Header)
-_state = msgspec.msgpack.Decoder(tuple[str, bytes])
 
 
 class TapeError(ValueError):
@@ -140,23 +137,24 @@ def read_tapes(root: Path) -> Tapes:
 def read_tape(path: Path) -> Tape:
     """Read one file. Raises TapeError if it doesn't start with a header and a state."""
     head: list[tuple[int, bytes]] = []
-    num_entries, last, wrong = 0, 0, _BadFrame("not a tape", is_end=False)
+    num_entries = last = 0
+    torn, damage, wrong = "", "", "not a tape"
     try:
         for last, payload in _frames(path):
             num_entries += int(last == ENTRY)
             if len(head) < 2:
                 head.append((last, payload))
-        torn = damage = ""
     except _BadFrame as error:
-        wrong, text = error, f"{path}: {error}, after entry {num_entries}"
+        wrong, text = str(error), f"{path}: {error}, after entry {num_entries}"
         torn, damage = (text, "") if error.is_end else ("", text)
     if [kind for kind, _ in head] != [HEADER, STATE]:
         raise TapeError(f"{path} has no header and state: {wrong}")
+    (_, header_bytes), (_, state_bytes) = head
     try:
-        if refused := other_format(_formatted.decode(head[0][1]).format):
+        if refused := other_format(msgspec.msgpack.decode(header_bytes, type=Formatted).format):
             raise OtherVersionError(f"{path} {refused}")
-        header = _header.decode(head[0][1])
-        state = unpack(*_state.decode(head[1][1]))
+        header = msgspec.msgpack.decode(header_bytes, type=Header)
+        state = unpack(*msgspec.msgpack.decode(state_bytes, type=tuple[str, bytes]))
     except (RecordError, msgspec.MsgspecError) as error:
         raise OtherVersionError(f"{path} is from another version of Atoll: {error}") from error
     return Tape(path, header, state, num_entries, torn, damage, last == END)
