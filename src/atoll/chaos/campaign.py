@@ -33,13 +33,13 @@ TOGETHER_S = 600.0
 HEAL_S = 120.0
 """The time allowed for recovery after the plan ends."""
 WARM_ROUNDS = 2.0
-"""How many rounds of all fragments to wait before the first fault."""
+"""How long to wait before the first fault, in units of H steps (one merge of every fragment)."""
 SETTLE_ROUNDS = 1.5
-"""How many rounds to wait after the last recovery, so that earlier work is merged."""
+"""How long to wait after the last recovery, in the same units, so that pending work is merged."""
 RESTARTS = 10_000
-"""The normal limit would end a run with this many faults."""
+"""Effectively unlimited. The usual limit on restarts would end a run with many faults."""
 START_S = 120.0
-"""Budget for learners that are already training while others are still starting."""
+"""Extra budget, in seconds of training, for learners that start before the others."""
 
 
 def run_for(run_file: RunFile, minutes: float) -> RunFile:
@@ -71,9 +71,9 @@ class Campaign:
     faults: list[PlannedFault]
     minutes: float
     on_look: Callable[[Campaign], None] = lambda _: None
-    """Called several times a second, for example to measure more."""
+    """Called several times a second. Benchmarks use it to take their own measurements."""
     begun_s: float = -1.0
-    """When all learners had trained for two rounds. The plan's times count from here."""
+    """When the plan began, `WARM_ROUNDS` after all learners were training."""
     ended_s: float = -1.0
     session: Session = field(init=False)
     links: Links = field(init=False)
@@ -82,7 +82,7 @@ class Campaign:
     _status: dict[str, Any] = field(default_factory=dict)
 
     def run(self) -> Generator[Progress, None, None]:
-        """Run everything, and yield the progress for a display. After that, call `report`."""
+        """Run the campaign, yielding its progress for display. Call `report` afterwards."""
         refuse_taken(self.root, "--dir")
         folder = RunFolder(self.root)
         self.run_file = folder.prepare(with_leases(run_for(self.run_file, self.minutes)))
@@ -127,7 +127,7 @@ class Campaign:
         settled = self.now_s >= last_s + SETTLE_ROUNDS * self._round_s + 2.0
         return (all_back and settled) or late_s > HEAL_S
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ helpers
 
     def _run_session(self) -> Generator[Progress, None, None]:
         looks = self.session.run()
@@ -150,7 +150,7 @@ class Campaign:
         return self.run_file.syncer.protocol.H * self.run_file.local.min_step_s
 
     def _write_invites(self, folder: RunFolder, names: list[str]) -> None:
-        """Give each learner an invite with the address of its own link. Liars are guests."""
+        """Give each learner an invite that points at its own proxy port. Liars join as guests."""
         liars = {each.who for each in self.faults if KINDS[each.kind].group == "lie"}
         for name, port in zip(names, self.links.ports, strict=True):
             invite = read_invite(folder.invite)

@@ -1,18 +1,18 @@
-"""Which faults happen, and when. Read from a TOML file, or random.
+"""A fault plan: which faults happen and when, either listed in a TOML file or drawn at random.
 
     run = "../../configs/laptop.toml"   the run file, relative to the plan
     minutes = 10                        how long faults may happen
     seed = 0                            decides the times, kinds and targets of a storm
 
-    [[fault]]                           a fault at a certain time
+    [[fault]]                           a fault at a fixed time
     at_s = 20                           counted from when all learners train
     kind = "kill"
-    who = "island-1"                    not for kinds whose target is the syncer
+    who = "island-1"                    omit it for kinds that hit the syncer
 
     [storm]                             random faults, instead or in addition
     faults_per_hour = 125
     spares = ["island-0"]               never killed, but other faults may hit them
-    [storm.mix]                         how often each kind occurs. Without it: the usual mix
+    [storm.mix]                         how often each kind occurs. Omit it for the default mix
     kill = 3
     cut = 1
 
@@ -35,7 +35,7 @@ from atoll.syncer.settings import from_table
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """A planned fault. `at_s` counts from when all learners train. `for_s` = 0: an instant."""
+    """A planned fault. `at_s` counts from the start of the plan. `for_s` is 0 if it's instant."""
 
     at_s: float
     kind: str
@@ -64,11 +64,11 @@ class StormSettings:
 
     faults_per_hour: float = 125.0
     mix: dict[str, float] = field(default_factory=dict)
-    """How often each kind occurs, relative to the others. Empty: the usual mix."""
+    """How often each kind occurs, relative to the others. Empty: the default mix."""
     rest_s: float = 20.0
     """How long a process is left alone after a fault ends."""
     for_scale: float = 1.0
-    """Multiplies how long faults usually last."""
+    """Scales the usual duration of each fault."""
     spares: tuple[str, ...] = ()
     """Learners that are never killed."""
 
@@ -96,7 +96,7 @@ class StormSettings:
 
 @dataclass(frozen=True, slots=True)
 class FaultPlan:
-    """Faults at certain times, a storm, or both. They may happen for `minutes`."""
+    """Faults at fixed times, a storm, or both, all within `minutes`."""
 
     run: str
     minutes: float = 10.0
@@ -118,7 +118,7 @@ class FaultPlan:
 
 
 def read_plan(path: Path) -> FaultPlan:
-    """Read a plan. For a run file, the plan is the usual storm on that run."""
+    """Read a plan. Given a run file instead, return a plan with the default storm on that run."""
     plain = read_toml(path)
     if isinstance(plain.get("run"), Mapping):
         return FaultPlan(path.name, storm=StormSettings())
@@ -169,7 +169,7 @@ def _draw_storm(
     num_faults = max(1, round(storm.faults_per_hour * plan.minutes / 60))
     times = sorted(dice.uniform(0, length_s) for _ in range(num_faults))
     shares = storm.shares
-    free_s = dict.fromkeys([SYNCER, *learners], 0.0)
+    free_s = dict.fromkeys([SYNCER, *learners], 0.0)  # when each process may be hit again
     faults = []
     for at_s in times:
         kind = KINDS[dice.choices(list(shares), list(shares.values()))[0]]
@@ -184,7 +184,7 @@ def _draw_storm(
 
 
 def _target(kind: Kind, free_s: dict[str, float], at_s: float, dice: random.Random) -> str:
-    """A random process whose pause is over. If there is none, the one whose pause ends first."""
+    """Pick a random target that has had its rest, or else the one whose rest ends first."""
     if kind.aim == SYNCER:
         return SYNCER
     learners = [name for name in free_s if name != SYNCER]

@@ -34,7 +34,7 @@ SHAPES: dict[str, tuple[Shape, Shape]] = {
     "slow": (SLOW, SLOW),
     "lossy": (LOSSY, LOSSY),
 }
-"""For each kind of fault, what the link is like towards the syncer, and back."""
+"""How the link behaves during each kind of fault: towards the syncer, and back."""
 DEATH_S = 10.0
 CLOCK_JUMP_S = 3600.0
 NEVER_S = -1.0
@@ -47,13 +47,13 @@ class Struck:
     fault: PlannedFault
     done_s: float
     incarnation: int = 0
-    """The learner's life at that time."""
+    """The learner's incarnation when it was hit."""
     lifted_s: float = NEVER_S
     """When the fault ended."""
     back_s: float = NEVER_S
     """When the syncer's status showed that the target had recovered."""
     merges: int | None = None
-    """How many merges the run had when the fault ended."""
+    """The run's number of merges when the target could first recover. See `_has_recovered`."""
 
     @property
     def who(self) -> str:
@@ -75,7 +75,7 @@ class Struck:
 class Targets:
     """Everything that faults can hit: processes by name, and the links of the learners.
 
-    `link_of` has the index of each learner's link.
+    `link_of` maps a learner's name to the number of its link.
     """
 
     processes: Mapping[str, Child]
@@ -84,11 +84,11 @@ class Targets:
     run_dir: Path
     """The run's folder in the store."""
     orders: Path
-    """The folder for orders to the processes, which simulate some faults (`chaos/orders.py`)."""
+    """The folder for files that tell a process to simulate a fault (`chaos/orders.py`)."""
     _frozen: dict[str, Process] = field(default_factory=dict)
 
     def begin(self, fault: PlannedFault) -> str | None:
-        """Inject a fault. Returns a note for people, or None if the target isn't running."""
+        """Inject a fault. Returns a note to show (often empty), or None if the target is down."""
         process = self.processes[fault.who].process
         if process is None or process.poll() is not None:
             return None

@@ -1,8 +1,8 @@
 """The injector: a thread that starts and ends each fault on schedule.
 
 A fault waits while its target isn't running. It also waits while the target hasn't recovered from
-its last fault, but only for `PATIENCE_S`. The main thread reads from the syncer's status what has
-recovered. `stop` ends all faults.
+its last fault, but only for `PATIENCE_S`. The main thread watches the syncer's status to see which
+targets have recovered. `stop` ends all faults.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class Injector:
     """Faults that were still waiting when the run was stopped."""
     error: BaseException | None = None
     begun_s: float = 0.0
-    _lives: dict[str, int] = field(default_factory=dict)
-    """The newest life of each learner that a status has shown."""
+    _incarnations: dict[str, int] = field(default_factory=dict)
+    """The newest incarnation of each learner that a status has shown."""
     _stop: threading.Event = field(default_factory=threading.Event)
     _thread: threading.Thread | None = None
 
@@ -61,19 +61,23 @@ class Injector:
         return self._thread is not None and not self._thread.is_alive()
 
     def look(self, status: dict[str, Any]) -> None:
-        """Read from the syncer's status what has recovered. It is empty if the syncer is away."""
+        """Note which targets have recovered. `status` is empty if the syncer didn't answer."""
         now_s, learners = self.clock(), status.get("learners", {})
         for name, member in learners.items():
-            self._lives[name] = max(int(member["incarnation"]), self._lives.get(name, 0))
+            self._incarnations[name] = max(
+                int(member["incarnation"]), self._incarnations.get(name, 0)
+            )
         for each in [each for each in self.struck if each.is_lifted and not each.is_back]:
-            if self._is_merged(each, status):
+            if self._has_recovered(each, status):
                 each.back_s = now_s
                 self.say(each.who, f"is back, {now_s - each.done_s:.1f} s after {each.fault.kind}")
 
-    def _is_merged(self, struck: Struck, status: dict[str, Any]) -> bool:
-        """Whether the target has recovered: since the fault ended, every fragment was merged once,
-        with work from the target. After a kill, that counts from the first step of the learner's
-        next life, because work from before the kill may still be merged.
+    def _has_recovered(self, struck: Struck, status: dict[str, Any]) -> bool:
+        """The syncer has recovered once it merges again. A learner has recovered once there have
+        been as many merges as fragments since the fault ended, and recent ones include its work.
+
+        After a kill, counting starts at the restarted learner's first step, because work from
+        before the kill may still be merged.
         """
         versions = versions_in(status)
         if not versions:
@@ -107,7 +111,7 @@ class Injector:
             while (waiting or self._active()) and not self._stop.is_set():
                 now_s = self.clock() - self.begun_s
                 for fault in [each for each in waiting if each.at_s <= now_s]:
-                    if self._try(fault, now_s - fault.at_s):
+                    if self._inject_if_ready(fault, now_s - fault.at_s):
                         waiting.remove(fault)
                 for each in self._active():
                     if self.clock() >= each.done_s + each.fault.for_s:
@@ -115,17 +119,17 @@ class Injector:
                         each.lifted_s = self.clock()
                 time.sleep(TICK_S)
             self.left_out = waiting
-        except BaseException as error:  # noqa: BLE001  # the edge of a thread: `Campaign` raises it
+        except BaseException as error:  # noqa: BLE001  # `Campaign` raises it in the main thread
             self.error = error
 
-    def _try(self, fault: PlannedFault, late_s: float) -> bool:
-        """Inject a fault if its target is ready. Returns whether it was."""
+    def _inject_if_ready(self, fault: PlannedFault, late_s: float) -> bool:
+        """Inject a fault if its target is ready. Returns whether it was injected."""
         last = next((each for each in reversed(self.struck) if each.who == fault.who), None)
         if last is not None and not last.is_lifted:
             return False
         if last is not None and not last.is_back and late_s < PATIENCE_S:
             return False
-        struck = Struck(fault, self.clock(), self._lives.get(fault.who, 0))
+        struck = Struck(fault, self.clock(), self._incarnations.get(fault.who, 0))
         note = self.targets.begin(fault)
         if note is None:
             return False

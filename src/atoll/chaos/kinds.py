@@ -1,4 +1,4 @@
-"""The kinds of faults: what each one does, to which process, and how long it usually lasts."""
+"""The kinds of faults: which process each one hits, how long it lasts and how often it occurs."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ Group = Literal["kill", "freeze", "link", "disk", "clock", "lie"]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of fault. In a storm it lasts between the two times of `for_s`. (0, 0): an instant."""
+    """A kind of fault. `for_s` is the range of its duration in a storm, (0, 0) if it's instant."""
 
     name: str
     aim: Aim
     group: Group
     for_s: tuple[float, float]
     share: float
-    """How often it occurs in a storm with the default mix. Lies never do: detecting a liar takes
-    two honest learners, and not every run has them.
+    """Its relative frequency in the default mix. 0 for lies, because detecting a liar takes two
+    honest learners, and not every run has them.
     """
 
     @property
     def lasts(self) -> bool:
-        """Whether it lasts for a while."""
+        """Whether it has a duration."""
         return self.for_s[1] > 0
 
 

@@ -1,6 +1,6 @@
-"""Starts and controls the process with the links between learners and the syncer (`proxy.py`).
+"""Starts and controls the proxy process that sits between the learners and the syncer (`proxy.py`).
 
-It ends when this process does.
+The proxy exits when this process does.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ WHOLE = Shape()
 
 
 class LinksError(SettingsError):
-    """The process with the links couldn't be started, or doesn't answer."""
+    """The proxy process couldn't be started, or doesn't answer."""
 
 
 class Links:
-    """`num_links` links to `port` on this machine. Each listens on its own port, see `ports`."""
+    """`num_links` proxied links to a local `port`. Each listens on its own port (`ports`)."""
 
     def __init__(self, port: int, num_links: int) -> None:
         self._target = port
@@ -40,7 +40,7 @@ class Links:
 
     @property
     def pid(self) -> int:
-        """The ID of the process with the links."""
+        """The ID of the proxy process."""
         assert self._process is not None, "the links are not open"
         return self._process.pid
 
@@ -66,7 +66,7 @@ class Links:
         self._order({"links": links, "act": what})
 
     def frozen(self, pids: list[int]) -> None:
-        """Which processes are frozen. If this process is killed, the links' process wakes them."""
+        """Tell the proxy which processes are frozen. It wakes them if this process is killed."""
         self._order({"frozen": pids})
 
     def close(self) -> None:

@@ -1,10 +1,10 @@
 """Simulates a full disk and a wrong clock in a real process, for `atoll chaos`.
 
-The process watches a folder for orders:
+The injector gives an *order* by creating a file in a folder, and cancels it by deleting the file:
 
-    disk-full     while this file exists, only half of each write succeeds, and the disk is full
-    clock-NAME    how many seconds the wall clock of the process NAME is off by
-    lie-NAME      how the learner NAME lies (`victim.py`)
+    disk-full     each write stores half of its data and then fails with ENOSPC
+    clock-NAME    the wall clock of process NAME is off by the number of seconds in the file
+    lie-NAME      learner NAME tells the kind of lie that the file names (`victim.py`)
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ _true_time_s = time.time
 
 
 class DiskOnOrders(Disk):
-    """A disk that is full while there is an order."""
+    """A disk that is full while the file `disk-full` exists."""
 
     def __init__(self, orders: Path) -> None:
         self._full = orders / DISK_FULL
 
     def write(self, fd: int, data: Buffer) -> None:
-        """Append `data`. With an order, write half of it and fail."""
+        """Append `data`. If the disk is full, write half of it and fail."""
         if not self._full.exists():
             super().write(fd, data)
             return
@@ -36,12 +36,12 @@ class DiskOnOrders(Disk):
         raise OSError(errno.ENOSPC, "no space left on device (injected fault)")
 
     def free_bytes(self, path: Path) -> int:
-        """The free space; 0 with an order."""
+        """The free space, or 0 while the disk is full."""
         return 0 if self._full.exists() else super().free_bytes(path)
 
 
 def make_obey(child: Child, orders: Path) -> None:
-    """From its next start on, this process obeys the orders."""
+    """Change a child's command, so that it obeys orders from its next start on."""
     python, _, _, *arguments = child.command  # python -m atoll ...
     child.command = [python, "-m", "atoll.chaos.victim", str(orders), child.name, *arguments]
 

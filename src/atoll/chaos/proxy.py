@@ -2,7 +2,7 @@
 
     python -m atoll.chaos.proxy TARGET_PORT NUM_LINKS
 
-It needs no root. It is a separate process, so that it doesn't slow down the interpreter of the run.
+It needs no root. It is a separate process, so that it doesn't compete with the run for the GIL.
 First it prints a JSON list with the port of each link on 127.0.0.1. Then it reads orders from
 standard input, one JSON object per line, and answers each one with `ok`:
 
@@ -11,8 +11,8 @@ standard input, one JSON object per line, and answers each one with `ok`:
     {"links": [0], "act": "reset"}                    break its connections: `reset` or `half_open`
     {"frozen": [1234]}                                which processes are frozen now
 
-When standard input ends, it wakes the frozen processes and exits. So none of them stays frozen if
-the process that froze them is killed.
+When standard input ends, it wakes the frozen processes and exits. That way, none of them stays
+frozen if `atoll chaos` is killed.
 
 The proxy never loses bytes. Like real packet loss under TCP, `loss` only delays them.
 """
@@ -36,7 +36,7 @@ PACKET_BYTES = 1460
 RESEND_S = 0.2
 """How long a lost packet delays its connection."""
 CREDIT_S = 0.005
-"""If a sleep took too long, up to this much time is made up for."""
+"""When a sleep overshoots, the speed limit makes up for at most this much lost time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Shape:
     mbit_s: float = 0.0
     """The speed limit for all its connections together. 0: none."""
     delay_s: float = 0.0
-    """How much later everything arrives."""
+    """Added latency."""
     loss: float = 0.0
     """The share of packets that are lost and sent again, from 0 to below 1."""
     cut: bool = False
@@ -107,7 +107,7 @@ class ProxiedLink:
             del ends[1:]
 
     async def connect(self, reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
-        """Pass on a connection. On a cut link it waits for an answer, as on a real one."""
+        """Forward a new connection. While the link is cut, it hangs, as a real one would."""
         for direction in (self.up, self.down):
             await direction.passes.wait()
         try:

@@ -1,8 +1,8 @@
-"""Runs a command of `atoll` in a process that obeys the orders of `atoll chaos`.
+"""Runs an `atoll` command in a process that obeys the orders of `atoll chaos`.
 
     python -m atoll.chaos.victim ORDERS NAME learner --invite ...
 
-It replaces the clock, the disk, and what a learner sends. So the commands themselves know nothing
+It patches the clock, the disk and what a learner sends. So the commands themselves know nothing
 about chaos, and a lie passes through encoding and the syncer's checks like any other contribution.
 """
 
@@ -25,11 +25,11 @@ from atoll.learner.transfers import KeptCut, Transfers
 from atoll.tensors.codecs import decode, encode
 
 CLAIMS = 60
-"""With `boast`, a learner claims this many times its tokens. The syncer would refuse a bit more."""
+"""With `boast`, a learner claims this many times its tokens. Just below the syncer's limit."""
 
 
 def _noise(work: Tensor) -> Tensor:
-    """The same noise each time. Otherwise it would average out."""
+    """Always the same noise, because fresh noise would average out."""
     return 9 * work.std() * torch.randn(work.shape, generator=torch.Generator().manual_seed(1))
 
 

@@ -1,7 +1,7 @@
 """A run's page: one HTML document, which gets its data from the syncer or has it embedded.
 
-`document` puts `page.html`, `page.css`, `page.js` and uPlot, which draws the charts, into one page.
-Its Content-Security-Policy allows only these scripts, and requests to the server of the page.
+`document` combines `page.html`, `page.css`, `page.js` and the chart library uPlot into one page.
+Its Content-Security-Policy allows only these scripts, and requests to the page's own server.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def document() -> Document:
 
 
 def saved(past: Past) -> str:
-    """The page with the data of a run inside: a file that needs no syncer and no network."""
+    """The page with a run's data embedded, as a file that needs no syncer and no network."""
     page = document()
     policy = page.policy.partition("; frame-ancestors")[0]  # not allowed in <meta>
     # A string in the data must not close the <script> element.

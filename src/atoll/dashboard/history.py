@@ -1,8 +1,8 @@
-"""The history of a run, for its page: figures over time, what each learner was doing, and events.
+"""The history of a run, for its page: metrics over time, what each learner was doing, and events.
 
-It gets a status about once a second, off the control thread. Its size is limited: the figures of
-the last minutes stay, older ones are thinned out as the run gets longer. It is saved next to the
-run's log. So a restarted syncer continues it, and the page of a finished run needs no syncer.
+It gets a status about once a second, off the control thread. Its size is bounded: the last few
+minutes are kept in full, and older samples are thinned out. It is saved next to the run's log, so a
+restarted syncer can continue it, and the page of a finished run needs no syncer.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ MOST_FIGURES = 2000
 RECENT_FIGURES = 600
 """The newest figures are not thinned out."""
 LONGEST_GAP_S = 60.0
-"""A syncer that was down for longer was probably stopped on purpose. So no more than this counts as
-time that the learners lost."""
+"""At most this much of a syncer's downtime counts against goodput. A longer gap probably means that
+the run was paused on purpose."""
 BRIEF_S = 5.0
 """If merging resumes within this time, no event is recorded for the stop."""
 MOST_EVENTS = 1000
 MOST_CHANGES = 5000
 
 JUMP = 1.25
-"""A held-out loss this many times the best one is no coincidence."""
+"""A held-out loss more than this many times the best one is too large to be noise."""
 
 JOINING = "joining"
 TRAINING = "training"
@@ -45,12 +45,12 @@ log = logging.getLogger("atoll.syncer")
 
 
 def is_ruined(loss: float, best: float) -> bool:
-    """Whether the model has become worse than it was, by its held-out losses."""
+    """Whether the held-out loss is clearly worse than the best one so far."""
     return 0 < JUMP * best < loss
 
 
 class Sample(NamedTuple):
-    """The run at one moment. Most figures only grow, so the difference of two gives a rate."""
+    """The run at one moment. Most fields are running totals, so two samples give a rate."""
 
     at: float
     trained: int = 0
@@ -62,7 +62,7 @@ class Sample(NamedTuple):
     held_out: float | None = None
     """The last measured held-out loss of the merged model."""
     merged_s: float = 0.0
-    """The learners' time in steps that were merged, out of `asked_s`, all of their time."""
+    """Learner time spent on steps that were merged. `asked_s` is the total learner time."""
     asked_s: float = 0.0
     learners_merged: int = 0
     """How many learners were in a merge, out of `learners_live`. Both are sums over all rounds."""
@@ -86,7 +86,7 @@ class Event(NamedTuple):
 
 
 class Activity(NamedTuple):
-    """From `at` on, a learner does something else."""
+    """A learner changed to the activity `doing` at time `at`."""
 
     at: float
     learner: str
@@ -104,8 +104,8 @@ class Lost(NamedTuple):
     token_s: float
     """Its time per token, in seconds."""
     is_told: bool
-    """Whether there was an event for the loss. There is none after a restart of the syncer, because
-    learners that only lost their connection to it keep training."""
+    """Whether a "lost" event was recorded. There is none after a syncer restart, because learners
+    that merely lost their connection keep training."""
 
 
 class Past(msgspec.Struct):
@@ -124,9 +124,9 @@ class Past(msgspec.Struct):
 
 
 class History:
-    """Call `look` with every status. `since` is for pages.
+    """Call `look` with every status. Pages get their data from `since`.
 
-    Times come from the wall clock once, at the start, and then from the monotonic clock. So they
+    The wall clock is read once, at the start. After that, times follow the monotonic clock, so they
     never jump, even if somebody sets the machine's clock.
     """
 
@@ -148,6 +148,7 @@ class History:
         first_seen: list[Sample] = []
         last = None
         for each in self.past.figures:
+            # `merged` only falls after a rollback.
             while each.merged and first_seen and first_seen[-1].merged > each.merged:
                 first_seen.pop()
             if each.held_out is not None and each.held_out != last:
@@ -216,7 +217,7 @@ class History:
         away = [name for name, each in status["learners"].items() if each["state"] == AWAY]
         lost = {*self.past.lost, *away}
         if state == "degraded" and lost and {*status["troubles"]} <= lost:
-            # The loss has an event already. Add one only if the run had stopped and merges again.
+            # The lost learners already have their own events. Add one only if merging has resumed.
             merges_again = self._state == "stopped"
             state, text = ("healthy", "merging again") if merges_again else (self._state, "")
         if state == "stopped" and health["for_s"] < BRIEF_S:
@@ -323,8 +324,8 @@ class History:
 
 
 def doing_of(learner: dict[str, Any]) -> str:
-    """What a learner is doing. That is its state, unless it is live: then it has trouble, or it is
-    training, or it is still joining because none of its work has been merged yet.
+    """The state that the page shows. A live learner is troubled, training, or joining if
+    none of its work has been merged yet.
     """
     if learner["state"] != LIVE:
         return str(learner["state"])
@@ -345,7 +346,7 @@ def token_s_of(learner: dict[str, Any]) -> float:
 
 
 def merged_token_s(before: dict[str, Any], now: dict[str, Any]) -> float:
-    """The same, averaged over the tokens merged between two statuses; 0 if there are none."""
+    """Seconds per token, averaged over the tokens merged between two statuses; 0 if none."""
     tokens, seconds = 0, 0.0
     for name, each in now["learners"].items():
         known = before.get("learners", {}).get(name, {})
@@ -357,7 +358,7 @@ def merged_token_s(before: dict[str, Any], now: dict[str, Any]) -> float:
 
 
 def with_missing(before: dict[str, Any], now: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """The learners of a status, and those that are missing, as they were last known."""
+    """The learners in a status, plus the last known state of those that it lists as missing."""
     known: dict[str, dict[str, Any]] = before.get("learners", {})
     learners: dict[str, dict[str, Any]] = now.get("learners", {})
     gone = [name for name in now.get("missing", ()) if name in known and name not in learners]
@@ -366,10 +367,10 @@ def with_missing(before: dict[str, Any], now: dict[str, Any]) -> dict[str, dict[
 
 
 def _healed(lost: Lost, learner: dict[str, Any], now: float) -> str:
-    """How long it took until a lost learner was merged again, and what the loss cost.
+    """Describe how long it took until a lost learner was merged again, and what the outage cost.
 
-    The cost is the time in which it didn't train, plus the time for work that was lost with the
-    process. Work that comes too late to be merged isn't included.
+    The cost is the training time lost: the time without steps, plus any unmerged work that died
+    with the process. It doesn't include work that arrives too late to be merged.
     """
     is_new_life = learner["incarnation"] != lost.incarnation
     tokens: int = learner["tokens"] + (lost.merged if is_new_life else 0)
@@ -382,7 +383,7 @@ def _healed(lost: Lost, learner: dict[str, Any], now: float) -> str:
 
 
 def at_the_end(learners: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """The learners when the run has ended: all that weren't away have finished."""
+    """Mark all learners as finished, except those that were away when the run ended."""
     return {
         name: each if each["state"] == AWAY else each | {"state": FINISHED}
         for name, each in learners.items()

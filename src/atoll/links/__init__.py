@@ -1,4 +1,27 @@
-"""How learners and the syncer talk: over the network, or through a store such as a bucket."""
+"""How learners and the syncer talk: over the network, or through a store such as a bucket.
+
+There are two transports. Each is a subclass of `Way` (`way.py`), and `choice.py` picks one.
+
+                          over the network       through a store
+    the `Way`             over_network.py        over_store.py
+    requests              bulk_connection.py     conversation.py
+    control messages      control_link.py        conversation.py
+    format                atoll.wire             letters.py
+    the syncer's end      atoll.syncer           relay.py, which forwards to atoll.syncer
+    helpers               packets.py, forks.py
+
+Both use `endpoint.py` (where the syncer is, and who we are), `transfer_threads.py`, the `Request`
+and `Answer` of `bulk_connection.py`, and the errors in this file.
+
+A third transport needs:
+
+1. A `Way` with `connect`, `control`, `upload` and `download`. The first two return a
+   `transfer_threads.Connection` and a `way.Control`.
+2. A field in `Endpoint` and the invite that selects it, and a case in `choice.way_to`. Watchers
+   and followers don't use `way_to`, so add a case to `run/watcher.py` and `learner/follower.py`.
+3. Something on the syncer's machine that forwards to its HTTP server, as `relay.py` does. That
+   keeps all checks of untrusted input in one place.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +31,7 @@ import ssl
 class LinkError(Exception):
     """The base of all errors between a learner and the syncer.
 
-    `retryable`: trying again later may help, so this process should be restarted.
+    `retryable` means that trying again later may help, so it is worth restarting the process.
     """
 
     retryable = False
@@ -25,13 +48,13 @@ class LinkBrokenError(LinkError):
 
 
 class OtherServerError(LinkBrokenError):
-    """Another server answers at the syncer's address. Waiting doesn't change that."""
+    """A different server answers at the syncer's address, so retrying won't help."""
 
     retryable = False
 
 
-def words_of(error: Exception) -> str:
-    """Why a connection couldn't be made, for an error message."""
+def describe_failure(error: Exception) -> str:
+    """Describe why a connection failed, for an error message."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
             "a server answered, but not this run's syncer. The invite may be old or from another "

@@ -1,12 +1,11 @@
 """An HTTP connection for large transfers, such as fragments.
 
-It blocks, and belongs to one thread. Bodies are never copied: they are sent from the caller's
-memory, and received into it. A failure raises LinkBrokenError, and the next request reconnects. If
-the syncer refuses a request, RefusedError has its reason.
+A connection blocks, and only one thread may use it. Bodies are never copied: they are sent from
+the caller's memory and received into it. A failure raises LinkBrokenError, and the next request
+reconnects. If the syncer refuses a request, RefusedError carries the reason.
 
-`RateLimit` limits what all connections of a learner send together. Otherwise uploads would fill the
-queue in front of a slow link, and heartbeats would have to wait in it. `Uplink` measures how fast
-uploads are.
+`RateLimit` caps the combined upload rate of a learner's connections. Without a cap, uploads can
+fill the queue in front of a slow link and delay heartbeats. `Uplink` measures the upload speed.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from atoll.links import (
     LinkBrokenError,
     OtherServerError,
     RefusedError,
-    words_of,
+    describe_failure,
 )
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
@@ -35,13 +34,13 @@ from atoll.wire.protocol import LAYOUT_BYTES
 
 SLICE_BYTES = 1 << 20
 SEND_BYTES = 1 << 16
-"""The most to give TLS at once. It has to send all of that before the socket's timeout."""
+"""The most bytes to pass to TLS in one call, which has to finish within the socket's timeout."""
 UNSENT_BYTES = 1 << 17
-"""The most that may wait in the kernel to be sent. The timeout for the answer starts when the
-kernel has taken the last byte. With a larger queue, it could expire before a slow link has sent it.
+"""The most unsent bytes that the kernel may queue. The timeout for the answer starts when the
+kernel accepts the last byte. With a longer queue, it could expire while a slow link still sends.
 """
 UPLINK_S = 30.0
-"""After uploading for this long, older measurements of the uplink count half."""
+"""After this much upload time, the weight of earlier speed measurements is halved."""
 _BROKEN = (OSError, http.client.HTTPException)
 
 
@@ -57,7 +56,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The syncer's answer. If the caller gave memory for the body, `num_bytes` of that are filled,
+    """The syncer's answer. If the caller supplied a buffer, the body is in its first `num_bytes`,
     and `body` is empty.
     """
 
@@ -68,13 +67,14 @@ class Answer:
 
 
 class BulkConnection:
-    """Connects with the first request, and again after a failure."""
+    """Connects on the first request, and reconnects on the next one after a failure."""
 
     def __init__(self, endpoint: Endpoint, pace: RateLimit):
         self.endpoint = endpoint
         self.pace = pace
         self._http: http.client.HTTPConnection | None = None
         self._place = 0
+        """The address of this connection, as an index into `Endpoint.addresses`."""
         self.sock: socket.socket | None = None
         self._aborted = False
 
@@ -117,7 +117,7 @@ class BulkConnection:
     def _broken(self, error: Exception) -> LinkBrokenError:
         self.close()
         self.endpoint.where.failed(self._place, len(self.endpoint.addresses))
-        return LinkBrokenError(f"{self.endpoint}: {words_of(error)}")
+        return LinkBrokenError(f"{self.endpoint}: {describe_failure(error)}")
 
     def _ask(self, request: Request, into: memoryview | None) -> Answer:
         if self._aborted:
@@ -136,7 +136,9 @@ class BulkConnection:
         return answer
 
     def _send(self, connection: http.client.HTTPConnection, request: Request) -> bool:
-        """Returns whether the connection broke. There may still be an answer that says why."""
+        """Send a request. Returns True if the connection broke while sending the body. The syncer
+        may have refused it early, so the caller should still try to read an answer.
+        """
         body = memoryview(request.body)
         connection.putrequest(request.method, request.path, skip_accept_encoding=True)
         for name, value in {**self.endpoint.headers(), **request.headers}.items():
@@ -164,7 +166,7 @@ class BulkConnection:
                 connection.connect()
             except _BROKEN as error:
                 connection.close()
-                trouble = f"{addresses[place]}: {words_of(error)}"
+                trouble = f"{addresses[place]}: {describe_failure(error)}"
                 num_wrong_servers += isinstance(error, ssl.SSLCertVerificationError)
                 continue
             keep_from_children(connection.sock)
@@ -179,7 +181,7 @@ class BulkConnection:
                 return connection
             self.close()  # the control connection is at another address, so this is a standby
             trouble = f"{addresses[place]}: the syncer is now at {addresses[where.place]}"
-        if num_wrong_servers == len(addresses):  # else the syncer may come back at one of them
+        if num_wrong_servers == len(addresses):  # otherwise the syncer may still come back
             raise OtherServerError(trouble)
         raise LinkBrokenError(trouble)
 
@@ -223,7 +225,7 @@ def _send_all(sock: socket.socket, part: memoryview) -> None:
 def _read(response: http.client.HTTPResponse, into: memoryview | None) -> Answer:
     headers = {name.lower(): value for name, value in response.getheaders()}
     if into is None or response.status >= 300:
-        # A layout is the longest answer that comes here.
+        # The largest body that is read without a buffer is a layout.
         return Answer(response.status, headers, response.read(LAYOUT_BYTES))
     length = response.length
     if length is None or length > into.nbytes:
@@ -251,7 +253,7 @@ def refusal_in(status: int, body: bytes) -> RefusedError:
 
 
 BURST_S = 0.05
-"""How much is sent at once under a rate limit."""
+"""Under a rate limit, each burst carries this many seconds' worth of data."""
 
 
 class RateLimit:
@@ -289,16 +291,16 @@ class Uplink:
     until_s: float = 0.0
 
     def sent(self, num_bytes: int, began_s: float, now_s: float) -> None:
-        """A contribution was uploaded. Recent ones count most, because links change."""
+        """Record an upload. Recent ones weigh more, because a link's speed changes."""
         if self.busy_s > UPLINK_S:
             self.busy_s, self.sent_bytes = self.busy_s / 2, self.sent_bytes / 2
-        self.busy_s += now_s - max(began_s, self.until_s)
+        self.busy_s += now_s - max(began_s, self.until_s)  # overlapping uploads count once
         self.sent_bytes += num_bytes
         self.until_s = now_s
 
     def why_too_slow(self, num_bytes: int, within_s: float) -> str:
-        """If the uplink can't send `num_bytes` in `within_s`, the end of a sentence that says so.
-        Otherwise empty.
+        """A clause to append to a warning if the uplink can't send `num_bytes` in `within_s`.
+        Empty if it can.
         """
         if self.busy_s <= 0 or within_s <= 0:
             return ""

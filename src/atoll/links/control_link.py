@@ -1,11 +1,11 @@
 """The control connection: a WebSocket with two threads.
 
-One thread connects and receives, the other one sends. So the driver never waits for a syncer that
-has stopped reading or sending. Only the newest frame is sent, because it says everything that the
-earlier ones said. For the same reason, frames are dropped while there is no connection.
+One thread connects and receives, and the other sends, so the driver never blocks on a stalled
+syncer. Each frame carries the learner's whole state and supersedes the earlier ones. That is why
+only the newest frame is sent, and why frames can be dropped while there is no connection.
 
-The link never reconnects by itself: the core asks for it. Pauses between attempts grow, and are
-random, so that learners don't all reconnect at once. If there are several addresses, they are tried
+The link reconnects only when the core asks it to. Attempts back off exponentially, with jitter so
+that learners don't all reconnect at once. If there are several addresses, they are tried
 in turn, with a longer pause after each round.
 """
 
@@ -24,7 +24,7 @@ from websockets.sync.client import ClientConnection, connect
 
 from atoll.access.addresses import Address
 from atoll.core import events as ev
-from atoll.links import words_of
+from atoll.links import describe_failure
 from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
@@ -38,7 +38,7 @@ PING_S = 10.0
 """If a ping isn't answered for this long, the connection is closed. With several addresses it is
 divided by their number, because another syncer may have taken over at the next one."""
 PACE_S = 0.005
-"""Pause between two frames, for training loops with very short steps."""
+"""Minimum time between two frames, so that very short steps don't flood the syncer."""
 
 _websocket_log = logging.getLogger("atoll.learner.websocket")
 _websocket_log.setLevel(logging.CRITICAL)
@@ -51,7 +51,7 @@ class ControlLink:
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None]):
         self.endpoint = endpoint
         self._tell = tell
-        self._asked = threading.Event()
+        self._connect_wanted = threading.Event()
         self._closing = threading.Event()
         self._newest: deque[str] = deque(maxlen=1)
         self._has_frame = threading.Event()
@@ -62,7 +62,7 @@ class ControlLink:
 
     def connect(self) -> None:
         """Connect, unless connected or connecting."""
-        self._asked.set()
+        self._connect_wanted.set()
         if not self._threads:
             for task in (self._receive, self._send):
                 thread = threading.Thread(
@@ -79,7 +79,7 @@ class ControlLink:
     def close(self, limit_s: float) -> None:
         """Send the waiting frame and disconnect. Each thread gets `limit_s` to end."""
         self._closing.set()
-        self._asked.set()
+        self._connect_wanted.set()
         self._has_frame.set()
         for thread in reversed(self._threads):
             thread.join(limit_s)
@@ -91,18 +91,18 @@ class ControlLink:
     def _run(self, task: Callable[[], None]) -> None:
         try:
             task()
-        except BaseException as error:  # noqa: BLE001  # the edge of a thread: the driver has to know
+        except BaseException as error:  # noqa: BLE001  # report any crash to the driver
             self._tell(error)
 
     def _receive(self) -> None:
         where, addresses = self.endpoint.where, self.endpoint.addresses
         pause_s, num_failed = 0.0, 0
         while True:
-            self._asked.wait()
+            self._connect_wanted.wait()
             is_new_round = num_failed % len(addresses) == 0
             if self._closing.wait((pause_s if is_new_round else HOP_S) * (0.5 + random.random())):
                 return
-            self._asked.clear()
+            self._connect_wanted.clear()
             if is_new_round:
                 pause_s = min(LONGEST_PAUSE_S, pause_s * 2 or FIRST_PAUSE_S)
             num_failed, place = num_failed + 1, where.place
@@ -122,9 +122,9 @@ class ControlLink:
         """Pass on what is received, until the connection is lost."""
         keep_from_children(connection.socket)
         ask_for_bbr(connection.socket)
-        # On Linux, the kernel closes a connection if the syncer doesn't acknowledge any data. Pings
-        # don't notice every dead link: one that waits behind unsent data never starts its timeout.
-        # And the kernel would keep backing off between retries, long after the link is back.
+        # Have Linux close the connection if our data goes unacknowledged for 1.5 * PING_S. Pings
+        # alone aren't enough: a ping stuck behind unsent data never starts its timeout. And the
+        # kernel would keep backing off between retransmissions, long after the link is back.
         if option := getattr(socket, "TCP_USER_TIMEOUT", None):
             connection.socket.setsockopt(socket.IPPROTO_TCP, option, int(1500 * PING_S))
         self._connection = connection
@@ -181,4 +181,4 @@ def _reason(error: Exception) -> str:
         return f"refused with {error.response.status_code} {body}".strip()
     if isinstance(error, ConnectionClosed):
         return (error.rcvd and error.rcvd.reason) or "the connection was lost"
-    return words_of(error)
+    return describe_failure(error)

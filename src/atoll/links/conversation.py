@@ -1,7 +1,9 @@
-"""A learner's side of the letters: sends requests, and keeps a control connection, through a store.
+"""The learner's end of a transport through a store: requests and control messages as letters.
 
-One thread writes letters, the other reads the replies. While there is nothing to ask, neither of
-them accesses the store, so an idle conversation costs nothing.
+One thread writes letters, and another polls for replies (`letters.py` has the format). Callers only
+change the state that the next letter is made from, and wake the writer. One lock, `_changed`,
+guards that state. With no open request and no control connection, neither thread touches the store,
+so an idle conversation costs nothing.
 """
 
 from __future__ import annotations
@@ -23,13 +25,13 @@ from atoll.links.endpoint import Endpoint
 from atoll.links.letters import NOBODY, Asked, Letter, Postbox, Reply, open_letter, seal
 
 GAP_S = 1.0
-"""Pause between letters that only have a new status, because each letter costs a little."""
+"""How long to delay a letter that only carries a new frame. Buckets charge for every write."""
 SILENT_S = 20.0
 """After this long without a reply, the syncer counts as gone. It writes every `relay.ALIVE_S`."""
 
 
 class Conversation:
-    """The threads start with the first request, and end with `close`."""
+    """Sends requests, and is the store's `way.Control`. Its threads start on first use."""
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
@@ -38,15 +40,20 @@ class Conversation:
         self._tell = tell
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Asked, Future[Answer]]] = {}
-        self._num_links = self._link = self._heard = 0
+        """The unanswered requests, by number. Every letter repeats them."""
+        self._num_links = self._link = 0
+        """`_link` numbers the control connection, to recognize replies to older ones. 0: none."""
+        self._heard = 0
+        """The number of the last reply that was read."""
         self._frame = ""
         self._is_up = self._is_new = self._is_urgent = self._is_closing = False
+        """`_is_new`: there is something to write. `_is_urgent`: write it without `GAP_S`."""
         self._store: Blobs | None = None
         self._threads: list[threading.Thread] = []
 
     def store(self) -> Blobs:
-        """The store. Opened when first needed: a bucket's client has threads, and a fork would lose
-        them.
+        """The store, opened on first use. A bucket's client starts threads, and those wouldn't
+        survive a fork.
         """
         with self._changed:
             if self._store is None:
@@ -56,7 +63,7 @@ class Conversation:
     def ask(
         self, request: Request, parts: tuple[str, ...] = (), limit_s: float | None = None
     ) -> Answer:
-        """Send a request and wait for its answer. `parts` are blobs in the store with its body.
+        """Send a request and wait for its answer. `parts` names the files that it commits.
 
         Raises RefusedError, or LinkBrokenError if no syncer answers (within `limit_s`, if given).
         """
@@ -87,14 +94,14 @@ class Conversation:
                 self._write_soon(is_urgent=True)
 
     def send(self, frame: str) -> None:
-        """Send a frame over the control connection. It replaces those before it."""
+        """Send a frame over the control connection. It replaces one that is still waiting."""
         with self._changed:
             if self._is_up:
                 is_first, self._frame = not self._frame, frame
                 self._write_soon(is_urgent=is_first)
 
     def close(self, limit_s: float) -> None:
-        """Write the last letter, and stop within the limit."""
+        """Write the last letter, and wait up to `limit_s` for the threads to end."""
         with self._changed:
             self._is_closing = True
             self._changed.notify_all()
@@ -143,7 +150,7 @@ class Conversation:
             self._changed.wait_for(lambda: self._is_new or self._is_closing)
             self._changed.wait_for(lambda: self._is_urgent or self._is_closing, GAP_S)
             if not self._is_new:
-                return Letter(self._heard, frame=self._frame)  # goodbye
+                return Letter(self._heard, frame=self._frame)  # goodbye: no link, no requests
             self._is_new = self._is_urgent = False
             asked = tuple(each for each, _ in self._asked.values())
             return Letter(self._heard, self._link, self._frame, asked)
@@ -172,7 +179,7 @@ class Conversation:
                 time.sleep(self.store().look_s)
 
     def _take(self, reply: Reply | None) -> None:
-        """Handle a reply. None: its signature is wrong, so skip it."""
+        """Handle a reply. None stands for an invalid one, which is skipped."""
         with self._changed:
             self._heard += 1
             if reply is None:

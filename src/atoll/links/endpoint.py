@@ -1,4 +1,4 @@
-"""Where the syncer is, and who connects: everything that a connection needs.
+"""Everything needed to connect to a syncer: its addresses, and our credentials.
 
 An invite may have several addresses: the syncer's and those of standbys. Only one of them serves at
 a time. All connections of a learner go to the same address, the last one that worked.
@@ -33,8 +33,8 @@ STALL_S = 30.0
 class Destination:
     """The address that a learner's connections use, as an index into `Endpoint.addresses`.
 
-    While there is a control connection, all others follow it, even if a transfer has just failed.
-    Several threads may use this at once.
+    While the control connection is up, all other connections use its address, even if a transfer to
+    that address has just failed. Thread-safe.
     """
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Destination:
         self._has_control = False
 
     def control_made(self, place: int) -> None:
-        """There is a control connection to this address, until `control_lost`."""
+        """The control connection is up at this address. Stay there until `control_lost`."""
         with self._lock:
             self.place, self._has_control = place, True
 
@@ -55,7 +55,7 @@ class Destination:
         self.failed(place, num_places)
 
     def bulk_made(self, place: int) -> None:
-        """Another connection to this address was made."""
+        """A bulk connection to this address succeeded."""
         with self._lock:
             if not self._has_control:
                 self.place = place
@@ -82,7 +82,7 @@ class Endpoint:
     connect_s: float = CONNECT_S
     stall_s: float = STALL_S
     learner: str = ""
-    """The learner's name. Empty for others, such as `atoll watch`."""
+    """The learner's name. Empty for other clients, such as `atoll watch`."""
     store: str = ""
     """The run's folder or bucket, if all messages go through it. Then `addresses` isn't used."""
     where: Destination = field(default_factory=Destination, compare=False)

@@ -1,8 +1,8 @@
 """Closes the learner's sockets in forked child processes, and detects such a process.
 
 A DataLoader's worker is a fork of the training process. If it kept the learner's sockets, a dead
-learner would look connected until its workers end, too. The child only closes its copies. Shutting
-a connection down would end it for the parent as well.
+learner would look connected until its workers exit. The child calls `close`, not `shutdown`, which
+would end the connection for the parent as well.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import weakref
 from contextlib import suppress
 
 num_forks = 0
-"""How many forks are between this process and the one that first imported this module."""
+"""0 in the process that imported this module, 1 in its forked children, and so on."""
 _open: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 

@@ -1,15 +1,17 @@
 """Letters: messages between learners and the syncer when they share only a store, such as a bucket.
 
-    in/site-a/5f3c91/00000017      from site-a: its status and its requests
-    in/site-a/5f3c91/parts/…       a contribution in parts, which a letter names
-    to/5f3c91/00000042             to that process: news and answers
+    in/site-a/5f3c91/00000017      a letter from site-a: its state and its requests
+    in/site-a/5f3c91/parts/…       the parts of an upload, which a letter refers to by name
+    to/5f3c91/00000042             a reply to that process: news and answers
 
-A learner's letter has everything that it still wants. So only the newest one matters, and a syncer
-that takes over needs nothing from the one before. Replies are read one by one, and each letter says
-which one was read last. The syncer deletes letters and replies that have been read.
+`5f3c91` is a random token that identifies one process.
 
-Both sides sign with the learner's pass: a letter is the pass's claim, a signature, and the content.
-So write access to the store isn't enough to pose as another learner.
+Each letter repeats all unanswered requests. So only the newest letter matters, and a syncer that
+takes over needs nothing from its predecessor. Replies are read in order, and each letter names the
+last one read. The syncer deletes letters and replies once they have been read.
+
+Both sides sign with the learner's pass: a file holds the pass's claim, a signature and the content.
+So write access to the store isn't enough to impersonate another learner.
 """
 
 from __future__ import annotations
@@ -24,20 +26,20 @@ from atoll.access.passes import Pass
 
 IN, TO = "in", "to"
 NOBODY = "-"
-"""Replaces the learner's name for others, such as `atoll watch`."""
+"""Used in place of a learner's name by other clients, such as `atoll watch`."""
 PARTS = "parts"
 LETTER = re.compile(rf"{IN}/([A-Za-z0-9_-]{{1,64}})/([0-9a-f]{{1,32}})/[0-9]{{8,}}")
-"""The name of a letter, with its learner and token."""
+"""Matches the name of a letter, and captures its learner and token."""
 LONGEST_BYTES = 32 << 20
-"""The limit for a letter or a part. Each part costs two requests, so parts are larger than on the
-network."""
+"""The maximum size of a letter or a part. Each part costs a write and a read, so parts are larger
+than on the network."""
 _Letter = TypeVar("_Letter", bound=msgspec.Struct)
 
 
 class Asked(msgspec.Struct, frozen=True):
     """A request, as it would be sent over the network, but without credentials.
 
-    `parts` are the blobs with an upload that this request commits.
+    If the request commits an upload, `parts` names the files that hold its data.
     """
 
     number: int
@@ -68,8 +70,8 @@ class Answered(msgspec.Struct, frozen=True):
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """From the syncer. The control connection `link` is up until `down` says why it was lost.
-    `refused` is the answer if the syncer doesn't accept this pass.
+    """From the syncer. `frames` arrived on control connection number `link`. If that connection was
+    lost, `down` says why. `refused` is set if the syncer doesn't accept the learner's pass.
     """
 
     link: int = 0
@@ -86,7 +88,7 @@ class Postbox(NamedTuple):
     token: str
 
     def letter(self, number: int) -> str:
-        """The name of its letter with this number."""
+        """The name of the letter with this number."""
         return f"{IN}/{self.learner}/{self.token}/{number:08d}"
 
     def parts(self, what: str) -> str:
@@ -109,7 +111,7 @@ def seal(pass_: Pass, name: str, letter: msgspec.Struct) -> bytes:
 
 
 def claim_in(body: bytes) -> str:
-    """The claim of the pass that a letter says it is signed with."""
+    """Which pass a letter claims to be signed with. `open_letter` verifies that."""
     return body[:200].partition(b"\n")[0].decode("ascii", "replace")
 
 
@@ -126,4 +128,5 @@ def open_letter(pass_: Pass, name: str, body: bytes, kind: type[_Letter]) -> _Le
 
 
 def _signature(pass_: Pass, name: str, text: bytes) -> str:
+    # The name is signed too, so that a letter can't be copied to another postbox or number.
     return pass_.sign(name.encode() + b"\n" + text)

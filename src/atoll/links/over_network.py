@@ -1,9 +1,9 @@
-"""Sends and fetches tensors over the network, in parts and over several connections at once.
+"""The transport over the network: moves tensors in parts, over several connections at once.
 
-An upload, called a parcel, ends with a commit. If something went wrong, only the missing parts are
-sent again. A download has either the changes since the version that the learner holds, or all
-values. The learner knows its size from the layout and the codec, and checks the digest of the
-result.
+An upload sends its parts and then a commit. After a failure, it resends only the missing parts.
+
+A download contains either the changes since the learner's version, or all values. The learner works
+out the expected size from the layout and the codec, and checks the digest of the result.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from atoll.wire.protocol import (
 )
 
 TRIES = 3
-"""Attempts without a pause. After that, the core decides when to try again."""
+"""How many attempts are made back to back. After that, the core decides when to retry."""
 
 
 class NetworkWay(Way):
@@ -153,7 +153,7 @@ class NetworkWay(Way):
         self.workers.carry(own, range(1, num_parts(body.nbytes)), fetch_part)
 
     def _take_buffer(self, num_bytes: int) -> bytearray:
-        """A used buffer if it is large enough: with new memory, downloads are much slower."""
+        """Reuse a buffer if it is large enough. Downloads into fresh memory are much slower."""
         try:
             buffer = self._buffers.popleft()
         except IndexError:
@@ -164,8 +164,8 @@ class NetworkWay(Way):
 def _update_in(
     first: Answer, view: memoryview, whole: FragmentLayout, codec: Codec, base: Published | None
 ) -> Update:
-    """What the download consists of, according to the first answer. Raises BadCopyError if the
-    layout and the codec give a different size.
+    """Describe the download from the headers of its first part. The body is a view of the buffer,
+    which the other parts still have to fill. Raises BadCopyError if the size is unexpected.
     """
     headers = first.headers
     total = headers.get("content-range", "").rpartition("/")[2]

@@ -1,7 +1,7 @@
-"""Sends and fetches tensors through a store, such as a bucket.
+"""The transport through a store, such as a bucket: moves tensors as files.
 
-Learners write contributions as blobs. They read versions from the run's log: the syncer saves a
-version there before it announces it.
+A learner writes each contribution to the store in parts, and commits it with a letter. It reads new
+versions straight from the run's files, because the syncer saves a version before announcing it.
 """
 
 from __future__ import annotations
@@ -114,6 +114,7 @@ class StoreWay(Way):
 
         self.workers.carry(own, range(len(files)), read)
         try:
+            # The files are an optional full copy, followed by the changes since.
             if files and (first := read_name(files[0])).form == ALL:
                 update = Update(first.version, first.digest, "full", (bodies.pop(0),))
                 base = apply_update(None, update, "fp32", whole.numel)

@@ -1,7 +1,7 @@
 """Detects when packets get lost on the way to the syncer. Works only on Linux.
 
-If a link loses large packets, or every other packet, the learner only notices that no answers come.
-That looks like a slow syncer. The kernel knows more, because it has to retransmit packets.
+If a link drops large packets, or every other packet, the learner only sees that answers don't come,
+which looks like a slow syncer. The kernel's retransmission counters tell the two apart.
 """
 
 from __future__ import annotations
@@ -19,46 +19,45 @@ _INFO_BYTES = 160
 """The part of `struct tcp_info` (linux/tcp.h) that is read here."""
 UNHEARD_S = 20.0
 """If packets are in flight and none has been acknowledged for this long, they aren't getting
-through. If the whole link were down, the control connection would have noticed within 15 s. And
-after 30 s both ends give up on the connection (`STALL_S`), so a longer time would never be seen.
+through. If the whole link were down, the control connection would have noticed within 15 s. This
+has to stay below `STALL_S` (30 s), after which both ends close the connection.
 """
-MANY = 0.1
-"""A link is lossy if more than this share of packets had to be sent again. On the internet, usually
-less than 1% are."""
+LOSSY_SHARE = 0.1
+"""A link is lossy if more than this share of packets had to be sent again. On the internet, the
+share is usually below 1%."""
 LEAST_PACKETS = 100
 RECENT_PACKETS = 5000
-"""After this many packets, older ones count half."""
+"""After this many packets, the weight of earlier ones is halved."""
 
 
 class Counted(NamedTuple):
-    """The kernel's figures for one connection."""
+    """The kernel's counters for one connection."""
 
     waiting: int
     """Packets that were sent, but not acknowledged yet."""
     unheard_ms: int
     """Time since the last acknowledgement."""
     again: int
-    """How many of the `sent` packets had been sent before."""
+    """How many of the `sent` packets were retransmissions."""
     sent: int
 
 
 @dataclass(slots=True)
 class Packets:
-    """Collects the figures of all bulk connections. Call `look` every few seconds while the control
-    connection works, and begin with new `Packets` after it is lost.
+    """Tracks the counters of all bulk connections. Call `look` every few seconds while the control
+    connection is up. If it is lost, start over with a new `Packets`.
     """
 
     _known: dict[socket.socket, Counted] = field(default_factory=dict)
     _waits_since_s: dict[socket.socket, float] = field(default_factory=dict)
-    """For each connection with packets in flight: the time since which every check has found some.
-    An idle connection hears nothing either, so the time since the last acknowledgement isn't
-    enough.
+    """Since when each connection has had packets in flight at every check. The time since the last
+    acknowledgement isn't enough, because an idle connection gets none either.
     """
     _again: float = 0.0
     _sent: float = 0.0
 
     def look(self, connections: Iterable[socket.socket], now_s: float) -> dict[str, bool]:
-        """Whether the link has the troubles `UNSENT` and `LOSSY`, if that is known."""
+        """Whether the link is `UNSENT` (stuck) or `LOSSY`. A key is left out if we can't tell."""
         now = {each: found for each in connections if (found := counted(each))}
         for each, found in now.items():
             before = self._known.get(each, Counted(0, 0, 0, 0))
@@ -75,11 +74,11 @@ class Packets:
             return {}
         if self._sent > RECENT_PACKETS:
             self._again, self._sent = self._again / 2, self._sent / 2
-        return {LOSSY: self._again > MANY * self._sent}
+        return {LOSSY: self._again > LOSSY_SHARE * self._sent}
 
 
 def counted(connection: socket.socket) -> Counted | None:
-    """None if the connection is closed, or the system has no such figures."""
+    """Read a connection's counters. None if it is closed, or the system doesn't provide them."""
     if sys.platform != "linux":
         return None
     try:

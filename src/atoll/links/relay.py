@@ -1,13 +1,31 @@
-"""The syncer's side of the letters: passes them to its HTTP server, and writes the replies.
+"""The syncer's end of a transport through a store: forwards letters to its HTTP server.
 
     learner ── letter ──► store ──► relay ── HTTP, WebSocket ──► syncer, on the same machine
             ◄─ reply ───       ◄──        ◄──────────────────
 
 So a run in a bucket has the same syncer as any other run, with the same checks and limits.
 
-The relay has no state that could be lost, because a letter has everything that its learner still
-wants. If another syncer takes over, its relay starts with the newest letters, and the learners only
-notice a new epoch.
+The relay keeps nothing that it can't afford to lose, because every letter repeats its sender's
+unanswered requests. If another syncer takes over, its relay starts from the newest letters, and the
+learners only notice a new epoch.
+
+`Relay` has one `_Caller` for each process that sends letters. A caller acts for that process: it
+makes its requests, holds its control connection, and collects what comes back in its next reply.
+
+    thread              runs                  what it does
+    reader (one)        `Relay._read_loop`    verifies letters and hands them to `_Caller.take`.
+                                              Only this thread adds and removes callers
+    two per caller      `_Caller._answer`     make a request, and add the answer to the next reply
+    control link's      `_Caller._received`   add the syncer's frames to the next reply
+    writer (one)        `Relay._write_loop`   waits until replies are due, then runs `_Caller.write`
+                                              for each of them in a pool
+
+One lock, `Relay.changed`, guards the callers' requests, control connections and unsent replies, and
+wakes the writer. It is never held while waiting for the store or the syncer.
+
+Anybody who can write to the store can send letters, so the relay treats them as hostile. It checks
+their signatures, lets a postbox use only one pass, reads and deletes only the sender's own parts,
+and limits the work that a sender can cause (the `MOST_` constants).
 """
 
 from __future__ import annotations
@@ -50,23 +68,24 @@ from atoll.links.letters import (
 from atoll.wire.protocol import COMMIT, CRC_HEADER, PART_BYTES, PARTS
 
 ALIVE_S = 5.0
-"""Without news for this long, a waiting learner gets an empty reply, as a sign of life."""
+"""A waiting learner gets a reply at least this often, even an empty one, as a heartbeat."""
 SILENT_S = 30.0
-"""A learner that hasn't written for this long has lost its connection."""
+"""A process that hasn't written for this long is disconnected by the next sweep."""
 GOODBYE_S = 2.0
+"""How long a closing control connection gets to send its last frame."""
 MOST_DELETED = 1000
 """The maximum number of replies to delete because of one letter. Without a limit, a letter with a
 false number could keep the relay busy forever.
 """
 MOST_PROCESSES = 50
 """The maximum number of processes with the same learner name. Each needs a connection and threads
-here. The one that has been silent for longest makes room for the next.
+here. At the limit, a new process evicts the one that has been silent longest.
 """
 SWEEP_S = 60.0
 RETRY_S = 1.0
 NUM_THREADS = 8
 MOST_ASKED = 16
-"""Open requests of one process. A learner has one for each of its six threads."""
+"""The limit for open requests per process. An honest learner has one per transfer thread."""
 
 log = logging.getLogger("atoll.syncer")
 
@@ -81,6 +100,7 @@ class Relay:
         self._run, self._secret, self._address = run, secret, address
         self._callers: dict[Postbox, _Caller] = {}
         self._orphans: set[str] = set()
+        """Tokens that had files but no caller at the last sweep."""
         self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=task, name="atoll-relay", daemon=True)
@@ -122,12 +142,12 @@ class Relay:
                 self._stopping.wait(RETRY_S)
 
     def _collect(self) -> bool:
-        """Read the newest letter of each process, and delete all letters."""
+        """Handle each process's newest letter, then delete all. Returns whether there were any."""
         newest: dict[Postbox, str] = {}
         letters = []
         for name in self.store.names(IN):
-            if found := LETTER.fullmatch(name):  # otherwise it is a part, or rubbish for `_sweep`
-                newest[Postbox(*found.groups())] = name
+            if found := LETTER.fullmatch(name):  # otherwise a part, or junk for `_sweep`
+                newest[Postbox(*found.groups())] = name  # names are sorted, so the last one wins
                 letters.append(name)
         for place, name in newest.items():
             self._read_letter(place, name)
@@ -135,12 +155,13 @@ class Relay:
         return bool(letters)
 
     def _read_letter(self, place: Postbox, name: str) -> None:
+        """Verify a letter, and hand it to its sender's caller."""
         body = self.store.get(name, most_bytes=LONGEST_BYTES) or b""
         pass_ = claimed(claim_in(body), self._secret)
         letter = None if pass_ is None else open_letter(pass_, name, body, Letter)
         caller = self._callers.get(place)
-        # A caller uses the pass of its first letter. Every guest may write to `NOBODY`, where that
-        # could be the operator's.
+        # A caller makes all requests with the pass of its first letter, so later letters must have
+        # the same one. Otherwise a guest could write into the operator's postbox and give orders.
         if pass_ is None or letter is None or (caller and caller.pass_ != pass_):
             text = "ignored a message for %s: its sender's invite is missing or doesn't match"
             log.warning(text, place.learner)
@@ -162,14 +183,15 @@ class Relay:
     def _sweep(self) -> None:
         """Disconnect silent processes, and delete files that belong to no known process.
 
-        Files are only deleted the second time, because a new process may still be writing its first
-        ones.
+        Such files are deleted only if the previous sweep found them too, because a new process may
+        not have written its first letter yet.
         """
         now_s = time.monotonic()
         for place, caller in list(self._callers.items()):
             if now_s > caller.seen_s + SILENT_S:
                 self._callers.pop(place).close()
         known = {place.token for place in self._callers}
+        # Each file's token, from to/TOKEN/… or in/LEARNER/TOKEN/…. Junk may have a shorter name.
         names = {name: name.split("/")[1] for name in self.store.names(TO)}
         names |= {name: (*name.split("/"), "")[2] for name in self.store.names(IN)}
         gone, self._orphans = self._orphans - known, {*names.values()} - known
@@ -196,7 +218,7 @@ class Relay:
 
 
 class _Caller:
-    """A process that sends letters. Has the connections to the syncer that are made for it."""
+    """Acts for one process that sends letters, with that process's pass."""
 
     def __init__(self, relay: Relay, place: Postbox, endpoint: Endpoint) -> None:
         self.seen_s = time.monotonic()
@@ -235,6 +257,7 @@ class _Caller:
             self._last_written = max(self._last_written, letter.heard)
             self._start_requests(letter.asked)
             self._update_control(letter)
+        # Delete the replies that it has read.
         read = range(max(self._last_deleted, letter.heard - MOST_DELETED) + 1, letter.heard + 1)
         self._relay.store.delete(self._place.reply(number) for number in read)
         self._last_deleted = max(self._last_deleted, letter.heard)
@@ -266,9 +289,10 @@ class _Caller:
         self._link = letter.link
 
     def close(self, wait: bool = False) -> None:
-        """Forget its requests, and hang up."""
+        """Cancel the requests that haven't started, and close the control connection."""
         self._requests.shutdown(wait, cancel_futures=True)
-        self._hang_up()
+        with self._relay.changed:
+            self._hang_up()
 
     def _hang_up(self) -> None:
         """Close the control connection."""
@@ -278,10 +302,10 @@ class _Caller:
             threading.Thread(target=control.close, args=(GOODBYE_S,), daemon=True).start()
 
     def _received(self, link: int, item: object) -> None:
-        """Pass on what a control connection has received."""
+        """Add what control connection number `link` has received to the next reply."""
         with self._relay.changed:
             if link != self._link:
-                return
+                return  # from a connection that has been replaced
             match item:
                 case ev.LinkUp():
                     self._is_up = True
@@ -295,15 +319,17 @@ class _Caller:
                     self._add_news(Reply(link, down=item.why))
                 case RefusedError():
                     self._add_news(Reply(link, refused=_refusal(0, item)))
-                case _:
+                case _:  # a thread of the link has crashed
                     self._add_news(Reply(link, down=str(item)))
 
     # ------------------------------------------------------------ requests
 
     def _answer(self, asked: Asked) -> None:
+        """Make one request to the syncer, and add its answer to the next reply."""
         connection = BulkConnection(self._endpoint, RateLimit())
+        # Parts are read and then deleted, so a letter must not be able to name other files.
         own = [name for name in asked.parts if self._place.is_part(name)]
-        asked = msgspec.structs.replace(asked, parts=tuple(own))  # these are read, and deleted
+        asked = msgspec.structs.replace(asked, parts=tuple(own))
         try:
             self._upload_parts(connection, asked)
             request = Request(asked.method, asked.path, asked.body, asked.headers)
@@ -343,7 +369,7 @@ class _Caller:
     # ------------------------------------------------------------ replies out
 
     def is_due(self, now_s: float) -> bool:
-        """Whether there is news, or the process needs a sign of life."""
+        """Whether a reply is due: there is news, or a waiting process needs a heartbeat."""
         waits = bool(self._link or self._asked)
         return self._has_news or (waits and now_s > self._wrote_s + ALIVE_S)
 
@@ -354,14 +380,15 @@ class _Caller:
             self._wrote_s = time.monotonic()
         is_written = False
         try:
-            # If a name is taken, it is an unread reply, perhaps from the previous syncer.
+            # Skip names that are taken: they are unread replies, perhaps from the previous syncer.
             while not is_written:
                 number = self._last_written + 1
                 name = self._place.reply(number)
                 is_written = self._relay.store.create(name, seal(self.pass_, name, news))
                 self._last_written = max(self._last_written, number)
         except StoreError:
-            # The learner waits for this very number, and maybe for an answer in this reply.
+            # The learner is waiting for exactly this number, and perhaps for an answer in this
+            # reply. So keep both for the next attempt, ahead of any news that arrived meanwhile.
             with self._relay.changed:
                 later, self._news = self._news, news
                 self._add_news(later)
@@ -384,5 +411,6 @@ class _Caller:
 
 
 def _refusal(number: int, error: RefusedError) -> Answered:
+    """Turn a refusal back into the answer that the syncer gave. The inverse of `refusal_in`."""
     reason = {"code": error.code, "sentence": error.sentence}
     return Answered(number, error.status, json.dumps(reason).encode())

@@ -30,7 +30,7 @@ class Connection(Protocol):
     sock: socket.socket | None
 
     def ask(self, request: Request, into: memoryview | None = None) -> Answer:
-        """Send a request and read its answer, into the caller's memory if given."""
+        """Send a request and read its answer, into the buffer `into` if there is one."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -47,7 +47,7 @@ CarryPart = Callable[[Connection, int], None]
 
 
 class TransferThreads:
-    """The threads. They start with the first task."""
+    """A pool of threads with one connection each. They start with the first task."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class TransferThreads:
         self._connect = connect
         self._on_crash = on_crash
         self.moved_s = 0.0
-        """When a part was last carried."""
+        """When a part was last transferred, by the monotonic clock."""
         self._tasks: queue.SimpleQueue[tuple[Task, Future[None]] | None] = queue.SimpleQueue()
         self._stopping = False
         self._threads: list[threading.Thread] = []
@@ -78,8 +78,8 @@ class TransferThreads:
     def stop(self, limit_s: float = 0.0) -> None:
         """Interrupt all transfers, and wait up to `limit_s` for the threads to end.
 
-        If a thread is in the middle of a tensor operation when the interpreter exits, the process
-        crashes.
+        Waiting matters: the process crashes if the interpreter exits while a thread is in the
+        middle of a tensor operation.
         """
         self._stopping = True
         for _ in self._threads:
@@ -111,7 +111,7 @@ class TransferThreads:
         helpers = [self.submit(help_out) for _ in range(min(len(parts), self.num_threads) - 1)]
         help_out(own)
         for each in helpers:
-            if not each.cancel():  # already running. Each part is bounded by its timeout
+            if not each.cancel():  # it is running. Each part has a timeout, so this will end
                 each.result()
         if errors:
             raise errors[0]
@@ -136,7 +136,7 @@ class TransferThreads:
                         task(connection)
                     finally:  # the waiting thread may now reuse its memory
                         done.set_result(None)
-        except BaseException as error:  # noqa: BLE001  # the edge of a thread: the driver has to know
+        except BaseException as error:  # noqa: BLE001  # report any crash to the driver
             self._on_crash(error)
         finally:
             connection.close()

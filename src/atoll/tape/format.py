@@ -1,9 +1,11 @@
-"""The format of tapes. A party is the syncer or a learner, and has files PARTY/00000001.tape, ….
+"""The file format of tapes.
+
+Each *party* (the syncer or a learner) has numbered files: PARTY/00000001.tape and so on.
 
     file  = header frame, state frame, an entry frame for each event, and an end frame
     frame = length u32 | crc32 u32 | type u8 | msgpack, little-endian; crc over type and msgpack
 
-Each process of a party starts a new file. Each file can be replayed on its own: the header has the
+A party starts a new file on every restart. Each file can be replayed on its own: the header has the
 core's settings, and the state frame its state at the start of the file. Without an end frame, the
 process was killed, and its last second may be missing. Nothing in a tape is executable.
 """

@@ -1,6 +1,6 @@
 """Reads tapes, and finds damage in them.
 
-If a process was killed, its last frame may be incomplete. Such a tape is *torn*, and still good. If
+If a process was killed, its last frame may be incomplete. Such a tape is *torn*, but usable. If
 anything else doesn't match its checksum, the tape is *damaged*.
 """
 
@@ -53,7 +53,7 @@ class TapedEvent:
 class Tape:
     """One file. `torn` and `damage` say what is wrong with it, if anything.
 
-    `ended`: the process closed it, so nothing is missing after the last entry.
+    `ended` means that the process closed the file, so nothing is missing after the last entry.
     """
 
     path: Path
@@ -105,7 +105,7 @@ class Tapes:
 def read_tapes(root: Path) -> Tapes:
     """Read the tapes of all parties. Raises TapeError if there are none."""
     if not root.is_dir():
-        raise TapeError(f"there is no folder {root}: give the folder of a run")
+        raise TapeError(f"there is no folder {root}: give a run's folder")
     found = Tapes([], [], [], [])
     for directory in sorted(path for path in root.iterdir() if path.is_dir()):
         files = tape_files(directory)
@@ -180,10 +180,12 @@ def _frames(path: Path) -> Iterator[tuple[int, bytes]]:
             at = file.tell()
             payload = file.read(length)
             if len(payload) < length:
+                # If the file was closed properly, then it is the length that is corrupt.
                 is_end = not payload.endswith(frame(END, b""))
                 raise _BadFrame(f"{len(payload)} of {length} bytes of a frame", is_end)
             if checksum(kind, payload) != crc:
                 rest = file.read()
+                # A power loss can garble the last frame, or leave zeros at the end of the file.
                 is_end = not rest or not any(head + payload + rest)
                 raise _BadFrame(f"a checksum doesn't match at byte {at}", is_end)
             yield kind, payload

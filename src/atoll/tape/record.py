@@ -1,6 +1,6 @@
 """Records every event of a core, with its time and effects.
 
-The driver makes a writer before the core's first event, and calls `record` after each `handle`.
+The driver creates a writer before the core's first event, and calls `record` after each `handle`.
 About once a second, the recorded events are written to disk. Long tapes are split into files, and
 the oldest ones are deleted.
 
@@ -27,7 +27,7 @@ FLUSH_S = 1.0
 FILE_BYTES = 64 << 20
 KEPT_BYTES = 8 * FILE_BYTES
 """The space limit for all of a party's files."""
-_CANNOT = (OSError, RecordError, msgspec.MsgspecError, UnicodeError, OverflowError, TypeError)
+_WRITE_ERRORS = (OSError, RecordError, msgspec.MsgspecError, UnicodeError, OverflowError, TypeError)
 
 log = logging.getLogger("atoll.tape")
 
@@ -37,7 +37,7 @@ class TapeWriter:
 
     def __init__(self, root: Path, header: Header, state: object):
         self.stopped = ""
-        """Why the tape has ended. Empty until then."""
+        """Why the tape has ended. Empty while it is recording."""
         self._directory = root / header.party
         self._header = msgspec.structs.replace(header, atoll_version=__version__)
         self._state = state
@@ -97,12 +97,12 @@ class TapeWriter:
             del self._buffer[:written]
 
     def _guarded(self, action: Callable[[], None]) -> None:
-        """Do something that may fail. If it does, end the tape."""
+        """Run `action` unless the tape has ended. If it fails, log the error and end the tape."""
         if self.stopped:
             return
         try:
             action()
-        except _CANNOT as error:
+        except _WRITE_ERRORS as error:
             self._stop(
                 f"the tape of {self._header.party} ends here, but the run continues: {error}"
             )

@@ -1,8 +1,8 @@
 """`atoll verify`: replays the tapes of a run, and checks the rules of `checks.py`.
 
-The recorded events go through the cores again, which have to make the same decisions as before. The
-report mentions torn and missing tapes, because a killed process leaves them. Damaged ones are an
-error.
+The recorded events go through the cores again, which have to make the same decisions as before.
+Torn and missing tapes are reported but aren't errors, because killed processes leave them behind.
+Damaged tapes are errors.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ WHOLE = "tapes_are_whole"
 LEDGER = "ledger_has_no_gap_or_overlap"
 REPLAY = "same_events_same_decisions"
 ALL_RULES = {
-    WHOLE: "Every frame has its checksum, and no file is missing.",
+    WHOLE: "Every checksum matches, and no file is missing.",
     REPLAY: "When replayed, the cores make the same decisions.",
-    LEDGER: "What a learner trained is merged, dropped, on its way or not sent yet.",
+    LEDGER: "Every trained token is merged, dropped, in flight or not yet sent.",
     **RULES,
 }
 
@@ -116,8 +116,8 @@ CORE_FAILS = (AssertionError, ValueError, LookupError, ArithmeticError, TypeErro
 
 
 def played(tape: Tape, differs: Callable[[str], None]) -> Iterator[tuple[TapedEvent, Core | None]]:
-    """Replay a tape: each entry with the core after it. If a decision differs, call `differs`. From
-    then on the core is None, because its state is wrong.
+    """Replay a tape, yielding each entry and the core that has just handled it. If a decision
+    differs, call `differs`. From then on the core is None, because its state has diverged.
     """
     where = f"{tape.party}, {tape.path.name}"
     core: Core | None = None

@@ -1,12 +1,12 @@
 """The data of the built-in trainer: text, cut into windows, and stacked into batches.
 
-Each byte is a token, and each document ends with a zero byte. Windows don't overlap, so a range of
-indices is an exact part of the data, and can be leased.
+Each byte is a token, and each document ends with a zero byte. Windows don't overlap, so different
+ranges of indices never share a token, and can be leased to different learners.
 
 Some documents are held out for evaluations. The choice depends only on the documents themselves, or
 on the position in a single long file. So it is the same on every machine.
 
-The library `datasets` (an extra) reads JSON, CSV and Parquet from a folder or from the Hub. To use
+The optional `datasets` library reads JSON, CSV and Parquet from a folder or from the Hub. To use
 another tokenizer, write your own training loop.
 """
 
@@ -32,8 +32,8 @@ Ids = npt.NDArray[np.int64]
 _DOCUMENT_END = b"\x00"
 _SKIPPED_FOLDERS = frozenset(
     {"__pycache__", "dist-packages", "idle_test", "site-packages", "test", "tests"}
-    # Generated tables and texts. They are a sixth of all bytes, and unlike the rest. A single file
-    # could be most of the held-out data.
+    # Generated tables and texts. They make up a sixth of all bytes but don't resemble the rest,
+    # and a single one could dominate the held-out data.
     | {"encodings", "pydoc_data"}
 )
 _BUILD_RECORDS = ("_sysconfigdata", "config-")  # differ between builds of the same version
@@ -216,7 +216,7 @@ def _split(documents: Iterable[tuple[bytes, bytes]], settings: DataSettings) -> 
     limits = (limit - held_out_limit, held_out_limit)
     parts = (bytearray(), bytearray())
     for key, content in documents:
-        side = int(_fraction(key) < settings.held_out_share)
+        side = int(_fraction(key) < settings.held_out_share)  # 0: training, 1: held out
         if len(parts[side]) < limits[side]:
             parts[side].extend(content + _DOCUMENT_END)
         elif len(parts[1 - side]) >= limits[1 - side]:

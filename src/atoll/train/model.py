@@ -20,10 +20,9 @@ from atoll.train.settings import ModelSettings
 
 _EMBEDDING_STD = 0.02
 ROPE_THETA = 10_000.0
-"""Base of the frequencies for rotary positions. This and the next value are Llama's."""
+"""Base frequency of the rotary positions. This and `NORM_EPSILON` are Llama's values."""
 NORM_EPSILON = 1e-5
-CHOSEN = 2
-"""How many experts each token uses."""
+EXPERTS_PER_TOKEN = 2
 BALANCE = 0.01
 """Weight of the loss that balances the experts. If it is much smaller, a few do all the work."""
 
@@ -105,7 +104,7 @@ class FeedForward(nn.Module):
 
 
 class Experts(nn.Module):
-    """Several feed-forward parts. A router chooses two of them for each token."""
+    """A mixture of feed-forward experts. A router chooses two of them for each token."""
 
     def __init__(self, settings: ModelSettings) -> None:
         super().__init__()
@@ -114,13 +113,13 @@ class Experts(nn.Module):
         self.imbalance = torch.zeros(())
         """For the last batch: 1 if all experts were used equally, otherwise higher."""
 
-    # Otherwise this would be compiled again for each number of tokens that an expert gets.
+    # Not compiled: torch would recompile it for every number of tokens that an expert gets.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
         """[batch, length, dim] to the same."""
         tokens = x.flatten(0, 1)
-        fit = F.softmax(self.gate(tokens).float(), dim=-1)
-        weights, chosen = fit.topk(CHOSEN, dim=-1)
+        scores = F.softmax(self.gate(tokens).float(), dim=-1)
+        weights, chosen = scores.topk(EXPERTS_PER_TOKEN, dim=-1)
         weights = weights / weights.sum(-1, keepdim=True)
         output = torch.zeros_like(tokens)
         for number, expert in enumerate(self.experts):
@@ -129,12 +128,12 @@ class Experts(nn.Module):
             output = output.index_add(0, rows, part.to(output.dtype))
         count = len(self.experts)
         load = F.one_hot(chosen, count).float().mean((0, 1))
-        self.imbalance = count * (load * fit.mean(0)).sum()
+        self.imbalance = count * (load * scores.mean(0)).sum()
         return output.view_as(x)
 
 
 class Layer(nn.Module):
-    """Attention, then feed-forward. The input of each is normed, its output added to the input."""
+    """Attention, then feed-forward. Both are pre-norm, with a residual connection."""
 
     def __init__(self, settings: ModelSettings) -> None:
         super().__init__()
@@ -197,7 +196,8 @@ class Decoder(nn.Module):
         if self.training and self.settings.num_experts:
             mixed = [each.imbalance for each in self.modules() if isinstance(each, Experts)]
             imbalance = BALANCE * torch.stack(mixed).sum()
-            loss = loss + (imbalance - imbalance.detach())  # in the gradient, not in the figure
+            # Adds the balancing term to the gradient without changing the reported loss.
+            loss = loss + (imbalance - imbalance.detach())
         return logits, loss
 
     @property
@@ -211,7 +211,7 @@ def build_model(settings: ModelSettings, seed: int) -> Decoder:
     """Make a decoder with random weights, in float32 on the CPU.
 
     Matrices have a variance of 1 / inputs, so that their output is about as large as their input.
-    Those that add to the residual stream are smaller. Otherwise it would grow with the depth.
+    Those that write to the residual stream are scaled down, so that it doesn't grow with depth.
     """
     model = Decoder(settings)
     generator = torch.Generator().manual_seed(seed)
@@ -264,7 +264,7 @@ def to_hf_config(settings: ModelSettings) -> dict[str, Any]:
             "architectures": ["MixtralForCausalLM"],
             "model_type": "mixtral",
             "num_local_experts": settings.num_experts,
-            "num_experts_per_tok": CHOSEN,
+            "num_experts_per_tok": EXPERTS_PER_TOKEN,
             "router_aux_loss_coef": BALANCE,
             "sliding_window": None,
         }
@@ -272,9 +272,9 @@ def to_hf_config(settings: ModelSettings) -> dict[str, Any]:
 
 
 def to_hf_state(model: Decoder) -> dict[str, Tensor]:
-    """The weights with the names of that class, on the CPU, without a tied head.
+    """The weights under the names that transformers expects, on the CPU, without a tied head.
 
-    If the model is on the CPU, they aren't copies, and change when training continues.
+    If the model is on the CPU, they are not copied, so they change if training continues.
     """
     state = {name: tensor.detach().cpu() for name, tensor in model.state_dict().items()}
     if model.settings.tied_embedding:

@@ -45,7 +45,7 @@ class MuonWithAdamW(torch.optim.Optimizer):
         self._share()
 
     def _share(self) -> None:
-        """Let both optimizers use the shared state and groups."""
+        """Point both optimizers at the shared state and groups. Loading a state replaces those."""
         groups = iter(self.param_groups)
         for part in self._parts:
             part.state = self.state

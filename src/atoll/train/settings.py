@@ -15,8 +15,8 @@ from msgspec import Meta
 from atoll.core.settings import INTERNAL, SettingsError
 
 HIDDEN_MULTIPLE = 8 / 3
-"""Width of the feed-forward part, relative to `dim`. Its three matrices then have as many values as
-the usual two with a width of 4 `dim`."""
+"""Width of the feed-forward layer, relative to `dim`. SwiGLU's three matrices then have as many
+parameters as the usual two of width 4 * `dim`."""
 
 
 Count = Annotated[int, Meta(ge=1)]
@@ -122,8 +122,8 @@ class OptimizerSettings:
     """AdamW's decay of the second moment, for a single learner. See `shared_by`."""
 
     def shared_by(self, num_learners: int) -> OptimizerSettings:
-        """The settings for each of several learners. The second moment is averaged over more steps,
-        so that it covers as many tokens as with a single learner.
+        """The settings for one of `num_learners` learners. Each sees only part of the tokens, so it
+        averages the second moment over more steps, to cover as many tokens as a single learner.
         """
         return replace(self, beta2=self.beta2 ** (1 / num_learners))
 

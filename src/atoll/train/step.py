@@ -91,7 +91,7 @@ def _compiled() -> Callable[[nn.Module, Tensor, Tensor], Tensor]:
     """The compiled forward pass. torch compiles it again for each new shape of model or batch."""
     from torch._dynamo import config  # deferred: it takes a second
 
-    config.recompile_limit = 64  # above this limit, torch doesn't compile, and only warns
+    config.recompile_limit = 64  # beyond the limit, torch warns and runs uncompiled
     return torch.compile(_forward, dynamic=False)
 
 
