@@ -33,13 +33,13 @@ TOGETHER_S = 600.0
 HEAL_S = 120.0
 """The time allowed for recovery after the plan ends."""
 WARM_ROUNDS = 2.0
-"""How many rounds of all fragments to wait before the first fault."""
+"""How long to wait before the first fault, in units of H steps (one merge of every fragment)."""
 SETTLE_ROUNDS = 1.5
-"""How many rounds to wait after the last recovery, so that earlier work is merged."""
+"""How long to wait after the last recovery, in the same units, so that pending work is merged."""
 RESTARTS = 10_000
-"""The normal limit would end a run with this many faults."""
+"""Effectively unlimited. The usual limit on restarts would end a run with many faults."""
 START_S = 120.0
-"""Budget for learners that are already training while others are still starting."""
+"""Extra budget, in seconds of training, for learners that start before the others."""
 
 
 def run_for(run_file: RunFile, minutes: float) -> RunFile:
@@ -71,9 +71,9 @@ class Campaign:
     faults: list[PlannedFault]
     minutes: float
     on_look: Callable[[Campaign], None] = lambda _: None
-    """Called several times a second, for example to measure more."""
+    """Called several times a second. Benchmarks use it to take their own measurements."""
     begun_s: float = -1.0
-    """When all learners had trained for two rounds. The plan's times count from here."""
+    """When the plan began, `WARM_ROUNDS` after all learners were training."""
     ended_s: float = -1.0
     session: Session = field(init=False)
     links: Links = field(init=False)
@@ -82,7 +82,7 @@ class Campaign:
     _status: dict[str, Any] = field(default_factory=dict)
 
     def run(self) -> Generator[Progress, None, None]:
-        """Run everything, and yield the progress for a display. After that, call `report`."""
+        """Run the campaign, yielding its progress for display. Call `report` afterwards."""
         refuse_taken(self.root, "--dir")
         folder = RunFolder(self.root)
         self.run_file = folder.prepare(with_leases(run_for(self.run_file, self.minutes)))
@@ -90,10 +90,10 @@ class Campaign:
         self.links = Links(folder.address().port, len(names))
         try:
             self.links.open()
-            self._invite(folder, names)
-            self.session = Session(folder, self.run_file, self._disturb)
-            self.injector = self._injector(folder, names)
-            yield from self._looks()
+            self._write_invites(folder, names)
+            self.session = Session(folder, self.run_file, self._on_progress)
+            self.injector = self._make_injector(folder, names)
+            yield from self._run_session()
         finally:
             self.links.close()
 
@@ -127,9 +127,9 @@ class Campaign:
         settled = self.now_s >= last_s + SETTLE_ROUNDS * self._round_s + 2.0
         return (all_back and settled) or late_s > HEAL_S
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ helpers
 
-    def _looks(self) -> Generator[Progress, None, None]:
+    def _run_session(self) -> Generator[Progress, None, None]:
         looks = self.session.run()
         try:
             for progress in looks:
@@ -149,8 +149,8 @@ class Campaign:
         """How long it takes until every fragment has been merged once."""
         return self.run_file.syncer.protocol.H * self.run_file.local.min_step_s
 
-    def _invite(self, folder: RunFolder, names: list[str]) -> None:
-        """Give each learner an invite with the address of its own link. Liars are guests."""
+    def _write_invites(self, folder: RunFolder, names: list[str]) -> None:
+        """Give each learner an invite that points at its own proxy port. Liars join as guests."""
         liars = {each.who for each in self.faults if KINDS[each.kind].group == "lie"}
         for name, port in zip(names, self.links.ports, strict=True):
             invite = read_invite(folder.invite)
@@ -160,7 +160,7 @@ class Campaign:
             path.parent.mkdir(parents=True, exist_ok=True)
             write_invite(path, replace(invite, addresses=(Address(LOOPBACK, port),)))
 
-    def _injector(self, folder: RunFolder, names: list[str]) -> Injector:
+    def _make_injector(self, folder: RunFolder, names: list[str]) -> Injector:
         local = self.session.local
         orders = folder.root / "links"
         orders.mkdir()
@@ -169,18 +169,18 @@ class Campaign:
         targets = Targets(
             processes={**local.learners, "syncer": local.syncer},
             links=self.links,
-            ways={name: number for number, name in enumerate(names)},
+            link_of={name: number for number, name in enumerate(names)},
             run_dir=folder.state / self.run_file.name,
             orders=orders,
         )
         return Injector(self.faults, targets, local.say, lambda: self.now_s)
 
-    def _disturb(self, session: Session) -> None:
+    def _on_progress(self, session: Session) -> None:
         """Called regularly in the main thread: check what has recovered, and start the faults once
         all learners are training.
         """
         progress = session.local.progress
-        answers = progress.status is not self._status
+        answers = progress.status is not self._status  # each answer is a new object
         self._status = progress.status
         self.injector.look(self._status if answers else {})
         if self.begun_s < 0:

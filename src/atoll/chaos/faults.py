@@ -34,7 +34,7 @@ SHAPES: dict[str, tuple[Shape, Shape]] = {
     "slow": (SLOW, SLOW),
     "lossy": (LOSSY, LOSSY),
 }
-"""For each kind of fault, what the link is like towards the syncer, and back."""
+"""How the link behaves during each kind of fault: towards the syncer, and back."""
 DEATH_S = 10.0
 CLOCK_JUMP_S = 3600.0
 NEVER_S = -1.0
@@ -47,13 +47,13 @@ class Struck:
     fault: PlannedFault
     done_s: float
     incarnation: int = 0
-    """The learner's life at that time."""
+    """The learner's incarnation when it was hit."""
     lifted_s: float = NEVER_S
     """When the fault ended."""
     back_s: float = NEVER_S
     """When the syncer's status showed that the target had recovered."""
     merges: int | None = None
-    """How many merges the run had when the fault ended."""
+    """The run's number of merges when the target could first recover. See `_has_recovered`."""
 
     @property
     def who(self) -> str:
@@ -75,28 +75,27 @@ class Struck:
 class Targets:
     """Everything that faults can hit: processes by name, and the links of the learners.
 
-    `ways` has the index of each learner's link.
+    `link_of` maps a learner's name to the number of its link.
     """
 
     processes: Mapping[str, Child]
     links: Links
-    ways: Mapping[str, int]
+    link_of: Mapping[str, int]
     run_dir: Path
     """The run's folder in the store."""
     orders: Path
-    """The folder for orders to the processes, which simulate some faults (`chaos/orders.py`)."""
+    """The folder for files that tell a process to simulate a fault (`chaos/orders.py`)."""
     _frozen: dict[str, Process] = field(default_factory=dict)
 
     def begin(self, fault: PlannedFault) -> str | None:
-        """Inject a fault. Returns a note for people, or None if the target isn't running."""
+        """Inject a fault. Returns a note to show (often empty), or None if the target is down."""
         process = self.processes[fault.who].process
         if process is None or process.poll() is not None:
             return None
         if fault.kind in SHAPES:
-            up, down = SHAPES[fault.kind]
-            self.links.shape([self.ways[fault.who]], up, down)
+            self.links.shape([self.link_of[fault.who]], *SHAPES[fault.kind])
         elif fault.kind in ("reset", "half_open"):
-            self.links.act([self.ways[fault.who]], fault.kind)
+            self.links.act([self.link_of[fault.who]], fault.kind)
         elif fault.kind == "disk_full":
             (self.orders / DISK_FULL).touch()
         elif KINDS[fault.kind].group == "clock":
@@ -119,7 +118,7 @@ class Targets:
     def lift(self, fault: PlannedFault) -> None:
         """End a fault."""
         if fault.kind in SHAPES:
-            self.links.shape([self.ways[fault.who]])
+            self.links.shape([self.link_of[fault.who]])
         elif fault.kind == "disk_full":
             (self.orders / DISK_FULL).unlink(missing_ok=True)
         elif KINDS[fault.kind].group == "clock":
@@ -138,7 +137,7 @@ class Targets:
         for name in self.processes:
             clock_order(self.orders, name).unlink(missing_ok=True)
             lie_order(self.orders, name).unlink(missing_ok=True)
-        self.links.shape(list(self.ways.values()))
+        self.links.shape(list(self.link_of.values()))
 
     def _tell_frozen(self) -> None:
         self.links.frozen([each.pid for each in self._frozen.values()])

@@ -1,8 +1,8 @@
 """The injector: a thread that starts and ends each fault on schedule.
 
 A fault waits while its target isn't running. It also waits while the target hasn't recovered from
-its last fault, but only for `PATIENCE_S`. The main thread reads from the syncer's status what has
-recovered. `stop` ends all faults.
+its last fault, but only for `PATIENCE_S`. The main thread watches the syncer's status to see which
+targets have recovered. `stop` ends all faults.
 """
 
 from __future__ import annotations
@@ -44,17 +44,15 @@ class Injector:
     """Faults that were still waiting when the run was stopped."""
     error: BaseException | None = None
     begun_s: float = 0.0
-    _lives: dict[str, int] = field(default_factory=dict)
-    """The newest life of each learner that a status has shown."""
-    _last: dict[str, Struck] = field(default_factory=dict)
-    _active: list[Struck] = field(default_factory=list)
+    _incarnations: dict[str, int] = field(default_factory=dict)
+    """The newest incarnation of each learner that a status has shown."""
     _stop: threading.Event = field(default_factory=threading.Event)
     _thread: threading.Thread | None = None
 
     def begin(self) -> None:
         """Start the thread. The times of the faults count from now."""
         self.begun_s = self.clock()
-        self._thread = threading.Thread(target=self._guarded, name="atoll-faults", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="atoll-faults", daemon=True)
         self._thread.start()
 
     @property
@@ -63,19 +61,23 @@ class Injector:
         return self._thread is not None and not self._thread.is_alive()
 
     def look(self, status: dict[str, Any]) -> None:
-        """Read from the syncer's status what has recovered. It is empty if the syncer is away."""
+        """Note which targets have recovered. `status` is empty if the syncer didn't answer."""
         now_s, learners = self.clock(), status.get("learners", {})
         for name, member in learners.items():
-            self._lives[name] = max(int(member["incarnation"]), self._lives.get(name, 0))
+            self._incarnations[name] = max(
+                int(member["incarnation"]), self._incarnations.get(name, 0)
+            )
         for each in [each for each in self.struck if each.is_lifted and not each.is_back]:
-            if self._is_merged(each, status):
+            if self._has_recovered(each, status):
                 each.back_s = now_s
                 self.say(each.who, f"is back, {now_s - each.done_s:.1f} s after {each.fault.kind}")
 
-    def _is_merged(self, struck: Struck, status: dict[str, Any]) -> bool:
-        """Whether the target has recovered: since the fault ended, every fragment was merged once,
-        with work from the target. After a kill, that counts from the first step of the learner's
-        next life, because work from before the kill may still be merged.
+    def _has_recovered(self, struck: Struck, status: dict[str, Any]) -> bool:
+        """The syncer has recovered once it merges again. A learner has recovered once there have
+        been as many merges as fragments since the fault ended, and recent ones include its work.
+
+        After a kill, counting starts at the restarted learner's first step, because work from
+        before the kill may still be merged.
         """
         versions = versions_in(status)
         if not versions:
@@ -97,51 +99,43 @@ class Injector:
         if self._thread is not None:
             self._thread.join(STOP_S)
         self.targets.lift_all()
-        for each in self._active:
-            self._lifted(each)
-        self._active.clear()
+        for each in self._active():
+            each.lifted_s = self.clock()
 
-    def _guarded(self) -> None:
-        try:
-            self._run()
-        except BaseException as error:  # noqa: BLE001  # the edge of a thread: `Campaign` raises it
-            self.error = error
+    def _active(self) -> list[Struck]:
+        return [each for each in self.struck if not each.is_lifted]
 
     def _run(self) -> None:
         waiting = list(self.faults)
-        while (waiting or self._active) and not self._stop.is_set():
-            now_s = self.clock() - self.begun_s
-            for fault in [each for each in waiting if each.at_s <= now_s]:
-                if self._try(fault, now_s - fault.at_s):
-                    waiting.remove(fault)
-            ended = [s for s in self._active if self.clock() >= s.done_s + s.fault.for_s]
-            for each in ended:
-                self.targets.lift(each.fault)
-                self._active.remove(each)
-                self._lifted(each)
-            time.sleep(TICK_S)
-        self.left_out = waiting
+        try:
+            while (waiting or self._active()) and not self._stop.is_set():
+                now_s = self.clock() - self.begun_s
+                for fault in [each for each in waiting if each.at_s <= now_s]:
+                    if self._inject_if_ready(fault, now_s - fault.at_s):
+                        waiting.remove(fault)
+                for each in self._active():
+                    if self.clock() >= each.done_s + each.fault.for_s:
+                        self.targets.lift(each.fault)
+                        each.lifted_s = self.clock()
+                time.sleep(TICK_S)
+            self.left_out = waiting
+        except BaseException as error:  # noqa: BLE001  # `Campaign` raises it in the main thread
+            self.error = error
 
-    def _try(self, fault: PlannedFault, late_s: float) -> bool:
-        """Inject a fault if its target is ready. Returns whether it was."""
-        last = self._last.get(fault.who)
+    def _inject_if_ready(self, fault: PlannedFault, late_s: float) -> bool:
+        """Inject a fault if its target is ready. Returns whether it was injected."""
+        last = next((each for each in reversed(self.struck) if each.who == fault.who), None)
         if last is not None and not last.is_lifted:
             return False
         if last is not None and not last.is_back and late_s < PATIENCE_S:
             return False
-        struck = Struck(fault, self.clock(), self._lives.get(fault.who, 0))
+        struck = Struck(fault, self.clock(), self._incarnations.get(fault.who, 0))
         note = self.targets.begin(fault)
         if note is None:
             return False
-        self._last[fault.who] = struck
         self.struck.append(struck)
         lasts = f" for {fault.for_s:g} s" if fault.for_s else ""
         self.say(fault.who, f"has a fault: {fault.kind}{lasts}{note and f' ({note})'}")
-        if fault.for_s:
-            self._active.append(struck)
-        else:
-            self._lifted(struck)
+        if not fault.for_s:
+            struck.lifted_s = self.clock()
         return True
-
-    def _lifted(self, struck: Struck) -> None:
-        struck.lifted_s = max(self.clock(), struck.done_s)

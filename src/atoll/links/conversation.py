@@ -1,7 +1,9 @@
-"""A learner's side of the letters: sends requests, and keeps a control connection, through a store.
+"""The learner's end of a transport through a store: requests and control messages as letters.
 
-One thread writes letters, the other reads the replies. While there is nothing to ask, neither of
-them accesses the store, so an idle conversation costs nothing.
+One thread writes letters, and another polls for replies (`letters.py` has the format). Callers only
+change the state that the next letter is made from, and wake the writer. One lock, `_changed`,
+guards that state. With no open request and no control connection, neither thread touches the store,
+so an idle conversation costs nothing.
 """
 
 from __future__ import annotations
@@ -23,31 +25,35 @@ from atoll.links.endpoint import Endpoint
 from atoll.links.letters import NOBODY, Asked, Letter, Postbox, Reply, open_letter, seal
 
 GAP_S = 1.0
-"""Pause between letters that only have a new status, because each letter costs a little."""
+"""How long to delay a letter that only carries a new frame. Buckets charge for every write."""
 SILENT_S = 20.0
 """After this long without a reply, the syncer counts as gone. It writes every `relay.ALIVE_S`."""
 
 
 class Conversation:
-    """The threads start with the first request, and end with `close`."""
+    """Sends requests, and is the store's `way.Control`. Its threads start on first use."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
         self.place = Postbox(endpoint.learner or NOBODY, secrets.token_hex(8))
-        self._changed = threading.Condition(threading.RLock())
-        self.tell: Callable[[object], None] = lambda _: None
-        """Gets everything that the control connection receives, as from `ControlLink`."""
+        self._changed = threading.Condition()
+        self._tell = tell
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Asked, Future[Answer]]] = {}
-        self._num_links = self._link = self._heard = 0
+        """The unanswered requests, by number. Every letter repeats them."""
+        self._num_links = self._link = 0
+        """`_link` numbers the control connection, to recognize replies to older ones. 0: none."""
+        self._heard = 0
+        """The number of the last reply that was read."""
         self._frame = ""
         self._is_up = self._is_new = self._is_urgent = self._is_closing = False
+        """`_is_new`: there is something to write. `_is_urgent`: write it without `GAP_S`."""
         self._store: Blobs | None = None
         self._threads: list[threading.Thread] = []
 
     def store(self) -> Blobs:
-        """The store. Opened when first needed: a bucket's client has threads, and a fork would lose
-        them.
+        """The store, opened on first use. A bucket's client starts threads, and those wouldn't
+        survive a fork.
         """
         with self._changed:
             if self._store is None:
@@ -57,7 +63,7 @@ class Conversation:
     def ask(
         self, request: Request, parts: tuple[str, ...] = (), limit_s: float | None = None
     ) -> Answer:
-        """Send a request and wait for its answer. `parts` are blobs in the store with its body.
+        """Send a request and wait for its answer. `parts` names the files that it commits.
 
         Raises RefusedError, or LinkBrokenError if no syncer answers (within `limit_s`, if given).
         """
@@ -76,7 +82,7 @@ class Conversation:
                 self._asked.pop(number, None)
             raise LinkBrokenError(f"{self.endpoint}: no answer for {limit_s:g} s") from None
         if answer.status >= 300:
-            raise refusal_in(answer)
+            raise refusal_in(answer.status, answer.body)
         return answer
 
     def connect(self) -> None:
@@ -88,22 +94,21 @@ class Conversation:
                 self._write_soon(is_urgent=True)
 
     def send(self, frame: str) -> None:
-        """Send a frame over the control connection. It replaces those before it."""
+        """Send a frame over the control connection. It replaces one that is still waiting."""
         with self._changed:
             if self._is_up:
                 is_first, self._frame = not self._frame, frame
                 self._write_soon(is_urgent=is_first)
 
     def close(self, limit_s: float) -> None:
-        """Write the last letter, and stop within the limit."""
+        """Write the last letter, and wait up to `limit_s` for the threads to end."""
         with self._changed:
             self._is_closing = True
             self._changed.notify_all()
         until_s = time.monotonic() + limit_s
         for thread in self._threads:
             thread.join(max(0.0, until_s - time.monotonic()))
-        with self._changed:
-            self._fail("this learner has left")
+        self._fail("this learner has left")
 
     def _write_soon(self, is_urgent: bool) -> None:
         self._is_new, self._is_urgent = True, self._is_urgent or is_urgent
@@ -116,15 +121,16 @@ class Conversation:
 
     def _fail(self, why: str) -> None:
         """The syncer can't be reached: fail all open requests, and the control connection."""
-        asked, self._asked = self._asked, {}
-        for _, answered in asked.values():
-            answered.set_exception(LinkBrokenError(f"{self.endpoint}: {why}"))
-        self._disconnected(why)
+        with self._changed:
+            asked, self._asked = self._asked, {}
+            for _, answered in asked.values():
+                answered.set_exception(LinkBrokenError(f"{self.endpoint}: {why}"))
+            self._disconnected(why)
 
     def _disconnected(self, why: str) -> None:
         if self._link:
             self._link, self._is_up = 0, False
-            self.tell(ev.LinkDown(f"{self.endpoint}: {why}"))
+            self._tell(ev.LinkDown(f"{self.endpoint}: {why}"))
 
     # ------------------------------------------------------------ writing
 
@@ -135,8 +141,7 @@ class Conversation:
             try:
                 self.store().create(name, seal(self.endpoint.pass_, name, letter))
             except StoreError as error:
-                with self._changed:
-                    self._fail(str(error))
+                self._fail(str(error))
             if self._is_closing and not letter.link and not letter.asked:
                 return
 
@@ -145,7 +150,7 @@ class Conversation:
             self._changed.wait_for(lambda: self._is_new or self._is_closing)
             self._changed.wait_for(lambda: self._is_urgent or self._is_closing, GAP_S)
             if not self._is_new:
-                return Letter(self._heard, frame=self._frame)  # goodbye
+                return Letter(self._heard, frame=self._frame)  # goodbye: no link, no requests
             self._is_new = self._is_urgent = False
             asked = tuple(each for each, _ in self._asked.values())
             return Letter(self._heard, self._link, self._frame, asked)
@@ -163,20 +168,18 @@ class Conversation:
             try:
                 body = self.store().get(name)
             except StoreError as error:
-                with self._changed:
-                    self._fail(str(error))
+                self._fail(str(error))
                 continue
             if body is not None:
                 heard_s = time.monotonic()
                 self._take(open_letter(self.endpoint.pass_, name, body, Reply))
             elif time.monotonic() > heard_s + SILENT_S:
-                with self._changed:
-                    self._fail(f"the syncer hasn't written anything for {SILENT_S:g} s")
+                self._fail(f"the syncer hasn't written anything for {SILENT_S:g} s")
             else:
                 time.sleep(self.store().look_s)
 
     def _take(self, reply: Reply | None) -> None:
-        """Handle a reply. None: its signature is wrong, so skip it."""
+        """Handle a reply. None stands for an invalid one, which is skipped."""
         with self._changed:
             self._heard += 1
             if reply is None:
@@ -189,11 +192,10 @@ class Conversation:
                 return
             if not self._is_up and not reply.down:
                 self._is_up = True
-                self.tell(ev.LinkUp())
+                self._tell(ev.LinkUp())
             for frame in reply.frames:
-                self.tell(frame)
+                self._tell(frame)
             if reply.refused is not None:
-                each = reply.refused
-                self.tell(refusal_in(Answer(each.status, {}, each.body)))
+                self._tell(refusal_in(reply.refused.status, reply.refused.body))
             if reply.down:
                 self._disconnected(reply.down)

@@ -1,6 +1,6 @@
 """Reads tapes, and finds damage in them.
 
-If a process was killed, its last frame may be incomplete. Such a tape is *torn*, and still good. If
+If a process was killed, its last frame may be incomplete. Such a tape is *torn*, but usable. If
 anything else doesn't match its checksum, the tape is *damaged*.
 """
 
@@ -30,9 +30,6 @@ from atoll.wire.records import RecordError, unpack
 
 _Pair = tuple[str, msgspec.Raw]
 _entry = msgspec.msgpack.Decoder(tuple[float, str, msgspec.Raw, list[_Pair]])
-_formatted = msgspec.msgpack.Decoder(Formatted)
-_header = msgspec.msgpack.Decoder(Header)
-_state = msgspec.msgpack.Decoder(tuple[str, bytes])
 
 
 class TapeError(ValueError):
@@ -56,7 +53,7 @@ class TapedEvent:
 class Tape:
     """One file. `torn` and `damage` say what is wrong with it, if anything.
 
-    `ended`: the process closed it, so nothing is missing after the last entry.
+    `ended` means that the process closed the file, so nothing is missing after the last entry.
     """
 
     path: Path
@@ -108,7 +105,7 @@ class Tapes:
 def read_tapes(root: Path) -> Tapes:
     """Read the tapes of all parties. Raises TapeError if there are none."""
     if not root.is_dir():
-        raise TapeError(f"there is no folder {root}: give the folder of a run")
+        raise TapeError(f"there is no folder {root}: give a run's folder")
     found = Tapes([], [], [], [])
     for directory in sorted(path for path in root.iterdir() if path.is_dir()):
         files = tape_files(directory)
@@ -140,23 +137,24 @@ def read_tapes(root: Path) -> Tapes:
 def read_tape(path: Path) -> Tape:
     """Read one file. Raises TapeError if it doesn't start with a header and a state."""
     head: list[tuple[int, bytes]] = []
-    num_entries, last, wrong = 0, 0, _BadFrame("not a tape", is_end=False)
+    num_entries = last = 0
+    torn, damage, wrong = "", "", "not a tape"
     try:
         for last, payload in _frames(path):
             num_entries += int(last == ENTRY)
             if len(head) < 2:
                 head.append((last, payload))
-        torn = damage = ""
     except _BadFrame as error:
-        wrong, text = error, f"{path}: {error}, after entry {num_entries}"
+        wrong, text = str(error), f"{path}: {error}, after entry {num_entries}"
         torn, damage = (text, "") if error.is_end else ("", text)
     if [kind for kind, _ in head] != [HEADER, STATE]:
         raise TapeError(f"{path} has no header and state: {wrong}")
+    (_, header_bytes), (_, state_bytes) = head
     try:
-        if refused := other_format(_formatted.decode(head[0][1]).format):
+        if refused := other_format(msgspec.msgpack.decode(header_bytes, type=Formatted).format):
             raise OtherVersionError(f"{path} {refused}")
-        header = _header.decode(head[0][1])
-        state = unpack(*_state.decode(head[1][1]))
+        header = msgspec.msgpack.decode(header_bytes, type=Header)
+        state = unpack(*msgspec.msgpack.decode(state_bytes, type=tuple[str, bytes]))
     except (RecordError, msgspec.MsgspecError) as error:
         raise OtherVersionError(f"{path} is from another version of Atoll: {error}") from error
     return Tape(path, header, state, num_entries, torn, damage, last == END)
@@ -182,10 +180,12 @@ def _frames(path: Path) -> Iterator[tuple[int, bytes]]:
             at = file.tell()
             payload = file.read(length)
             if len(payload) < length:
+                # If the file was closed properly, then it is the length that is corrupt.
                 is_end = not payload.endswith(frame(END, b""))
                 raise _BadFrame(f"{len(payload)} of {length} bytes of a frame", is_end)
             if checksum(kind, payload) != crc:
                 rest = file.read()
+                # A power loss can garble the last frame, or leave zeros at the end of the file.
                 is_end = not rest or not any(head + payload + rest)
                 raise _BadFrame(f"a checksum doesn't match at byte {at}", is_end)
             yield kind, payload
