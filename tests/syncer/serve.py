@@ -15,7 +15,7 @@ from atoll.access.invite import read_secret
 from atoll.access.tls import server_context
 from atoll.chaos.orders import DiskOnOrders
 from atoll.cli import is_users_mistake
-from atoll.observe.lines import log_to_stderr
+from atoll.cli.output import log_to_stderr
 from atoll.syncer.main import MISTAKE, Manner, serve_run
 from atoll.syncer.service import SyncerOptions
 from atoll.syncer.settings import settings_from

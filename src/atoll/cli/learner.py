@@ -17,7 +17,7 @@ import typer
 
 from atoll.access.invite import INVITE
 from atoll.blobs.places import is_bucket
-from atoll.observe.lines import log_to_stderr
+from atoll.cli.output import log_to_stderr
 from atoll.run.begin import syncer_beside
 from atoll.run.run_folder import RunFolder
 from atoll.run_log.reader import LOG

@@ -1,8 +1,9 @@
-"""How commands print JSON, errors and tables, and the arguments that several of them take."""
+"""How commands print JSON, tables and logs, and the arguments that several of them take."""
 
 from __future__ import annotations
 
 import json
+import logging
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -38,3 +39,13 @@ def page() -> Console:
     """Standard output for tables. In a file or a pipe, rich's default width would be too narrow."""
     console = Console()
     return console if console.is_terminal else Console(width=max(PAGE_COLUMNS, console.width))
+
+
+def log_to_stderr(level: str) -> None:
+    """Write the log to standard error, each line with the local time."""
+    logging.basicConfig(
+        level=level.upper(),
+        stream=sys.stderr,
+        format="%(asctime)s %(levelname)s %(name)s %(message)s",
+        datefmt="%Y-%m-%dT%H:%M:%S",
+    )

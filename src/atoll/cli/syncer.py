@@ -12,8 +12,8 @@ import typer
 from atoll.access.addresses import parse_address, refuse_plain_listener
 from atoll.access.invite import write_invite
 from atoll.cli.headline import headline, next_step
+from atoll.cli.output import log_to_stderr
 from atoll.core.settings import SettingsError
-from atoll.observe.lines import log_to_stderr
 from atoll.run.run_file import RunFile, read_run_file, what_stays, with_leases_or_why
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status

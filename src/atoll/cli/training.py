@@ -24,7 +24,7 @@ from torch import nn
 from atoll.core.settings import SettingsError
 from atoll.learner import IslandOptions, Learner, join
 from atoll.learner.join import fetch_run_file
-from atoll.observe.lines import Lines
+from atoll.run.lines import Lines
 from atoll.run.run_file import RunFile, parse
 from atoll.train.data import Batch, TokenSource, load_sources, stack
 from atoll.train.model import Layer, build_model

@@ -11,7 +11,7 @@ import torch
 from atoll.access.invite import read_invite
 from atoll.learner.follower import Follower, follow_run
 from atoll.links import LinkError
-from atoll.observe.lines import Lines
+from atoll.run.lines import Lines
 from atoll.run.run_file import RunFile
 from atoll.run.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of

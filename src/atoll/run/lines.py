@@ -1,4 +1,4 @@
-"""Appends metrics to a file, as lines of JSON, and writes the log to standard error.
+"""Appends metrics to a file, one line of JSON per record.
 
 A full disk never raises here, because training has to go on.
 """
@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import json
 import logging
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
 from atoll.blobs.disk import append_line
 
-log = logging.getLogger("atoll.observe")
+log = logging.getLogger("atoll.run")
 
 
 class Lines:
@@ -33,13 +32,3 @@ class Lines:
             self._is_lost = True
         else:
             self._is_lost = False
-
-
-def log_to_stderr(level: str) -> None:
-    """Write the log to standard error, each line with the local time."""
-    logging.basicConfig(
-        level=level.upper(),
-        stream=sys.stderr,
-        format="%(asctime)s %(levelname)s %(name)s %(message)s",
-        datefmt="%Y-%m-%dT%H:%M:%S",
-    )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.training import Output
-from atoll.observe.lines import Lines
+from atoll.run.lines import Lines
 from full_disk import no_room
 
 FULL = Path("/dev/full")
