@@ -39,7 +39,9 @@ def begin(
         arguments += ["--at", at] if at else ["--address", f"127.0.0.1:{free_port()}"]
         arguments += ["--steps", steps] if steps else []
         arguments += ["--tokens", tokens] if tokens else []
-        _atoll(*arguments)
+        done = subprocess.run(_command(*arguments), capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
     run = RunFolder(path)
     syncer = syncer_beside(run, "--json", stdout=subprocess.PIPE)
     atexit.register(_end, syncer)
@@ -65,13 +67,6 @@ def _end(syncer: subprocess.Popen[bytes]) -> None:
         assert syncer.stdin is not None
         syncer.stdin.close()
         syncer.wait(GOODBYE_S)
-
-
-def _atoll(*arguments: object) -> None:
-    """Run an `atoll` command. Raises SettingsError if it fails."""
-    done = subprocess.run(_command(*arguments), capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
 
 
 def _command(*arguments: object) -> list[str]:

@@ -16,7 +16,6 @@ import subprocess
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO
 
 from atoll.run.starter import Process, start
 
@@ -51,16 +50,14 @@ class Child:
     _was_healthy: bool = False
     _was_asked: bool = False
     _deaths_s: list[float] = field(default_factory=list, repr=False)
-    _log_file: IO[bytes] | None = field(default=None, repr=False)
 
     def start(self, has_stdout: bool = False) -> None:
         """Start it. It prints to its log. `has_stdout`: its standard output can be read instead."""
         assert not self.is_running
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        self._log_file = self.log.open("ab")
-        stdout = None if has_stdout else self._log_file
         environment = dict(os.environ, OMP_NUM_THREADS=str(self.threads), PYTHONUNBUFFERED="1")
-        self.process = start(self.command, environment, stdout, self._log_file)
+        with self.log.open("ab") as log:  # the process gets its own copy of the descriptor
+            self.process = start(self.command, environment, None if has_stdout else log, log)
         self._began_s, self._was_asked = time.monotonic(), False
         self.starts += 1
 
@@ -140,9 +137,6 @@ class Child:
         for pipe in (self.process.stdin, self.process.stdout):
             if pipe is not None:
                 pipe.close()
-        if self._log_file is not None:
-            self._log_file.close()
-            self._log_file = None
         self.process = None
 
     def last_words(self) -> str:
@@ -151,7 +145,7 @@ class Child:
             lines = self.log.read_text(errors="replace").strip().splitlines()
         except OSError:
             return ""
-        for place in range(len(lines) - 1, max(-1, len(lines) - 4), -1):
-            if lines[place].startswith("atoll: "):
-                return " ".join([lines[place].removeprefix("atoll: "), *lines[place + 1 :]])
+        for tail in (lines[-1:], lines[-2:], lines[-3:]):
+            if (message := " ".join(tail)).startswith("atoll: "):
+                return message.removeprefix("atoll: ")
         return lines[-1] if lines else ""

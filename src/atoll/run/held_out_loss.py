@@ -23,45 +23,33 @@ POLL_S = 10.0
 
 
 class PublishedLoss:
-    """Measures the loss. `first` is that of the initial weights, `best` the lowest one. `trouble`
-    says why the last measurement failed, if it did.
-    """
+    """Measures the loss. `first` is that of the initial weights, `best` the lowest one."""
 
     def __init__(self, folder: RunFolder, run_file: RunFile):
         torch.set_num_threads(1)  # the learners need the other cores
         train = run_file.train
-        self.trouble = ""
         self._folder = folder
         self._lines = Lines(folder.root / "published.jsonl")
         self._train = train
         self._model = build_model(train.model, train.seed)
         self._sources = load_sources(train.data, train.model.context)
+        self.num_params = self._model.num_params
+        self.data = self._sources.train.description
         self._follower: Follower | None = None
         self._before = (0, 0.0)
         """The tokens and the time of the previous measurement."""
         self.first = self.best = self.last = self._evaluate()
 
-    @property
-    def num_params(self) -> int:
-        """The number of the model's parameters."""
-        return self._model.num_params
-
-    @property
-    def data(self) -> str:
-        """A description of the training data."""
-        return self._sources.train.description
-
     def measure(self, tokens: int, seconds: float) -> float:
-        """Measure the newest versions. NaN if they can't be downloaded."""
+        """Measure the newest versions. Raises LinkError if they can't be downloaded."""
         try:
             if self._follower is None:
                 self._follower = follow_run(read_invite(self._folder.invite), POLL_S)
             self._follower.poll(POLL_S)
             self._follower.load_into(tensors_of(self._model))
-        except LinkError as error:
-            self.trouble = f"can't download the model to measure its loss: {error}"
+        except LinkError:
             self.close()
-            return float("nan")
+            raise
         loss = self.last = self._evaluate()
         self.best = min(self.best, loss)
         (before, before_s), self._before = self._before, (tokens, seconds)

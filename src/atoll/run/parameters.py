@@ -28,7 +28,7 @@ from atoll.run.run_file import read_run_file
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status, run_at
 from atoll.run_log.reader import read_run, read_run_in
-from atoll.run_log.snapshots import Kept, read_snapshot, snapshot_name
+from atoll.run_log.snapshots import read_snapshot, snapshot_name
 from atoll.run_log.versions import read_full, read_parameters
 from atoll.syncer.model_files import kept_model_files
 from atoll.syncer.settings import SyncerSettings
@@ -38,7 +38,6 @@ from atoll.tensors.published import Published
 from atoll.wire.model_files import ModelFiles
 
 FOLLOW_S = 60.0
-START_SYNCER = "start its syncer, or use the run's own folder"
 Source = Literal["syncer", "store", "snapshot"]
 
 
@@ -79,7 +78,7 @@ def parameters_at(run: Path, snapshot: int | None = None) -> Parameters:
     phase = status.get("phase")
     # At the end of a run, the syncer may exit before it has sent everything.
     if phase in (None, FINISHING, ENDED) and (blobs := run_at(run)) is not None:
-        return from_store(run, blobs)
+        return from_store(invite.run, run, blobs)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
         raise NotPublishedError(f"run {invite.run!r} has no model yet: a learner has to join first")
     return from_syncer(invite)
@@ -97,15 +96,13 @@ def from_syncer(invite: Invite) -> Parameters:
             return _together(invite.run, layout, parts, "syncer", contact.model_files())
     except LinkError as error:
         status = error.status if isinstance(error, RefusedError) else 0
-        fix = {401: f"; {OTHER_INVITE}", 403: ""}.get(
-            status, f"; {START_SYNCER}"
-        )  # 403 has its own
+        fixes = {401: f"; {OTHER_INVITE}", 403: ""}  # the message of a 403 names its own fix
+        fix = fixes.get(status, "; start its syncer, or use the run's own folder")
         raise NotPublishedError(f"can't download run {invite.run!r}: {error}{fix}") from error
 
 
-def from_store(run: Path, blobs: Blobs) -> Parameters:
+def from_store(name: str, run: Path, blobs: Blobs) -> Parameters:
     """Read the model from the run's log. That works with and without a running syncer."""
-    name = invite_at(run).run
     try:
         _, found = read_parameters(blobs, read_run(blobs))
     except StoreError as error:
@@ -124,18 +121,21 @@ def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
     """The snapshots of a run, oldest first."""
     settings = _settings(folder)
     name, retention = settings.run.run, settings.retention
+    try:
+        _, run = read_run_in(folder.place, name)
+    except StoreError as error:
+        raise NotPublishedError(f"can't read run {name!r} in {folder.root}: {error}") from error
+    kept = () if run.snapshot is None else run.snapshot.kept
     found = []
-    for each in (refs := _kept_in(folder, name)):
-        why = retention.reason(each, refs) or "will be deleted at the next snapshot"
+    for each in kept:
+        why = retention.reason(each, kept) or "will be deleted at the next snapshot"
         found.append(KeptSnapshot(each.entry, each.tokens, each.written_s, each.num_bytes, why))
     return found
 
 
 def from_snapshot(folder: RunFolder, number: int) -> Parameters:
     """Read the model from a snapshot."""
-    settings = _settings(folder)
-    name = settings.run.run
-    blobs = folder.blobs()
+    name, blobs = _settings(folder).run.run, folder.blobs()
     try:
         snapshot = read_snapshot(blobs, snapshot_name(number))
         if snapshot is None:
@@ -152,15 +152,7 @@ def from_snapshot(folder: RunFolder, number: int) -> Parameters:
     except StoreError as error:
         text = f"can't read snapshot {number} of run {name!r}: {error}"
         raise NotPublishedError(text) from error
-    return _together(name, layout, parts, "snapshot", kept_model_files(folder.blobs()))
-
-
-def _kept_in(folder: RunFolder, name: str) -> tuple[Kept, ...]:
-    try:
-        _, run = read_run_in(folder.place, name)
-    except StoreError as error:
-        raise NotPublishedError(f"can't read run {name!r} in {folder.root}: {error}") from error
-    return () if run.snapshot is None else run.snapshot.kept
+    return _together(name, layout, parts, "snapshot", kept_model_files(blobs))
 
 
 def _settings(folder: RunFolder) -> SyncerSettings:

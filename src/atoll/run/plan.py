@@ -12,6 +12,7 @@ the budget, it tries fewer bits, then smaller fragments, then longer rounds.
 
 from __future__ import annotations
 
+import math
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -187,6 +188,11 @@ class Plan:
         return self.H * self.step_s
 
     @property
+    def fragment_params(self) -> int:
+        """The number of parameters in a fragment."""
+        return math.ceil(self.ask.params / self.P)
+
+    @property
     def up_bytes_s(self) -> float:
         """What a learner sends per second."""
         return encoded_bytes(self.uplink, self.ask.params) / self.round_s
@@ -221,7 +227,7 @@ class Plan:
     def tau(self) -> int:
         """What `tau = "auto"` will find: `back_s` of the slowest site in steps, plus one."""
         slowest_s = max(map(self.back_s, self.ask.sites))
-        return max(1, -int(-slowest_s // self.step_s)) + 1
+        return max(1, math.ceil(slowest_s / self.step_s)) + 1
 
     # ------------------------------------------------------------ the syncer
 
@@ -241,25 +247,24 @@ class Plan:
     @property
     def merge_threads(self) -> int:
         """How many fragments have to be merged at the same time."""
-        return max(1, -int(-self.merge_s * self.P // (BUSY * self.round_s)))
+        return max(1, math.ceil(self.merge_s * self.P / (BUSY * self.round_s)))
 
     @property
     def cores(self) -> int:
         """How many cores the syncer needs for merging."""
-        return max(1, -int(-sum(self._core_s(self.ask.params)) // (BUSY * self.round_s)))
+        return max(1, math.ceil(sum(self._core_s(self.ask.params)) / (BUSY * self.round_s)))
 
     @property
     def waiting_bytes(self) -> int:
         """The syncer's memory for contributions, if all learners send at once."""
-        at_once = 1 + -(-self.tau * self.P // self.H)
-        fragment = -(-self.ask.params // self.P)
-        return len(self.ask.sites) * at_once * encoded_bytes(self.uplink, fragment)
+        at_once = 1 + math.ceil(self.tau * self.P / self.H)
+        return len(self.ask.sites) * at_once * encoded_bytes(self.uplink, self.fragment_params)
 
     @property
     def memory_bytes(self) -> int:
         """The syncer's memory: its state, the last increments, merges, and contributions."""
         params = self.ask.params
-        merging = self.merge_threads * (STATE_BYTES + 8) * -(-params // self.P)
+        merging = self.merge_threads * (STATE_BYTES + 8) * self.fragment_params
         increments = KEPT_INCREMENTS * encoded_bytes(self.downlink, params)
         return STATE_BYTES * params + increments + merging + self.waiting_bytes
 
@@ -284,7 +289,7 @@ class Plan:
     @property
     def learner_bytes(self) -> int:
         """A learner's host memory: a copy of the model in fp32, and two fragments in transit."""
-        fragment = -(-self.ask.params // self.P)
+        fragment = self.fragment_params
         return 4 * self.ask.params + 2 * (8 * fragment + encoded_bytes(self.uplink, fragment))
 
     # ------------------------------------------------------------ the whole run
@@ -332,6 +337,11 @@ class Plan:
             "egress": egress,
             "requests": requests,
         }
+
+    @property
+    def cost(self) -> dict[str, float]:
+        """The cost of the whole run, by category."""
+        return {name: self.hours * price for name, price in self.hourly().items()}
 
     def _requests(self, bucket: Bucket) -> float:
         """The cost of the requests in an hour. Listings cost as much as writes."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import sys
 import time
 from collections.abc import Callable, Generator
@@ -19,6 +20,7 @@ from multiprocessing.connection import wait
 from typing import TYPE_CHECKING, Any
 
 from atoll.access.invite import read_invite
+from atoll.links import LinkError
 from atoll.run.child import Child
 from atoll.run.report import KILL, Fault, Report, build_report, heal
 from atoll.run.run_file import RunFile
@@ -28,6 +30,9 @@ from atoll.run_log.reader import blobs_of
 from atoll.syncer.health import DEGRADED, HEALTHY, STOPPED
 from atoll.syncer.standby import OVER, WAIT, OwnerWatch
 from atoll.tape.read import read_tapes
+
+if TYPE_CHECKING:
+    from atoll.run.held_out_loss import PublishedLoss
 
 START_S = 60.0
 """How long a starting syncer may go without a sign of life."""
@@ -61,7 +66,7 @@ class Progress:
     """What is being started, until the syncer answers."""
     status: dict[str, Any] = field(default_factory=dict)
     running: int = 0
-    loss: float = float("nan")
+    loss: float = math.nan
     """The held-out loss of the merged model, when last measured."""
     incidents: list[Incident] = field(default_factory=list)
 
@@ -94,7 +99,7 @@ class LocalRun:
         self.folder = folder
         self.run_file = run_file
         self.began_s = 0.0
-        self.progress = Progress()
+        self.progress = Progress(doing="starting the syncer and the learners")
         command = [sys.executable, "-m", "atoll", "syncer", str(folder.run_file)]
         self.syncer = Child("syncer", [*command, "--watch-stdin", "--json"], folder.log("syncer"))
         self._told_at = time.time()
@@ -133,7 +138,10 @@ class LocalRun:
             turn = watch.look()
             if turn.do != WAIT or not turn.entry:
                 break
-            self._say_slow_start()
+            seconds = time.monotonic() - self.began_s
+            what = f"is still reading the run {seconds:.0f} s after starting: waiting for it"
+            self.say("syncer", what)
+            log.warning("the syncer %s", what)  # incidents appear only once the syncer listens
         answer = json.loads(process.stdout.readline() or b"{}") if ready else {}
         if answer.get("event") != "ready":
             process.kill()
@@ -144,25 +152,16 @@ class LocalRun:
     def _owner_watch(self) -> OwnerWatch:
         return OwnerWatch(blobs_of(self.folder.state, self.run_file.name))
 
-    def _say_slow_start(self) -> None:
-        """Log it, too: the display shows incidents only once the syncer listens."""
-        seconds = time.monotonic() - self.began_s
-        what = f"is still reading the run {seconds:.0f} s after starting: waiting for it"
-        self.say("syncer", what)
-        log.warning("the syncer %s", what)
-
     # ------------------------------------------------------------ watch and restart
 
     def poll(self) -> Progress:
         """Restart processes that have died, and read the syncer's status."""
-        self._restart_if_dead(self.syncer)
-        for child in self.learners.values():
+        for child in (self.syncer, *self.learners.values()):
             self._restart_if_dead(child)
-        status = self._status()
-        if status:
+        if status := self._status():
             self.progress.status = status
             self._say_news()
-        self.progress.running = len([1 for c in self.learners.values() if c.is_running])
+        self.progress.running = sum(child.is_running for child in self.learners.values())
         return self.progress
 
     @property
@@ -220,16 +219,8 @@ class LocalRun:
         folder = self.folder
         command = [sys.executable, "-m", "atoll", "learner", "--watch-stdin"]
         command += ["--invite", str(folder.invite_for(name)), "--name", name]
-        command += [
-            "--leave-s",
-            str(STOP_S - 2.0),
-            "--metrics",
-            str(folder.metrics(name)),
-            "--checkpoint",
-            str(folder.optimizer(name)),
-            "--tapes",
-            str(folder.tapes),
-        ]
+        command += ["--leave-s", str(STOP_S - 2.0), "--checkpoint", str(folder.optimizer(name))]
+        command += ["--metrics", str(folder.metrics(name)), "--tapes", str(folder.tapes)]
         data = self.run_file.train.data
         if data.kind != "stdlib":  # learners don't trust paths in a run file, but this one is ours
             command += ["--data", data.path]
@@ -238,9 +229,6 @@ class LocalRun:
 
 # ---------------------------------------------------------------- from start to report
 
-
-if TYPE_CHECKING:
-    from atoll.run.held_out_loss import PublishedLoss
 
 POLL_S = 0.25
 GOODBYE_S = 60.0
@@ -263,11 +251,11 @@ class Session:
 
     def run(self) -> Generator[Progress, None, None]:
         """Start everything, and yield the progress until all learners have exited."""
-        yield self._at("importing torch")
+        yield Progress(doing="importing torch")
         from atoll.run.held_out_loss import PublishedLoss
 
         self.published = PublishedLoss(self.folder, self.run_file)
-        yield self._at("starting the syncer and the learners")
+        yield self.local.progress
         try:
             self.local.start()
             yield from self._watch()
@@ -276,10 +264,6 @@ class Session:
                 self.local.stop()
             finally:
                 self.published.close()
-
-    def _at(self, doing: str) -> Progress:
-        self.local.progress.doing = doing
-        return self.local.progress
 
     def kill(self, learner: str) -> None:
         """Kill a learner, as if its machine had failed."""
@@ -299,12 +283,12 @@ class Session:
     # ------------------------------------------------------------ inside
 
     def _watch(self) -> Generator[Progress, None, None]:
-        over_by_s = float("inf")
+        over_by_s = math.inf
         look_at_s = time.monotonic() + self.run_file.local.evaluate_every_s
         while not self.local.is_over and time.monotonic() < over_by_s:
             progress = self.local.poll()
             now_s = time.monotonic()
-            if progress.phase == "ended" and over_by_s == float("inf"):
+            if progress.phase == "ended" and over_by_s == math.inf:
                 over_by_s = now_s + GOODBYE_S
                 self.look(progress)
             elif progress.trained and now_s >= look_at_s:
@@ -317,9 +301,11 @@ class Session:
     def look(self, progress: Progress) -> None:
         """Measure the loss of the merged model, and show it on the run's page."""
         seconds = time.monotonic() - self.local.began_s
-        loss = self.published.measure(progress.trained, seconds)
-        if loss == loss:
+        try:
+            loss = self.published.measure(progress.trained, seconds)
+        except LinkError as error:
+            self.local.say("follower", f"can't download the model to measure its loss: {error}")
+            return
+        if not math.isnan(loss):
             progress.loss = loss
             tell_evaluation(read_invite(self.folder.invite), loss)
-        else:
-            self.local.say("follower", self.published.trouble)

@@ -11,12 +11,11 @@ Each setting is in one place only. If M isn't set, it is the number of learners 
 from __future__ import annotations
 
 import json
-import math
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -35,8 +34,6 @@ from atoll.core.settings import (
 from atoll.syncer.settings import ServiceSettings, SyncerSettings, from_table, settings_from
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.train.settings import Count, ModelSettings, Positive, TrainSettings
-
-T = TypeVar("T")
 
 SYNCER_TABLES: Mapping[str, type[Any]] = {
     "run": RunSettings,
@@ -79,6 +76,11 @@ class RunFile:
     def name(self) -> str:
         """The run's name."""
         return self.syncer.run.run
+
+    def with_syncer(self, table: str, **changes: object) -> RunFile:
+        """A copy with new values in one of the syncer's tables, such as "service"."""
+        changed = replace(getattr(self.syncer, table), **changes)
+        return replace(self, syncer=replace(self.syncer, **{table: changed}))
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -196,27 +198,20 @@ def write_resolved(path: Path, run_file: RunFile) -> None:
 
 def dump(table: Mapping[str, Any], prefix: str = "") -> str:
     """A table as TOML: first its single values, then a section for each table in it."""
-    lines = [f"{key} = {_value(value)}" for key, value in table.items() if not _is_table(value)]
+    values, sections = [], []
     for key, value in table.items():
-        if _is_table(value):
-            name = f"{prefix}{key}"
-            lines += ["", f"[{name}]", dump(value, f"{name}.").rstrip()]
-    return "\n".join(lines).strip() + "\n"
-
-
-def _is_table(value: object) -> bool:
-    return isinstance(value, Mapping)
+        if isinstance(value, Mapping):
+            sections += ["", f"[{prefix}{key}]", dump(value, f"{prefix}{key}.").rstrip()]
+        else:
+            values.append(f"{key} = {_value(value)}")
+    return "\n".join(values + sections).strip() + "\n"
 
 
 def _value(value: object) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, str):
+    if isinstance(value, bool | int | str):
         return json.dumps(value)
     if isinstance(value, float):
-        return repr(value) if math.isfinite(value) else str(value)
-    if isinstance(value, int):
-        return str(value)
+        return repr(value)  # also "inf" and "nan", which JSON spells differently
     if isinstance(value, list | tuple):
         return "[" + ", ".join(_value(each) for each in value) + "]"
     raise TypeError(f"TOML can't represent a {type(value).__name__}")
@@ -291,8 +286,7 @@ def with_leases(run_file: RunFile) -> RunFile:
     fair = num_items // (PIECES_PER_LEARNER * run_file.syncer.protocol.M)
     steps = max(1, min(STEPS_PER_LEASE, fair // train.batch_size))
     lease_items = run.lease_items or steps * train.batch_size
-    run = replace(run, dataset_items=num_items, lease_items=lease_items)
-    return replace(run_file, syncer=replace(run_file.syncer, run=run))
+    return run_file.with_syncer("run", dataset_items=num_items, lease_items=lease_items)
 
 
 def with_leases_or_why(run_file: RunFile) -> tuple[RunFile, str]:

@@ -204,8 +204,7 @@ class RunFolder:
         is valid for all of them. A run in a `store` has none. There, the invite is also written to
         the store, which reserves the run's name. Nothing is overwritten.
         """
-        keys = self.root / "keys"
-        keys.mkdir(parents=True, exist_ok=True)
+        self.secret.parent.mkdir(parents=True, exist_ok=True)
         ca_pem = ""
         if has_tls:
             made = make_certificate(run, list(dict.fromkeys(each.host for each in addresses)))
@@ -221,6 +220,13 @@ class RunFolder:
         write_private(self.secret, secret.reveal().encode())
         write_invite(self.invite, invite)
         return invite
+
+    def replace_invite(self, invite: Invite) -> None:
+        """Replace `run.invite` atomically."""
+        new = self.invite.with_suffix(".new")
+        new.unlink(missing_ok=True)  # left behind by a crash
+        write_invite(new, invite)
+        new.replace(self.invite)
 
     def begin(self, run_file: RunFile) -> None:
         """Write `run.toml`, and make the other folders."""
@@ -257,10 +263,9 @@ class RunFolder:
         return self._with_changes(kept, asked)
 
     def _with_changes(self, kept: RunFile, asked: RunFile) -> RunFile:
-        old = kept.syncer.service
-        addresses = {"host": old.host, "port": old.port, "standby": old.standby}
-        service = replace(asked.syncer.service, **addresses)  # type: ignore[arg-type]
-        wanted = asked.syncer.run
+        """Take over the settings that may change, and save them."""
+        old, wanted = kept.syncer.service, asked.syncer.run
+        service = replace(asked.syncer.service, host=old.host, port=old.port, standby=old.standby)
         run = replace(
             kept.syncer.run, budget_tokens=wanted.budget_tokens, budget_steps=wanted.budget_steps
         )
@@ -325,8 +330,7 @@ def _with_data_of(asked: RunFile, kept: RunFile) -> RunFile:
     if run.dataset_items or run.num_streams:
         return asked
     lease_items = run.lease_items or old.lease_items
-    run = replace(run, dataset_items=old.dataset_items, lease_items=lease_items)
-    return replace(asked, syncer=replace(asked.syncer, run=run))
+    return asked.with_syncer("run", dataset_items=old.dataset_items, lease_items=lease_items)
 
 
 def free_port() -> int:
@@ -340,11 +344,10 @@ def _on_this_machine(run_file: RunFile) -> RunFile:
     """The same run, but its syncer only accepts local connections. The port is chosen now, so that
     the learners find the syncer again after a restart.
     """
-    service = replace(run_file.syncer.service, host=LOOPBACK)
-    if service.standby and not is_loopback(parse_address(service.standby).host):
-        service = replace(service, standby="")
-    service = replace(service, port=service.port or free_port())
-    return replace(run_file, syncer=replace(run_file.syncer, service=service))
+    port, standby = run_file.syncer.service.port, run_file.syncer.service.standby
+    if standby and not is_loopback(parse_address(standby).host):
+        standby = ""
+    return run_file.with_syncer("service", host=LOOPBACK, port=port or free_port(), standby=standby)
 
 
 # ---------------------------------------------------------------- writing a folder atomically

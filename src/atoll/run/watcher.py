@@ -28,15 +28,7 @@ from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.syncer.status import kept_status
-from atoll.wire.protocol import (
-    EVALUATION,
-    HISTORY,
-    RETIRE,
-    REVOKE,
-    ROOT,
-    STATUS,
-    STOP,
-)
+from atoll.wire.protocol import EVALUATION, HISTORY, RETIRE, REVOKE, ROOT, STATUS, STOP
 
 STATUS_S = 2.0
 LETTER_S = 5.0
@@ -131,8 +123,7 @@ class Watcher:
 
 def watcher_at(run: Path) -> Watcher:
     """A watcher for the run with this invite or folder."""
-    invite = invite_at(run)
-    return Watcher(invite, blobs=run_at(run))
+    return Watcher(invite_at(run), run_at(run))
 
 
 def run_at(run: Path) -> Blobs | None:
