@@ -31,7 +31,7 @@ import typer
 from rich.markup import escape
 
 from atoll import __version__
-from atoll.cli.output import print_json, print_mistake
+from atoll.cli.output import print_json
 
 COMMANDS: Final[dict[str, str]] = {
     "demo": "Train on three learners, kill one, and watch the run heal.",
@@ -87,11 +87,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _report(arguments: list[str], error: Exception, message: str, fix: str) -> int:
+    """Print an error, and return the exit code. `fix` is empty if the message already names it."""
     if "--json" in arguments:
         kind = type(error).__name__
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
-        print_mistake(message, fix)
+        print("atoll:", *message.split(), file=sys.stderr)  # on one line
+        if fix:
+            print(f"  fix: {fix}", file=sys.stderr)
     return 1 if getattr(error, "retryable", False) else 2
 
 
@@ -119,10 +122,7 @@ def _help_of(function: Callable[..., Any]) -> str:
 
 def load(name: str) -> Callable[..., Any]:
     """Import the file of a command, and return its function."""
-    function = name.replace("-", "_")
-    command: Callable[..., Any] = getattr(
-        importlib.import_module(f"atoll.cli.{function}"), function
-    )
+    command: Callable[..., Any] = getattr(importlib.import_module(f"atoll.cli.{name}"), name)
     return command
 
 

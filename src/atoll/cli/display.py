@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from statistics import median
 from typing import Self
@@ -88,13 +89,13 @@ def view(progress: Progress) -> Group:
         _time_and_loss(progress),
     )
     why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
-    return Group(first, *filter(None, [Text(why)]), *map(cut, figures(progress.status)))
+    return Group(first, *([Text(why)] if why else []), *map(cut, figures(progress.status)))
 
 
 def _time_and_loss(progress: Progress) -> str:
     left_s = progress.health.get("left_s")
     words = [f"{in_time(left_s)} left"] if left_s is not None else []
-    words += [f"loss {progress.loss:.3f}"] if progress.loss == progress.loss else []
+    words += [f"loss {progress.loss:.3f}"] if not math.isnan(progress.loss) else []
     return "  ".join(words)
 
 
@@ -102,12 +103,10 @@ def show_report(console: Console, report: Report) -> None:
     """Print the report as a table."""
     table = Table(title=f"run '{report.run}'", title_justify="left", show_header=False)
     ratio = 2 * report.bytes_data_parallel / max(1, report.bytes_up + report.bytes_down)
-    worse = f", WORSE than its best, {report.loss_best:.3f}" * report.is_ruined
+    worse = f", WORSE than its best, {report.loss_best:.3f}" if report.is_ruined else ""
+    loss = f"{report.loss_first:.3f} -> {report.loss_last:.3f} nats per token{worse}"
     rows = [
-        (
-            "held-out loss",
-            f"{report.loss_first:.3f} -> {report.loss_last:.3f} nats per token{worse}",
-        ),
+        ("held-out loss", loss),
         ("data", _data(report)),
         ("goodput", _goodput(report)),
         ("participation", f"{report.participation:.1%} of live learners, per round"),
@@ -131,7 +130,7 @@ def _tokens(report: Report) -> str:
 
 
 def _goodput(report: Report) -> str:
-    by_design = " drops steps taken during a merge" * (report.receipt == "overwrite")
+    by_design = " drops steps taken during a merge" if report.receipt == "overwrite" else ""
     rule = f'receipt = "{report.receipt}"{by_design}'
     return f"{report.goodput:.1%} of the learners' time went into merged steps ({rule})"
 
@@ -158,6 +157,7 @@ def _faults(report: Report) -> str:
             text += f": merged again after {median(healed_s):.1f} s"
         if len(healed_s) < len(faults):
             text += f", {len(faults) - len(healed_s)} NOT healed"
-        left_out = len([1 for each in faults if each.at_s < 0])
-        lines.append(text + f" ({left_out} skipped, because the target was gone)" * bool(left_out))
+        if skipped := sum(each.at_s < 0 for each in faults):
+            text += f" ({skipped} skipped, because the target was gone)"
+        lines.append(text)
     return "\n".join(lines)

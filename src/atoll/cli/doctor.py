@@ -22,6 +22,8 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from atoll.blobs import StoreError
+from atoll.blobs.places import check_store, checked_place, store_at
 from atoll.cli.output import AsJson, page, print_json
 
 LITTLE_DISK_BYTES = 5_000_000_000
@@ -71,13 +73,6 @@ def examine(directory: Path) -> list[Finding]:
 
 def examine_place(place: str) -> Finding:
     """Check whether a run can be kept in this place, and how long requests take."""
-    from atoll.blobs import StoreError
-    from atoll.blobs.places import (
-        check_store,  # deferred: only needed to check a bucket
-        checked_place,
-        store_at,
-    )
-
     times: dict[str, list[float]] = {"write": [], "read": [], "list": []}
     try:
         address = checked_place(place)
@@ -138,7 +133,7 @@ def examine_disk(directory: Path) -> Finding:
         each for each in [directory.absolute(), *directory.absolute().parents] if each.exists()
     )
     free_bytes = shutil.disk_usage(nearest).free
-    value = f"{gigabytes(free_bytes)} free at {nearest}"
+    value = f"{free_bytes / 1e9:.1f} GB free at {nearest}"
     if not os.access(nearest, os.W_OK):
         return Finding("disk", "fail", value, "not writable: choose another --dir")
     if free_bytes < LITTLE_DISK_BYTES:
@@ -159,8 +154,3 @@ def examine_congestion_control() -> Finding:
         )
         return Finding("bbr", "warn", "not available", note)
     return Finding("bbr", "ok", "available")
-
-
-def gigabytes(num_bytes: int) -> str:
-    """Such as 2.5 GB."""
-    return f"{num_bytes / 1e9:.1f} GB"

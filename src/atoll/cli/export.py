@@ -14,9 +14,12 @@ from rich.table import Table
 
 from atoll.blobs.places import address_of, copy_folder, is_bucket
 from atoll.cli.output import AsJson, Watched, page, print_json
+from atoll.cli.quantities import mega
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import parse, read_run_file
 from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
+from atoll.run.watcher import run_at
+from atoll.run_log import documents
 
 if TYPE_CHECKING:
     from atoll.run.parameters import KeptSnapshot
@@ -41,8 +44,6 @@ def export(
     from atoll.learner.join import fetch_run_file  # deferred: torch takes seconds
     from atoll.run.export import write_model
     from atoll.run.parameters import parameters_at, snapshots_of
-    from atoll.run.watcher import run_at
-    from atoll.run_log.documents import RUN_FILE, kept
 
     if only_list:
         _show(run, snapshots_of(RunFolder(run)), as_json)
@@ -63,7 +64,7 @@ def export(
     else:
         blobs = run_at(run)
         assert blobs is not None, "the parameters were read from it"
-        run_file = parse(tomllib.loads(kept(blobs, RUN_FILE).decode()))
+        run_file = parse(tomllib.loads(documents.kept(blobs, documents.RUN_FILE).decode()))
     if bucket:
         with TemporaryDirectory() as temporary:
             loader = write_model(Path(temporary) / "model", parameters, run_file)
@@ -102,6 +103,5 @@ def _show(run: Path, kept: list[KeptSnapshot], as_json: bool) -> None:
         table.add_column(heading, justify="right" if right else "left")
     for each in kept:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.written_s))
-        size = f"{each.num_bytes / 1e6:.1f} MB"
-        table.add_row(str(each.number), f"{each.tokens:,}", size, when, each.why)
+        table.add_row(str(each.number), f"{each.tokens:,}", mega(each.num_bytes), when, each.why)
     page().print(table)

@@ -59,10 +59,9 @@ def figures(status: dict[str, Any]) -> list[str]:
         merged = f"{in_short(status['merged'])} tokens in {merges} merges"
         return [f"{merged}, {share_merged(status)} of those trained"]
     expected = max(status["registered"], status.get("expected", 0))
-    who = (
-        f"{status['live']} of {expected} learners live, {merges} merges"
-        + f" (with {health['participation']:.0%} of live learners on average)" * bool(merges)
-    )
+    who = f"{status['live']} of {expected} learners live, {merges} merges"
+    if merges:
+        who += f" (with {health['participation']:.0%} of live learners on average)"
     what = (
         f"{in_short(status['trained'])} tokens, {share_merged(status)} merged, "
         f"{in_short(round(health['tokens_per_s']))}/s; "

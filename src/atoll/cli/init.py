@@ -65,7 +65,10 @@ def init(
 
     This starts nothing and overwrites nothing. It prints the commands to type next.
     """
-    name = _checked_run(directory)
+    try:
+        name = checked_name(directory.resolve().name)
+    except ValueError as error:
+        raise SettingsError(f"the folder's name becomes the run's name, but {error}") from None
     public = _parse(address, "--address")
     addresses = [public, *([_parse(standby, "--standby")] if standby else [])]
     second = str(addresses[1]) if standby else ""
@@ -73,25 +76,16 @@ def init(
     if store:
         public, addresses = Address("127.0.0.1", 0), []
     with whole_folder(directory, "`atoll init OTHER_FOLDER`") as new_folder:
-        who = (name, public.port, _host(public), learners)
-        text = run_file_text(*who, preset, tokens, steps, second)
+        text = run_file_text(
+            name, public.port, _host(public), learners, preset, tokens, steps, second
+        )
         parse(tomllib.loads(text))  # raises if a value can't work
         (new_folder / _run_file_of(name)).write_text(text, encoding="utf-8")
-        folder = RunFolder(new_folder)
         try:
-            has_tls = not all(is_loopback(each.host) for each in addresses)
-            folder.admit(name, addresses, has_tls, store)
+            RunFolder(new_folder).admit(name, addresses, _needs_tls(addresses), store)
         except AccessError as error:
             raise SettingsError(str(error)) from error
     _print_next_steps(directory, addresses, store, preset == OWN, as_json)
-
-
-def _checked_run(directory: Path) -> str:
-    name = directory.resolve().name
-    try:
-        return checked_name(name)
-    except ValueError as error:
-        raise SettingsError(f"the folder's name becomes the run's name, but {error}") from None
 
 
 def _run_file_of(run: str) -> str:
@@ -110,6 +104,10 @@ def _parse(text: str, option: str) -> Address:
         raise SettingsError(f"{option}: {error}") from error
 
 
+def _needs_tls(addresses: list[Address]) -> bool:
+    return not all(is_loopback(each.host) for each in addresses)
+
+
 def _host(public: Address) -> str:
     """The address to listen on: all interfaces, unless only this machine has to reach it."""
     if is_loopback(public.host):
@@ -123,7 +121,7 @@ def _print_next_steps(
     name = directory.resolve().name
     folder, run_file = str(directory), str(directory / _run_file_of(name))
     invite = str(RunFolder(directory).invite)
-    has_tls = not all(is_loopback(address.host) for address in addresses)
+    has_tls = _needs_tls(addresses)
     learner_invite = store or (RunFolder(directory).invite.name if has_tls else invite)
     commands = {
         "syncer": ["atoll", "syncer", folder],
@@ -145,16 +143,13 @@ def _print_next_steps(
     print(f"run {name!r} is prepared in {folder}")
     print(f"  {run_file}  the settings: check them before you start")
     print(f"  {invite}  lets any learner join: keep it private")
-    if not store:
-        print(
-            f"  (`atoll invite {folder} NAME` writes an invite for one site, which you can revoke)"
-        )
     if store:
         print(f"\nStart the syncer on any machine that can reach {store}:\n\n  {lines['syncer']}")
         print(f"\nA second machine with a copy of {folder} can take over if the first one dies:")
         print(f"\n  {lines['standby']}")
         intro = "Anyone who can read that bucket or folder also has the invite"
     else:
+        print(f"  (`atoll invite {folder} NAME` writes a revocable invite for one site)")
         print(f"\nStart the syncer on the machine at {addresses[0]}:\n\n  {lines['syncer']}")
         if addresses[1:]:
             print(f"\nand a standby that shares its disk on the machine at {addresses[1]}:")

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -108,8 +107,8 @@ def learner(
         if is_bucket(str(invite)) or (invite / LOG).is_dir():
             beside = Path(invite.name)  # other sites share the run's place, so keep it here
         checkpoint = beside.parent / f"{beside.stem}.{name or socket.gethostname()}.optimizer"
-    several = training.num_processes() > 1
-    if several and not training.is_first():
+    is_first = training.is_first()
+    if not is_first:
         metrics = tapes = None
     options = IslandOptions(
         proxy=proxy,
@@ -123,13 +122,9 @@ def learner(
     standby = None if may_sync is None else syncer_beside(RunFolder(may_sync), "--standby")
     run = training.run_to_train(invite, options)
     run = training.at_this_site(run, device, data, batch_size, threads)
-    if several:
-        run = replace(run, train=replace(run.train, device=training.meet(run.train.device)))
-    me = training.take_part(run, (invite, name), options, training.Output(metrics, as_json), shard)
-    if several:
-        training.leave_group()
-        if not training.is_first():
-            return
+    me = training.take_part(run, invite, name, options, training.Output(metrics, as_json), shard)
+    if not is_first:
+        return
     if standby is not None:
         with suppress(subprocess.TimeoutExpired):  # others may still need the last versions
             standby.wait(LAST_S if me.why_over else 0)

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.access.invite import INVITE, invite_to, text_of, write_invite
+from atoll.access.invite import INVITE, invite_to, text_of
 from atoll.blobs.places import checked_place, store_at
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.run.run_folder import RunFolder, invite_at
@@ -37,10 +37,7 @@ def move(
     move_run(source, target, address, show_progress)
     invite = invite_to(name, (), "", secret, address)
     target.create(INVITE, text_of(invite))
-    new = folder.invite.with_suffix(".new")
-    new.unlink(missing_ok=True)
-    write_invite(new, invite)
-    new.replace(folder.invite)
+    folder.replace_invite(invite)
     if as_json:
         print_json({"run": name, "place": address, "invite": str(folder.invite)})
         return

@@ -27,14 +27,6 @@ def print_json(document: Mapping[str, Any]) -> None:
     print(json.dumps(document, allow_nan=False), flush=True)
 
 
-def print_mistake(message: str, fix: str) -> None:
-    """Print an error for the user. `fix` is empty if the message already names it."""
-    one_line = " ".join(message.split())
-    print(f"atoll: {one_line}", file=sys.stderr)
-    if fix:
-        print(f"  fix: {fix}", file=sys.stderr)
-
-
 def page() -> Console:
     """Standard output for tables. In a file or a pipe, rich's default width would be too narrow."""
     console = Console()

@@ -102,6 +102,7 @@ def _refuse_options(description: Path, context: typer.Context) -> None:
 
 
 FIGURES = (
+    "cost",
     "trouble",
     "left_out",
     "goodput",
@@ -126,14 +127,13 @@ def document(plan: Plan) -> dict[str, Any]:
     return {
         "command": "plan",
         "settings": settings | {"uplink": plan.uplink, "downlink_codec": plan.downlink},
-        "cost": {name: plan.hours * price for name, price in plan.hourly().items()},
         **{name: getattr(plan, name) for name in FIGURES},
     }
 
 
 def _show(plan: Plan) -> None:
     """Print the settings for the run file, and what to expect from them."""
-    console, ask = page(), plan.ask
+    ask = plan.ask
     if plan.left_out:
         print(f"Left out, because their links are too slow: {', '.join(plan.left_out)}")
     if plan.trouble:
@@ -143,7 +143,6 @@ def _show(plan: Plan) -> None:
     print(RUN_FILE.format(plan=plan, M=len(ask.sites), memory_bytes=memory_bytes))
     if plan.instead_of:
         print(f"The next step up would be {plan.instead_of}.\n")
-    cost = {name: plan.hours * price for name, price in plan.hourly().items()}
     fullest = max(ask.sites, key=plan.fullness)
     worst = min(ask.sites, key=plan.goodput_of)
     slowest = max(ask.sites, key=plan.join_s)
@@ -154,8 +153,8 @@ def _show(plan: Plan) -> None:
             f"{tokens:.3g} tokens at {plan.tokens_s:,.0f} per second",
         ),
         "cost": (
-            f"{sum(cost.values()):,.0f}",
-            ", ".join(f"{name} {price:,.0f}" for name, price in cost.items() if price),
+            f"{sum(plan.cost.values()):,.0f}",
+            ", ".join(f"{name} {price:,.0f}" for name, price in plan.cost.items() if price),
         ),
         "goodput": (
             f"{plan.goodput:.1%}",
@@ -194,7 +193,7 @@ def _show(plan: Plan) -> None:
     table = Table(title="What to expect", title_justify="left", show_header=False, box=None)
     for name, (value, why) in rows.items():
         table.add_row(name, value, why)
-    console.print(table)
+    page().print(table)
 
 
 RUN_FILE = """

@@ -13,10 +13,7 @@ from atoll.run.watcher import ask_to_stop, watcher_at
 POLL_S = 0.5
 
 
-def stop(
-    run: Operated,
-    as_json: AsJson = False,
-) -> None:
+def stop(run: Operated, as_json: AsJson = False) -> None:
     """End a run early.
 
     Everything is merged once more, then learners and syncer exit. The command waits for that. If

@@ -10,7 +10,6 @@ from typing import Annotated
 import typer
 
 from atoll.access.addresses import parse_address, refuse_plain_listener
-from atoll.access.invite import write_invite
 from atoll.cli.headline import headline, next_step
 from atoll.cli.output import log_to_stderr
 from atoll.core.settings import SettingsError
@@ -62,12 +61,9 @@ def syncer(
             f"no run has started in {folder.root}: start its syncer first, without --standby"
         )
     if new:
-        _check_invite(folder, run, host or run.syncer.service.host)
-        service = replace(run.syncer.service, port=port or run.syncer.service.port)
-        run, why_not = with_leases_or_why(replace(run, syncer=replace(run.syncer, service=service)))
-        if why_not:
-            print(why_not, file=sys.stderr)
-        _begin(folder, run, host or service.host, standby)
+        run = _begin(folder, run, host or run.syncer.service.host, port or run.syncer.service.port)
+        if not standby:
+            print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
     else:
         if (host or port) and not (standby or folder.is_shared):
             _refuse_second_syncer(folder)
@@ -144,26 +140,26 @@ def _check_invite(folder: RunFolder, run: RunFile, host: str) -> None:
         )
     if service.port not in (0, first.port):
         first = replace(first, port=service.port)
-        new = folder.invite.with_suffix(".new")
-        write_invite(new, replace(invite, addresses=(first, *others)))
-        new.replace(folder.invite)
+        folder.replace_invite(replace(invite, addresses=(first, *others)))
         print(f"{folder.invite} now points to {first}: copy it to each site again", file=sys.stderr)
 
 
-def _begin(folder: RunFolder, run: RunFile, host: str, is_standby: bool) -> None:
-    """Start a new run."""
+def _begin(folder: RunFolder, run: RunFile, host: str, port: int) -> RunFile:
+    """Check and save the settings of a new run. Returns them as saved."""
     from atoll.syncer.accept import listen  # deferred, as above
 
-    service = replace(run.syncer.service, host=host)
-    if not service.port and not folder.is_shared:
+    _check_invite(folder, run, host)
+    run, why_not = with_leases_or_why(run.with_syncer("service", host=host, port=port))
+    if why_not:
+        print(why_not, file=sys.stderr)
+    if not port and not folder.is_shared:
         raise SettingsError(
             "service.port = 0: set a port in the run file, so that learners can find it"
         )
     try:
         # Fail now if the port is taken: the settings that are written below are final.
-        listen(host, service.port).close()
+        listen(host, port).close()
     except OSError as error:
         raise SettingsError(str(error)) from error
-    folder.begin(replace(run, syncer=replace(run.syncer, service=service)))
-    if not is_standby:
-        print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
+    folder.begin(run)
+    return run

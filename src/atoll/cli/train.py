@@ -37,8 +37,7 @@ def train(
     Stop the run with Ctrl-C. The same command resumes it.
     """
     run = read_run_file(run_file)
-    report = run_here(run, directory or Path("runs") / run.name, as_json, opens)
-    finish(report, as_json)
+    finish(run_here(run, directory or Path("runs") / run.name, as_json, opens), as_json)
 
 
 def run_here(

@@ -76,18 +76,20 @@ def at_this_site(run: RunFile, device: str, data: str, batch_size: int, threads:
 
 
 def take_part(
-    run: RunFile, who: tuple[Path, str], options: IslandOptions, out: Output, shard: bool
+    run: RunFile, invite: Path, name: str, options: IslandOptions, out: Output, shard: bool
 ) -> Learner:
-    """Train until the run is over or this learner has to leave. `who` is its invite and name."""
+    """Train until the run is over or this learner has to leave."""
+    has_group = _num_processes() > 1
+    if has_group:
+        run = replace(run, train=replace(run.train, device=_join_group(run.train.device)))
     torch.set_num_threads(run.local.threads)
     model: nn.Module = build_model(run.train.model, run.train.seed).to(run.train.device)
-    if torch.distributed.is_initialized():
+    if has_group:
         model = spread(model, run.train, shard=shard)
     optimizer = build_optimizer(model, run.train.optimizer)
     sources = load_sources(run.train.data, run.train.model.context)
     if is_first():
         log.info("this learner trains on %s", sources.train.description)
-    invite, name = who
     with join(model, optimizer, invite=invite, name=name, options=options) as me:
         out.write({"event": "joined", "incarnation": me.incarnation, "data": me.data_seed})
         out.write({"event": "restored", **asdict(me.restored)})
@@ -96,6 +98,8 @@ def take_part(
             if record["step"] % 50 == 0 and not out.as_json and is_first():
                 line = "step {step}  loss {loss:.3f}  run {progress:.0%}".format(**record)
                 say(line, sys.stderr)
+    if has_group:
+        dist.destroy_process_group()
     return me
 
 
@@ -165,28 +169,23 @@ def say(text: str, out: TextIO) -> None:
 # ---------------------------------------------------------------- several processes
 
 
-def num_processes() -> int:
+def _num_processes() -> int:
     """How many processes torchrun has started for this learner; 1 without torchrun."""
     return int(os.environ.get("WORLD_SIZE", "1"))
 
 
 def is_first() -> bool:
     """Whether this process is rank 0, the only one that writes files and reports progress."""
-    return os.environ.get("RANK", "0") == "0"
+    return _num_processes() <= 1 or os.environ.get("RANK", "0") == "0"
 
 
-def meet(device: str) -> str:
+def _join_group(device: str) -> str:
     """Join the process group. Returns this process's device: with CUDA, each has its own GPU."""
     if device == "cuda":
         device = f"cuda:{os.environ['LOCAL_RANK']}"
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.startswith("cuda") else "gloo")
     return device
-
-
-def leave_group() -> None:
-    """Leave the process group."""
-    dist.destroy_process_group()
 
 
 def spread(model: nn.Module, settings: TrainSettings, *, shard: bool) -> nn.Module:
@@ -197,6 +196,7 @@ def spread(model: nn.Module, settings: TrainSettings, *, shard: bool) -> nn.Modu
         raise ValueError("muon needs whole matrices: remove --shard, or use adamw")
     from torch.distributed.fsdp import fully_shard
 
-    for layer in (each for each in model.modules() if isinstance(each, Layer)):
-        fully_shard(layer)
+    for module in model.modules():
+        if isinstance(module, Layer):
+            fully_shard(module)
     return cast(nn.Module, fully_shard(model))

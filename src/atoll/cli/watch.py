@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 import time
 import webbrowser
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -22,6 +24,7 @@ from atoll.dashboard import saved
 from atoll.run.watcher import Look, Watcher, history_of, page_address, watcher_at
 
 STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
+FILE_COLUMNS = 200
 
 
 def watch(
@@ -48,23 +51,37 @@ def watch(
         return
     if opens:
         open_page(watcher, run / "page.html")
-    if once:
-        look = watcher.look()
-        _show(look, watcher.invite.run, as_json)
-        if not (look.answers or is_over(look)):
-            raise typer.Exit(1)
-    elif as_json or not Console().is_terminal:
-        look = _lines(watcher, max(0.1, every_s), as_json)
-    else:
+    name = watcher.invite.run
+    looks = islice(_looks(watcher, max(0.1, every_s)), 1 if once else None)
+    if as_json:
+        for look in looks:
+            print_json(summary(look, name))
+    elif once:
+        look = next(looks)
+        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(view(look, name))
+    elif Console().is_terminal:
         with Live(auto_refresh=False) as live:
-            while True:
-                look = watcher.look()
-                live.update(view(look, watcher.invite.run), refresh=True)
-                if is_over(look):
-                    break
-                time.sleep(max(0.1, every_s))
+            for look in looks:
+                live.update(view(look, name), refresh=True)
+    else:  # a file or a pipe gets a line whenever the state changes
+        before = None
+        for look in looks:
+            state = (look.answers, look.status.get("health", {}).get("state"))
+            if state != before:
+                print(first_line(look, name), flush=True)
+                before = state
+    if not (look.answers or is_over(look)):  # only with --once
+        raise typer.Exit(1)
     if is_over(look) and not as_json:
         print(next_step(run))
+
+
+def _looks(watcher: Watcher, every_s: float) -> Iterator[Look]:
+    """Poll the status until the run has ended."""
+    while not is_over(look := watcher.look()):
+        yield look
+        time.sleep(every_s)
+    yield look
 
 
 def save_page(watcher: Watcher, file: Path) -> None:
@@ -165,27 +182,3 @@ def _learners(status: dict[str, Any]) -> Table:
         loss = f"{each['figures']['loss']:.3f}" if "loss" in each["figures"] else ""
         table.add_row(name, state, str(each["step"]), tokens, pace, loss, merged_in)
     return table
-
-
-def _show(look: Look, run: str, as_json: bool) -> None:
-    if as_json:
-        print_json(summary(look, run))
-    else:
-        wide = None if sys.stdout.isatty() else 200  # a file has room
-        Console(width=wide).print(view(look, run))
-
-
-def _lines(watcher: Watcher, every_s: float, as_json: bool) -> Look:
-    """Until the run ends, print JSON at every poll, or a line of text when the state changes."""
-    before: tuple[object, ...] = ()
-    while True:
-        look = watcher.look()
-        now = (look.answers, look.status.get("health", {}).get("state"))
-        if as_json:
-            print_json(summary(look, watcher.invite.run))
-        elif now != before:
-            print(first_line(look, watcher.invite.run), flush=True)
-            before = now
-        if is_over(look):
-            return look
-        time.sleep(every_s)
