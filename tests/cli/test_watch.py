@@ -16,6 +16,7 @@ from atoll.cli.watch import is_over, summary, view
 from atoll.run.run_folder import RunFolder
 from atoll.run.template import run_file_text
 from atoll.run.watcher import Look, Watcher
+from atoll.run_log import documents
 from atoll.syncer.status import keep_status
 from cli.served import command, free_port, served
 
@@ -173,3 +174,28 @@ def test_finished_run_is_shown_even_if_another_has_its_port(tmp_path, capsys):
         said = capsys.readouterr().out
         assert "finished" in said and said.count("of those trained") == 1
         assert command("stop", over.root) == 0
+
+
+def finished(tmp_path: Path) -> RunFolder:
+    """A run that has ended after 1000 steps, and whose syncer has exited."""
+    folder = RunFolder(tmp_path / "reef")
+    address = f"127.0.0.1:{free_port()}"
+    assert command("init", folder.root, "--address", address, "--steps", 1000) == 0
+    health = {**STATUS["health"], "state": "finished"}
+    times = {"training": 1000.0, "ended": 1060.0}
+    keep_status(folder.blobs(), {**STATUS, "phase": "ended", "health": health, "times": times})
+    documents.keep(folder.blobs(), documents.RUN_FILE, folder.written_file.read_bytes())
+    return folder
+
+
+def test_run_is_no_longer_finished_once_its_budget_is_raised(tmp_path, capsys):
+    folder = finished(tmp_path)
+    text = folder.written_file.read_text()
+    for budget, code in (("1_000", 0), ("500", 0), ("half edited", 0), ("2_000", 1)):
+        folder.written_file.write_text(text.replace("steps = 1_000", f"steps = {budget}"))
+        capsys.readouterr()
+        assert watch(folder.root, "--once") == code
+        said = " ".join(capsys.readouterr().out.split())
+        assert ("run 'reef' finished" in said) == (code == 0)
+    assert f"the budget in {folder.written_file} was raised to 2,000 steps" in said
+    assert "start it if none is running" in said

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+import tomllib
 import webbrowser
 from collections.abc import Iterator
 from itertools import islice
@@ -21,7 +22,10 @@ from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import in_time
 from atoll.core.settings import SettingsError
 from atoll.dashboard import saved
+from atoll.run.run_file import parse, read_run_file
+from atoll.run.run_folder import RunFolder
 from atoll.run.watcher import Look, Watcher, history_of, page_address, watcher_at
+from atoll.run_log import documents
 
 STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
 FILE_COLUMNS = 200
@@ -52,7 +56,7 @@ def watch(
     if opens:
         open_page(watcher, run / "page.html")
     name = watcher.invite.run
-    looks = islice(_looks(watcher, max(0.1, every_s)), 1 if once else None)
+    looks = islice(_looks(watcher, run, max(0.1, every_s)), 1 if once else None)
     if as_json:
         for look in looks:
             print_json(summary(look, name))
@@ -76,12 +80,30 @@ def watch(
         print(next_step(run))
 
 
-def _looks(watcher: Watcher, every_s: float) -> Iterator[Look]:
+def _looks(watcher: Watcher, run: Path, every_s: float) -> Iterator[Look]:
     """Poll the status until the run has ended."""
-    while not is_over(look := watcher.look()):
+    while True:
+        look = watcher.look()
+        if is_over(look) and not look.answers and (raised := _raised_budget(RunFolder(run))):
+            look = Look({}, raised)  # the saved status is out of date
         yield look
+        if is_over(look):
+            return
         time.sleep(every_s)
-    yield look
+
+
+def _raised_budget(folder: RunFolder) -> str:
+    """A sentence if the run file has a larger budget than the last syncer had, otherwise empty."""
+    try:
+        file = folder.written_file
+        new = read_run_file(file).syncer.run
+        text = documents.kept(folder.blobs(), documents.RUN_FILE).decode()
+        old = parse(tomllib.loads(text)).syncer.run
+    except SettingsError:  # this isn't the run's folder, or the file is being edited
+        return ""
+    if new.unit == old.unit and new.budget > old.budget:
+        return f"the budget in {file} was raised to {new.budget:,} {new.unit}"
+    return ""
 
 
 def save_page(watcher: Watcher, file: Path) -> None:
