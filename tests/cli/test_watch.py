@@ -13,6 +13,7 @@ from atoll.access.addresses import Address
 from atoll.access.invite import invite_to, read_invite, write_invite
 from atoll.access.passes import new_secret
 from atoll.cli.watch import is_over, summary, view
+from atoll.dashboard.history import Past
 from atoll.run.run_folder import RunFolder
 from atoll.run.template import run_file_text
 from atoll.run.watcher import Look, Watcher
@@ -199,3 +200,15 @@ def test_run_is_no_longer_finished_once_its_budget_is_raised(tmp_path, capsys):
         assert ("run 'reef' finished" in said) == (code == 0)
     assert f"the budget in {folder.written_file} was raised to 2,000 steps" in said
     assert "start it if none is running" in said
+
+
+def test_page_of_a_run_in_a_store_opens_from_an_invite(tmp_path, monkeypatch):
+    folder, opened = RunFolder(tmp_path / "reef"), []
+    (tmp_path / "shared").mkdir()
+    assert command("init", folder.root, "--at", tmp_path / "shared") == 0
+    monkeypatch.setattr("atoll.cli.watch.history_of", lambda _: Past(status=STATUS))
+    monkeypatch.setattr("webbrowser.open", opened.append)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert watch(folder.invite, "--open", "--once") == 1
+    (page,) = tmp_path.rglob("page.html")
+    assert opened == [page.resolve().as_uri()]

@@ -9,6 +9,7 @@ import webbrowser
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Annotated, Any
 
 import typer
@@ -54,7 +55,7 @@ def watch(
         save_page(watcher, save)
         return
     if opens:
-        open_page(watcher, run / "page.html")
+        open_page(watcher, run)
     name = watcher.invite.run
     looks = islice(_looks(watcher, run, max(0.1, every_s)), 1 if once else None)
     if as_json:
@@ -115,10 +116,12 @@ def save_page(watcher: Watcher, file: Path) -> None:
         raise SettingsError(f"can't write the page: {error}; use another --save") from error
 
 
-def open_page(watcher: Watcher, file: Path) -> None:
+def open_page(watcher: Watcher, run: Path) -> None:
     """Open the run's page in a browser: the syncer's, or if that doesn't answer, a saved one."""
     address = page_address(watcher.invite)
     if not (address and watcher.look().answers):
+        # `run` may also be an invite or a bucket.
+        file = (run if run.is_dir() else Path(mkdtemp(prefix="atoll-"))) / "page.html"
         save_page(watcher, file)
         address = file.resolve().as_uri()
     if not webbrowser.open(address):
