@@ -59,3 +59,13 @@ def test_a_plan_that_cannot_work_says_so_and_exits_with_one(capsys):
 def test_a_mistake_names_the_fix(options, fix, capsys):
     assert plan(*options) == 2
     assert fix in capsys.readouterr().err
+
+
+def test_more_bits_than_the_default_are_explained(capsys):
+    assert plan(*SMALL) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert 'uplink = "bf16"' in said and "Runs use int4 by default" in said
+    assert "With int4, the traffic would be 27% of the figures below" in said
+    assert plan(*SMALL, "--up-mbit-s", 0.1) == 1
+    said = capsys.readouterr().out
+    assert 'downlink_codec = "int4"' in said and "by default" not in said

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -143,6 +144,11 @@ def _show(plan: Plan) -> None:
     print(RUN_FILE.format(plan=plan, M=len(ask.sites), memory_bytes=memory_bytes))
     if plan.instead_of:
         print(f"The next step up would be {plan.instead_of}.\n")
+    if (plan.uplink, plan.downlink) != ("int4", "int4"):
+        with_int4 = replace(plan, uplink="int4", downlink="int4")
+        share = 2 * with_int4.up_bytes_s / (plan.up_bytes_s + plan.down_bytes_s)
+        print("Runs use int4 by default. This plan has room for more bits, which lose less to")
+        print(f"rounding. With int4, the traffic would be {share:.0%} of the figures below.\n")
     fullest = max(ask.sites, key=plan.fullness)
     worst = min(ask.sites, key=plan.goodput_of)
     slowest = max(ask.sites, key=plan.join_s)
