@@ -54,6 +54,12 @@ def test_learner_options_reach_join(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert found.checkpoint == tmp_path / "disk" / "state"
 
 
+def test_command_and_python_leave_before_kubernetes_kills(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert options_of(tmp_path, monkeypatch).leave_s == IslandOptions().leave_s < 30
+
+
 def refused(monkeypatch: pytest.MonkeyPatch, text: str, *more: str) -> int:
     monkeypatch.setattr(training, "fetch_run_file", lambda *_: text)
     return cli.main(["learner", "--invite", "run.invite", *more])

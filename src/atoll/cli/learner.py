@@ -17,6 +17,7 @@ import typer
 from atoll.access.invite import INVITE
 from atoll.blobs.places import is_bucket
 from atoll.cli.output import log_to_stderr
+from atoll.core.settings import LEAVE_S
 from atoll.run.begin import syncer_beside
 from atoll.run.run_folder import RunFolder
 from atoll.run_log.reader import LOG
@@ -24,8 +25,6 @@ from atoll.run_log.reader import LOG
 LAST_S = 60.0
 """With --may-sync, this learner has a syncer beside it. When the run is over, that syncer gets this
 long to serve the last versions to other learners."""
-LEAVE_S = 25.0
-"""Clouds and clusters kill a process 30 seconds or more after SIGTERM."""
 
 
 def learner(

@@ -34,6 +34,8 @@ BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """A run file sets one of them."""
 LARGEST_BUDGET = 10**15
 """It travels as JSON, where integers are exact up to 9 * 10**15."""
+LEAVE_S = 25.0
+"""The default time for a learner to leave. Kubernetes kills a process 30 seconds after SIGTERM."""
 
 
 def usual_H(num_learners: int) -> int:  # noqa: N802  # the method's own letter

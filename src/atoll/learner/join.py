@@ -30,6 +30,7 @@ from torch import Tensor, nn
 from atoll.access import AccessError
 from atoll.access.invite import Invite
 from atoll.core.ids import LONGEST_NAME, is_name
+from atoll.core.settings import LEAVE_S
 from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
@@ -75,7 +76,7 @@ class IslandOptions:
     """Upload speed limit; 0: no limit."""
     join_s: float = 300.0
     """How long `join` may wait without any progress: for the syncer, and then for the model."""
-    leave_s: float = 30.0
+    leave_s: float = LEAVE_S
     """How long the learner may take to send its remaining work when it leaves."""
     leave_on: tuple[signal.Signals, ...] = ()
     """Signals, such as SIGTERM, after which `step()` returns False. The learner then has `leave_s`
