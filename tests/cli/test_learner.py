@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import socket
+import tomllib
 from pathlib import Path
 from typing import Any
 
 import pytest
+from torch import nn
 
 from atoll import cli
 from atoll.cli import training
+from atoll.core.settings import SettingsError
 from atoll.learner import IslandOptions, JoinError
+from atoll.run.run_file import parse
 
 RUN = """
 [run]
@@ -89,3 +93,9 @@ def test_option_that_cannot_work_here_is_one_line_with_the_fix(
     assert refused(monkeypatch, text, *more) == 2
     line = capsys.readouterr().err
     assert said in line and line.count("\n") == 1
+
+
+def test_sharding_with_muon_is_a_user_error() -> None:
+    train = parse(tomllib.loads(RUN + '[train.optimizer]\nkind = "muon"')).train
+    with pytest.raises(SettingsError, match="remove --shard"):
+        training.spread(nn.Linear(1, 1), train, shard=True)

@@ -189,11 +189,11 @@ def _join_group(device: str) -> str:
 
 
 def spread(model: nn.Module, settings: TrainSettings, *, shard: bool) -> nn.Module:
-    """Wrap the model in DDP, or in FSDP2 if `shard`. Raises ValueError if Muon would be sharded."""
+    """Wrap the model in DDP, or in FSDP2 if `shard`."""
     if not shard:
         return nn.parallel.DistributedDataParallel(model)
     if settings.optimizer.kind == "muon":
-        raise ValueError("muon needs whole matrices: remove --shard, or use adamw")
+        raise SettingsError("muon needs whole matrices: remove --shard, or use adamw")
     from torch.distributed.fsdp import fully_shard
 
     for module in model.modules():
