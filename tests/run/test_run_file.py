@@ -105,6 +105,11 @@ def test_written_toml_reads_back_equal() -> None:
     assert parse(to_plain(parse(SMALL))) == parse(SMALL)
 
 
+def test_written_toml_keeps_any_character() -> None:
+    table = {"path": "caf\u00e9 \U0001f41a \x7f\n.txt"}
+    assert tomllib.loads(dump(table)) == table
+
+
 def test_a_resolved_run_file_has_every_setting() -> None:
     plain = to_plain(parse(SMALL))
     given = {"run": "x", "budget_tokens": 100}

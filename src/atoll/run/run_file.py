@@ -209,7 +209,8 @@ def dump(table: Mapping[str, Any], prefix: str = "") -> str:
 
 def _value(value: object) -> str:
     if isinstance(value, bool | int | str):
-        return json.dumps(value)
+        # TOML rejects the surrogate pairs in JSON's ASCII form, and an unescaped DEL.
+        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     if isinstance(value, float):
         return repr(value)  # also "inf" and "nan", which JSON spells differently
     if isinstance(value, list | tuple):
