@@ -40,8 +40,8 @@ def in_time(seconds: float) -> str:
         return f"{minutes} min"
     if minutes < 24 * 60:
         return f"{minutes // 60} h {minutes % 60} min"
-    hours = round(seconds / 3600)
-    return f"{hours // 24} days {hours % 24} h"
+    days, hours = divmod(round(seconds / 3600), 24)
+    return f"1 day {hours} h" if days == 1 else f"{days} days {hours} h"
 
 
 def mega(num_bytes: int) -> str:
