@@ -100,7 +100,7 @@ def _raised_budget(folder: RunFolder) -> str:
         new = read_run_file(file).syncer.run
         text = documents.kept(folder.blobs(), documents.RUN_FILE).decode()
         old = parse(tomllib.loads(text)).syncer.run
-    except SettingsError:  # this isn't the run's folder, or the file is being edited
+    except ValueError:  # this isn't the run's folder, or the file is being edited
         return ""
     if new.unit == old.unit and new.budget > old.budget:
         return f"the budget in {file} was raised to {new.budget:,} {new.unit}"
