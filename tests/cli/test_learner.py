@@ -98,4 +98,4 @@ def test_option_that_cannot_work_here_is_one_line_with_the_fix(
 def test_sharding_with_muon_is_a_user_error() -> None:
     train = parse(tomllib.loads(RUN + '[train.optimizer]\nkind = "muon"')).train
     with pytest.raises(SettingsError, match="remove --shard"):
-        training.spread(nn.Linear(1, 1), train, shard=True)
+        training.distribute(nn.Linear(1, 1), train, shard=True)

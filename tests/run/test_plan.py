@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from atoll.core.settings import SettingsError
-from atoll.run.plan import Ask, Plan, Site, SyncerPlace, ask_from, choose, read_ask
+from atoll.run.plan import Plan, Setup, Site, SyncerPlace, choose, read_setup, setup_from
 from atoll.tape.record import KEPT_BYTES
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge import FragmentMerger
@@ -19,11 +19,11 @@ from atoll.tensors.sizes import encoded_bytes
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"
 
 
-def regions(rate_mbit_s: float, num: int = 4, **changes: object) -> Ask:
+def regions(rate_mbit_s: float, num: int = 4, **changes: object) -> Setup:
     """The published case: 12 billion parameters, in regions with 2 to 5 Gbit/s."""
     site = Site("region", 3.0, 4_000_000, rate_mbit_s, rate_mbit_s)
     sites = tuple(replace(site, name=f"region-{each}") for each in range(num))
-    return replace(Ask(12_000_000_000, sites), **changes)  # type: ignore[arg-type]
+    return replace(Setup(12_000_000_000, sites), **changes)  # type: ignore[arg-type]
 
 
 def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
@@ -41,16 +41,16 @@ def test_slower_links_get_fewer_bits_then_longer_rounds() -> None:
     assert bits[:4] == sorted(bits[:4], reverse=True) and found[0].uplink == "bf16"
     assert [each.H for each in found] == sorted(each.H for each in found)
     assert found[-1].H > 24
-    assert all(each.fullness(each.ask.sites[0]) <= 0.7 for each in found)
+    assert all(each.fullness(each.setup.sites[0]) <= 0.7 for each in found)
 
 
 def test_site_with_a_hopeless_link_is_left_out_by_name() -> None:
-    ask = regions(2000.0)
-    thin = replace(ask.sites[0], name="hut", up_mbit_s=40.0)
-    found = choose(replace(ask, sites=(*ask.sites, thin)))
+    setup = regions(2000.0)
+    thin = replace(setup.sites[0], name="hut", up_mbit_s=40.0)
+    found = choose(replace(setup, sites=(*setup.sites, thin)))
     assert found.left_out == ("hut",) and not found.trouble
-    assert len(found.ask.sites) == 4
-    assert "the link of hut would be" in choose(replace(ask, sites=(thin,))).trouble
+    assert len(found.setup.sites) == 4
+    assert "the link of hut would be" in choose(replace(setup, sites=(thin,))).trouble
 
 
 def test_expensive_egress_leads_to_fewer_bits() -> None:
@@ -61,9 +61,9 @@ def test_expensive_egress_leads_to_fewer_bits() -> None:
 
 
 def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:
-    ask = regions(2000.0)
-    slow = replace(ask.sites[1], step_s=6.0)
-    plan = Plan(replace(ask, sites=(ask.sites[0], slow)), 24, 24, "int4", "int8")
+    setup = regions(2000.0)
+    slow = replace(setup.sites[1], step_s=6.0)
+    plan = Plan(replace(setup, sites=(setup.sites[0], slow)), 24, 24, "int4", "int8")
     assert plan.up_bytes_s == pytest.approx(encoded_bytes("int4", 12_000_000_000) / 72)
     assert plan.down_bytes_s == pytest.approx(encoded_bytes("int8", 12_000_000_000) / 72)
     assert plan.join_s(slow) == pytest.approx(48e9 * 8 / 2e9 + 0.08)
@@ -79,14 +79,14 @@ def test_planned_memory_is_that_of_states_and_increments() -> None:
         tensors = [state.theta, state.published.values, state.momentum]
         held += sum(each.numel() * each.element_size() for each in tensors)
         held += 8 * encoded_bytes("int8", fragment.numel)
-    plan = Plan(Ask(layout.numel, (Site("a", 1.0),)), 4, 24, "int8", "int8")
+    plan = Plan(Setup(layout.numel, (Site("a", 1.0),)), 4, 24, "int8", "int8")
     merging = plan.merge_threads * 20 * layout.numel // 4
     assert plan.memory_bytes - plan.waiting_bytes - merging == pytest.approx(held, rel=0.01)
 
 
 @pytest.mark.parametrize(("step_s", "snapshot_s"), [(0.5, 200.0), (3.0, 600.0)])
 def test_planned_disk_traffic_includes_all_snapshots(step_s: float, snapshot_s: float) -> None:
-    plan = Plan(Ask(1000, (Site("a", step_s),)), 8, 16, "int4", "int4")
+    plan = Plan(Setup(1000, (Site("a", step_s),)), 8, 16, "int4", "int4")
     changes = encoded_bytes(plan.downlink, 1000) / (16 * step_s)
     assert plan.disk_bytes_s == pytest.approx(changes + 4000 / snapshot_s)
     for_restart = 3 * snapshot_s * plan.disk_bytes_s
@@ -96,30 +96,30 @@ def test_planned_disk_traffic_includes_all_snapshots(step_s: float, snapshot_s: 
 def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
     site = Site("a", 1.0, price_per_hour=10.0, egress_per_gb=0.1)
     place = SyncerPlace(price_per_hour=2.0, egress_per_gb=0.2)
-    ask = Ask(10**9, (site, replace(site, name="b")), place)
-    hour = Plan(ask, 24, 24, "bf16", "bf16").hourly()
+    setup = Setup(10**9, (site, replace(site, name="b")), place)
+    hour = Plan(setup, 24, 24, "bf16", "bf16").hourly()
     per_learner_gb = 3600 / 24 * 2
     assert (hour["computing"], hour["syncer"]) == (20.0, 2.0)
     assert hour["egress"] == pytest.approx(2 * per_learner_gb * 0.3)
 
 
 def test_money_budget_limits_the_hours() -> None:
-    ask = Ask(10**8, (Site("a", 1.0, price_per_hour=10.0),), budget_money=240.0)
-    assert choose(ask).hours == pytest.approx(24)
+    setup = Setup(10**8, (Site("a", 1.0, price_per_hour=10.0),), budget_money=240.0)
+    assert choose(setup).hours == pytest.approx(24)
 
 
 def test_interruption_costs_the_return_the_join_and_half_a_round() -> None:
     spot = Site("a", 15.0, interruptions_per_hour=1.0, return_s=900.0)
-    plan = Plan(Ask(10**9, (spot, replace(spot, name="b"))), 24, 24, "bf16", "bf16")
+    plan = Plan(Setup(10**9, (spot, replace(spot, name="b"))), 24, 24, "bf16", "bf16")
     gone_s = 900 + plan.join_s(spot) + 12 * 15
     assert plan.goodput == pytest.approx(3600 / (3600 + gone_s))
 
 
 def test_the_example_is_read() -> None:
-    ask = read_ask(EXAMPLE)
-    assert ask.params == 12_000_000_000 and len(ask.sites) == 4
-    assert ask.sites[3].interruptions_per_hour == 0.25
-    assert not choose(ask).trouble
+    setup = read_setup(EXAMPLE)
+    assert setup.params == 12_000_000_000 and len(setup.sites) == 4
+    assert setup.sites[3].interruptions_per_hour == 0.25
+    assert not choose(setup).trouble
 
 
 @pytest.mark.parametrize(
@@ -140,4 +140,4 @@ def test_the_example_is_read() -> None:
 def test_a_mistake_names_the_fix(change: dict[str, object], fix: str) -> None:
     plain: dict[str, object] = {"params": 1e9, "site": [{"name": "a", "step_s": 1.0}]}
     with pytest.raises(SettingsError, match=fix):
-        ask_from({**plain, **change})
+        setup_from({**plain, **change})

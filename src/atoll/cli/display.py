@@ -13,7 +13,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from atoll.cli.headline import COLOURS, cut, figures
+from atoll.cli.headline import COLOURS, figures, truncated
 from atoll.cli.quantities import in_time, mega
 from atoll.run.processes import Progress
 from atoll.run.report import Fault, Report
@@ -28,7 +28,7 @@ class RunDisplay:
         self.console = Console(stderr=True)
         self._live = Live(console=self.console, refresh_per_second=2)
         self._seen = 0
-        self._doing = Doing("")
+        self._stage = StartupStage("")
 
     def show(self, progress: Progress) -> None:
         """Print new incidents, and update the state below them."""
@@ -39,17 +39,17 @@ class RunDisplay:
             self.console.print(line)
             self._seen += 1
         if not progress.status:
-            self.start_is_at(progress.doing)
+            self.show_stage(progress.doing)
             return
         self._live.update(view(progress), refresh=True)
 
-    def start_is_at(self, what: str) -> None:
+    def show_stage(self, what: str) -> None:
         """Name the current startup stage, which may take a while on a slow machine."""
-        if what == self._doing.what:
+        if what == self._stage.what:
             return
-        self._doing = Doing(what)
+        self._stage = StartupStage(what)
         if self.console.is_terminal:
-            self._live.update(self._doing, refresh=True)
+            self._live.update(self._stage, refresh=True)
         else:
             self.console.print(f"starting: {what}")
 
@@ -63,7 +63,7 @@ class RunDisplay:
             self.console.line()  # rich only ends the last line in a terminal
 
 
-class Doing:
+class StartupStage:
     """A line that names a slow startup stage, and counts its seconds."""
 
     def __init__(self, what: str) -> None:
@@ -89,7 +89,7 @@ def view(progress: Progress) -> Group:
         _time_and_loss(progress),
     )
     why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
-    return Group(first, *([Text(why)] if why else []), *map(cut, figures(progress.status)))
+    return Group(first, *([Text(why)] if why else []), *map(truncated, figures(progress.status)))
 
 
 def _time_and_loss(progress: Progress) -> str:

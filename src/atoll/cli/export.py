@@ -18,7 +18,7 @@ from atoll.cli.quantities import mega
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import parse, read_run_file
 from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
-from atoll.run.watcher import run_at
+from atoll.run.watcher import store_of
 from atoll.run_log import documents
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def export(
     elif parameters.source == "syncer":
         run_file = parse(tomllib.loads(fetch_run_file(invite_at(run))))
     else:
-        blobs = run_at(run)
+        blobs = store_of(run)
         assert blobs is not None, "the parameters were read from it"
         run_file = parse(tomllib.loads(documents.kept(blobs, documents.RUN_FILE).decode()))
     if bucket:

@@ -74,7 +74,7 @@ def figures(status: dict[str, Any]) -> list[str]:
     return [who, what]
 
 
-def cut(line: str) -> Text:
+def truncated(line: str) -> Text:
     """The line, cut if the terminal is narrow. Wrapped lines would make the lines below jump."""
     return Text(line, no_wrap=True, overflow="ellipsis")
 

@@ -18,11 +18,11 @@ from atoll.access.invite import INVITE
 from atoll.blobs.places import is_bucket
 from atoll.cli.output import log_to_stderr
 from atoll.core.settings import LEAVE_S
-from atoll.run.begin import syncer_beside
+from atoll.run.begin import start_syncer
 from atoll.run.run_folder import RunFolder
 from atoll.run_log.reader import LOG
 
-LAST_S = 60.0
+LINGER_S = 60.0
 """With --may-sync, this learner has a syncer beside it. When the run is over, that syncer gets this
 long to serve the last versions to other learners."""
 
@@ -118,15 +118,15 @@ def learner(
         leave_on=(signal.SIGTERM, signal.SIGINT),
         max_alone_s=max_alone,
     )
-    standby = None if may_sync is None else syncer_beside(RunFolder(may_sync), "--standby")
-    run = training.run_to_train(invite, options)
-    run = training.at_this_site(run, device, data, batch_size, threads)
+    standby = None if may_sync is None else start_syncer(RunFolder(may_sync), "--standby")
+    run = training.fetch_run(invite, options)
+    run = training.with_site_options(run, device, data, batch_size, threads)
     me = training.take_part(run, invite, name, options, training.Output(metrics, as_json), shard)
     if not is_first:
         return
     if standby is not None:
         with suppress(subprocess.TimeoutExpired):  # others may still need the last versions
-            standby.wait(LAST_S if me.why_over else 0)
+            standby.wait(LINGER_S if me.why_over else 0)
         standby.terminate()
     if me.is_alone:
         training.say(f"this learner has stopped: {me.why_over}", sys.stderr)

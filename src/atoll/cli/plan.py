@@ -12,7 +12,7 @@ from rich.table import Table
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, in_time
 from atoll.core.settings import SettingsError
-from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, ask_from, choose, read_ask
+from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, choose, read_setup, setup_from
 from atoll.syncer.settings import ServiceSettings
 
 
@@ -56,7 +56,7 @@ def plan(
     """Find settings for a run on several machines, and what it will cost."""
     if description is not None:
         _refuse_options(description, context)
-        best = choose(read_ask(description))
+        best = choose(read_setup(description))
     else:
         for option, value in (("--params 12B", params), ("--step-s 3", step_s)):
             if not value:
@@ -83,7 +83,7 @@ def plan(
             "tokens": count_of(tokens, "--tokens") if tokens else 0,
             "budget_money": budget,
         }
-        best = choose(ask_from(request))
+        best = choose(setup_from(request))
     if as_json:
         print_json(document(best))
     else:
@@ -124,7 +124,7 @@ FIGURES = (
 
 def document(plan: Plan) -> dict[str, Any]:
     """What `--json` prints."""
-    settings = {"M": len(plan.ask.sites), "K": 1, "P": plan.P, "H": plan.H}
+    settings = {"M": len(plan.setup.sites), "K": 1, "P": plan.P, "H": plan.H}
     return {
         "command": "plan",
         "settings": settings | {"uplink": plan.uplink, "downlink_codec": plan.downlink},
@@ -134,14 +134,14 @@ def document(plan: Plan) -> dict[str, Any]:
 
 def _show(plan: Plan) -> None:
     """Print the settings for the run file, and what to expect from them."""
-    ask = plan.ask
+    setup = plan.setup
     if plan.left_out:
         print(f"Left out, because their links are too slow: {', '.join(plan.left_out)}")
     if plan.trouble:
         print(f"No settings fit: {plan.trouble}. You need faster links, longer steps,")
         print("a larger machine for the syncer, or a smaller model. The closest settings are:")
     memory_bytes = max(ServiceSettings().memory_bytes, 2 * plan.waiting_bytes)
-    print(RUN_FILE.format(plan=plan, M=len(ask.sites), memory_bytes=memory_bytes))
+    print(RUN_FILE.format(plan=plan, M=len(setup.sites), memory_bytes=memory_bytes))
     if plan.instead_of:
         print(f"The next step up would be {plan.instead_of}.\n")
     if (plan.uplink, plan.downlink) != ("int4", "int4"):
@@ -149,9 +149,9 @@ def _show(plan: Plan) -> None:
         share = 2 * with_int4.up_bytes_s / (plan.up_bytes_s + plan.down_bytes_s)
         print("Runs use int4 by default. This plan has room for more bits, which lose less to")
         print(f"rounding. With int4, the traffic would be {share:.0%} of the figures below.\n")
-    fullest = max(ask.sites, key=plan.fullness)
-    worst = min(ask.sites, key=plan.goodput_of)
-    slowest = max(ask.sites, key=plan.join_s)
+    fullest = max(setup.sites, key=plan.fullness)
+    worst = min(setup.sites, key=plan.goodput_of)
+    slowest = max(setup.sites, key=plan.join_s)
     tokens = HOUR_S * plan.hours * plan.tokens_s
     rows = {
         "time": (
@@ -171,7 +171,7 @@ def _show(plan: Plan) -> None:
             f"up / down; fills {plan.fullness(fullest):.0%} of {fullest.name}'s link",
         ),
         "syncer traffic": (
-            _rates(len(ask.sites) * plan.down_bytes_s, len(ask.sites) * plan.up_bytes_s),
+            _rates(len(setup.sites) * plan.down_bytes_s, len(setup.sites) * plan.up_bytes_s),
             "up / down, for all learners",
         ),
         "syncer's memory": (
@@ -180,7 +180,7 @@ def _show(plan: Plan) -> None:
         ),
         "syncer's cores": (
             str(plan.cores),
-            f"a merge takes {plan.merge_s:.1f} s on its {ask.syncer.cores} cores",
+            f"a merge takes {plan.merge_s:.1f} s on its {setup.syncer.cores} cores",
         ),
         "syncer's disk": (
             _size(plan.disk_bytes),

@@ -38,7 +38,7 @@ def revoke(
         except UnreachableError:
             if not (is_own and revoke_in_log(folder.blobs(), name, issued_ms)):
                 raise
-        note = "" if "*" in name or file.exists() else _note_on_return(run, name)
+        note = "" if "*" in name or file.exists() else _note_on_rejoining(run, name)
         if is_own and file != folder.invite and file.exists():
             file.unlink()  # so that `atoll invite` can make another one
             note = f"; deleted {file}. Other invites aren't affected"
@@ -48,7 +48,7 @@ def revoke(
         print_json({"revoked": names})
 
 
-def _note_on_return(run: Path, name: str) -> str:
+def _note_on_rejoining(run: Path, name: str) -> str:
     """What to do about a learner without an invite of its own. Raises if there is no such learner.
 
     We only know the invites in the run's folder, and this name may have one elsewhere. So it is

@@ -13,7 +13,7 @@ from atoll.access.addresses import parse_address, refuse_plain_listener
 from atoll.cli.headline import headline, next_step
 from atoll.cli.output import log_to_stderr
 from atoll.core.settings import SettingsError
-from atoll.run.run_file import RunFile, read_run_file, what_stays, with_leases_or_why
+from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status
 from atoll.syncer.standby import SILENCE_S
@@ -68,7 +68,7 @@ def syncer(
         if (host or port) and not (standby or folder.is_shared):
             _refuse_second_syncer(folder)
         requested, run = run, folder.resume(run)
-        for sentence in what_stays(run, requested, ("train", "local", "service")):
+        for sentence in ignored_changes(run, requested, ("train", "local", "service")):
             print(sentence, file=sys.stderr)
     if standby:
         port = port or (0 if folder.is_shared else _standby_port(run))

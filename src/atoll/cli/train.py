@@ -18,7 +18,7 @@ from atoll.cli.display import RunDisplay, show_report
 from atoll.cli.output import JsonLines, Opens, page, print_json
 from atoll.run.processes import Progress, Session
 from atoll.run.report import Report
-from atoll.run.run_file import RunFile, read_run_file, what_stays, with_leases
+from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.starter import preload
 from atoll.run.watcher import page_address
@@ -51,14 +51,14 @@ def run_here(
     folder, requested = RunFolder(directory), run
     if folder.report.exists():
         run = folder.prepare(run)
-        _print_lines(what_stays(run, requested))
+        _print_lines(ignored_changes(run, requested))
         _print_lines(["this run is over; here is its report. For a new run, use another --dir"])
         return Report.read(folder.report)
     with RunDisplay() as display:
-        display.start_is_at("reading the training data")
+        display.show_stage("reading the training data")
         preload()
         run = folder.prepare(run if folder.run_file.exists() else with_leases(run))
-    _print_lines(what_stays(run, requested))
+    _print_lines(ignored_changes(run, requested))
     session = Session(folder, run, disturb)
     show_run(session.run(), as_json, page_address(invite_at(directory)) if opens else "")
     return session.report()

@@ -34,7 +34,7 @@ from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rat
 log = logging.getLogger("atoll.learner")
 
 
-def run_to_train(invite: Path, options: IslandOptions) -> RunFile:
+def fetch_run(invite: Path, options: IslandOptions) -> RunFile:
     """Get the run file from the syncer."""
     run = parse(tomllib.loads(fetch_run_file(invite, options)))
     if not run.names_model:
@@ -45,7 +45,9 @@ def run_to_train(invite: Path, options: IslandOptions) -> RunFile:
     return run
 
 
-def at_this_site(run: RunFile, device: str, data: str, batch_size: int, threads: int) -> RunFile:
+def with_site_options(
+    run: RunFile, device: str, data: str, batch_size: int, threads: int
+) -> RunFile:
     """The run file with the command line's options for this machine."""
     train, local = run.train, run.local
     kind = train.data.kind
@@ -85,7 +87,7 @@ def take_part(
     torch.set_num_threads(run.local.threads)
     model: nn.Module = build_model(run.train.model, run.train.seed).to(run.train.device)
     if has_group:
-        model = spread(model, run.train, shard=shard)
+        model = distribute(model, run.train, shard=shard)
     optimizer = build_optimizer(model, run.train.optimizer)
     sources = load_sources(run.train.data, run.train.model.context)
     if is_first():
@@ -188,7 +190,7 @@ def _join_group(device: str) -> str:
     return device
 
 
-def spread(model: nn.Module, settings: TrainSettings, *, shard: bool) -> nn.Module:
+def distribute(model: nn.Module, settings: TrainSettings, *, shard: bool) -> nn.Module:
     """Wrap the model in DDP, or in FSDP2 if `shard`."""
     if not shard:
         return nn.parallel.DistributedDataParallel(model)

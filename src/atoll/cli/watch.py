@@ -18,7 +18,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from atoll.cli.headline import COLOURS, cut, figures, headline, next_step
+from atoll.cli.headline import COLOURS, figures, headline, next_step, truncated
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import in_time
 from atoll.core.settings import SettingsError
@@ -190,7 +190,7 @@ def view(look: Look, run: str) -> Group:
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
     if "tally" in look.status and not is_over(look):
-        parts += [cut(line) for line in figures(look.status)]
+        parts += [truncated(line) for line in figures(look.status)]
         parts.append(_learners(look.status))
     return Group(*parts)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from atoll.core.settings import SettingsError
 from atoll.run.run_folder import RunFolder, free_port
 
-GOODBYE_S = 10.0
+EXIT_S = 10.0
 
 
 def begin(
@@ -43,8 +43,8 @@ def begin(
         if done.returncode:
             raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
     run = RunFolder(path)
-    syncer = syncer_beside(run, "--json", stdout=subprocess.PIPE)
-    atexit.register(_end, syncer)
+    syncer = start_syncer(run, "--json", stdout=subprocess.PIPE)
+    atexit.register(_stop_syncer, syncer)
     assert syncer.stdout is not None
     ready = json.loads(syncer.stdout.readline() or b"{}")
     if ready.get("event") != "ready":
@@ -53,20 +53,18 @@ def begin(
     return f"{run.place}/{path.resolve().name}" if run.is_shared else str(run.invite)
 
 
-def syncer_beside(
-    run: RunFolder, option: str, stdout: int | None = None
-) -> subprocess.Popen[bytes]:
+def start_syncer(run: RunFolder, option: str, stdout: int | None = None) -> subprocess.Popen[bytes]:
     """Start the syncer of a run. It stops when this process closes its standard input or ends."""
     arguments = ["syncer", run.written_file, "--watch-stdin", option]
     return subprocess.Popen(_command(*arguments), stdin=subprocess.PIPE, stdout=stdout)
 
 
-def _end(syncer: subprocess.Popen[bytes]) -> None:
+def _stop_syncer(syncer: subprocess.Popen[bytes]) -> None:
     """Stop the syncer by closing its standard input."""
     with syncer, suppress(subprocess.TimeoutExpired):
         assert syncer.stdin is not None
         syncer.stdin.close()
-        syncer.wait(GOODBYE_S)
+        syncer.wait(EXIT_S)
 
 
 def _command(*arguments: object) -> list[str]:

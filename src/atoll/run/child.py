@@ -25,7 +25,7 @@ FIRST_PAUSE_S = 0.5
 LONGEST_PAUSE_S = 30.0
 WINDOW_S = 600.0
 """Only deaths within this window count towards the restart limit."""
-USERS_MISTAKE = 2
+USER_ERROR = 2
 """The exit status for mistakes that the user has to fix."""
 FIRST_TRIES = 3
 """How many times in a row a process may fail if it has never started successfully."""
@@ -46,7 +46,7 @@ class Child:
     """The last exit status. Negative for a signal."""
     process: Process | None = None
     _began_s: float = 0.0
-    _short_lives: int = 0
+    _quick_deaths: int = 0
     _was_healthy: bool = False
     _was_asked: bool = False
     _deaths_s: list[float] = field(default_factory=list, repr=False)
@@ -81,30 +81,30 @@ class Child:
         self.ended_well = self.status == 0
         now_s = time.monotonic()
         if now_s - self._began_s >= HEALTHY_S:
-            self._short_lives, self._was_healthy, pause_s = 0, True, 0.0
+            self._quick_deaths, self._was_healthy, pause_s = 0, True, 0.0
         else:
-            pause_s = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2.0 ** min(10, self._short_lives))
-            self._short_lives += 1
+            pause_s = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2.0 ** min(10, self._quick_deaths))
+            self._quick_deaths += 1
         self._deaths_s = [each for each in self._deaths_s if each > now_s - WINDOW_S] + [now_s]
         self.again_at_s = now_s + pause_s
         return self.status
 
     def why_give_up(self, most_deaths: int) -> str:
         """Why restarting it is useless. Empty if it isn't."""
-        num_deaths, last_words = len(self._deaths_s), self.last_words()
-        if self.status == USERS_MISTAKE and self.starts == 1:
-            return f"{self.name} can't run: {last_words} (see {self.log})"
+        num_deaths, last_error = len(self._deaths_s), self.last_error()
+        if self.status == USER_ERROR and self.starts == 1:
+            return f"{self.name} can't run: {last_error} (see {self.log})"
         has_failed = self.status > 0 and not self._was_healthy
-        if has_failed and self._short_lives >= FIRST_TRIES:
+        if has_failed and self._quick_deaths >= FIRST_TRIES:
             return (
-                f"{self.name} ended {self._short_lives} times within {HEALTHY_S:.0f} s of "
-                f"its start: {last_words} (see {self.log})"
+                f"{self.name} ended {self._quick_deaths} times within {HEALTHY_S:.0f} s of "
+                f"its start: {last_error} (see {self.log})"
             )
-        if num_deaths > most_deaths or self._short_lives > most_deaths:
+        if num_deaths > most_deaths or self._quick_deaths > most_deaths:
             return (
-                f"{self.name} died {max(num_deaths, self._short_lives)} times within "
+                f"{self.name} died {max(num_deaths, self._quick_deaths)} times within "
                 f"{WINDOW_S / 60:.0f} minutes, but only {most_deaths} restarts are allowed: "
-                f"{last_words} (see {self.log})"
+                f"{last_error} (see {self.log})"
             )
         return ""
 
@@ -139,7 +139,7 @@ class Child:
                 pipe.close()
         self.process = None
 
-    def last_words(self) -> str:
+    def last_error(self) -> str:
         """The error message at the end of its log, with the fix. Without one, the last line."""
         try:
             lines = self.log.read_text(errors="replace").strip().splitlines()

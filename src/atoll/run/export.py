@@ -26,21 +26,21 @@ from atoll.train.settings import ModelSettings
 def write_model(out: Path, parameters: Parameters, run_file: RunFile) -> str:
     """Write the folder. Returns the `from_pretrained` call that loads it, if there is one."""
     reference = run_file.train.model if run_file.names_model else None
-    with whole_folder(out, "--out") as beside:
+    with whole_folder(out, "--out") as folder:
         if reference is not None:
             readme, loader = README_REFERENCE, "AutoModelForCausalLM.from_pretrained"
-            _write_reference(beside, parameters, reference)
+            _write_reference(folder, parameters, reference)
         else:
-            readme, loader = _write_own(beside, parameters)
+            readme, loader = _write_own(folder, parameters)
         origin = {
             "run": parameters.run,
             "layout": parameters.layout.fingerprint(),
             "versions": list(parameters.versions),
             "left_out_because_frozen": sorted(parameters.layout.frozen_digests),
         }
-        _write_json(beside / "atoll.json", origin)
+        _write_json(folder / "atoll.json", origin)
         text = readme.replace("{run}", parameters.run).replace("{loader}", loader)
-        (beside / "README.md").write_text(text, encoding="utf-8")
+        (folder / "README.md").write_text(text, encoding="utf-8")
     return loader
 
 
@@ -64,7 +64,7 @@ def _write_own(folder: Path, parameters: Parameters) -> tuple[str, str]:
     if "config.json" not in files.texts and not files.is_adapter:
         return README_OWN, ""
     found = [loads for name, loads in PROCESSORS.items() if name in files.texts]
-    processor = f"{found[0]}.from_pretrained(folder)" if found else MISSING
+    processor = f"{found[0]}.from_pretrained(folder)" if found else NO_TOKENIZER
     if "feature_extractor_type" in files.texts.get("preprocessor_config.json", ""):  # for audio
         processor = processor.replace("AutoImageProcessor", "AutoFeatureExtractor")
     readme, loader = README_LIBRARY, f"{files.architecture}.from_pretrained"
@@ -110,7 +110,7 @@ PROCESSORS = {
     "tokenizer_config.json": "tokenizer = transformers.AutoTokenizer",
 }
 """What loads a file. A processor may contain a tokenizer, so it comes first."""
-MISSING = "# The tokenizer isn't here. To include it: atoll.attach(..., tokenizer=tokenizer)"
+NO_TOKENIZER = "# The tokenizer isn't here. To include it: atoll.attach(..., tokenizer=tokenizer)"
 README_LIBRARY = """\
 # {run}
 

@@ -41,8 +41,8 @@ class FollowedRun:
         self._tensors = {**described.tensors, **described.frozen}
         self._watcher = Watcher(invite)
         self._tokens = 0
-        self._is_to_stop = False
-        self._has_last = False
+        self._wants_stop = False
+        self._has_final = False
         self._follower: Follower | None = None
         self._loaded: tuple[int, ...] = ()
 
@@ -52,21 +52,21 @@ class FollowedRun:
         """
         while self._phase() not in ("training", "finishing", "ended"):
             time.sleep(POLL_S)
-        with follow_run(self._watcher.invite) as follower, ThreadPoolExecutor(1) as beside:
+        with follow_run(self._watcher.invite) as follower, ThreadPoolExecutor(1) as pool:
             evaluated: tuple[int, ...] = ()
             while True:
-                self._look(follower, fetches=not self._is_to_stop)
+                self._look(follower, fetches=not self._wants_stop)
                 if follower.versions != evaluated:
                     evaluated = follower.versions
                     follower.load_into(self._tensors)
                     is_evaluated = Event()
-                    watching = beside.submit(self._watch_for_end, follower, is_evaluated)
+                    watching = pool.submit(self._watch_for_end, follower, is_evaluated)
                     try:
                         yield self._tokens
                     finally:
                         is_evaluated.set()
                     watching.result()
-                elif self._has_last:
+                elif self._has_final:
                     return
                 else:
                     time.sleep(POLL_S)
@@ -88,7 +88,7 @@ class FollowedRun:
     @property
     def has_ended(self) -> bool:
         """Whether the run is over. The model then has the final version."""
-        return self._has_last
+        return self._has_final
 
     def close(self) -> None:
         """Close the connections."""
@@ -102,7 +102,7 @@ class FollowedRun:
 
     def stop(self) -> None:
         """End the run early, as `atoll stop` does. One last version will follow."""
-        self._is_to_stop = True
+        self._wants_stop = True
 
     def _watch_for_end(self, follower: Follower, is_evaluated: Event) -> None:
         while not is_evaluated.wait(POLL_S):
@@ -112,13 +112,13 @@ class FollowedRun:
         """Check the run's status. Download a newer version if `fetches`, and the last one in any
         case.
         """
-        if self._has_last:
+        if self._has_final:
             return
         has_ended = self._phase() == "ended"
         if fetches or has_ended:
             with suppress(LinkBrokenError):  # if that goes on for too long, `_phase` raises
                 follower.poll(patience_s)
-                self._has_last = has_ended
+                self._has_final = has_ended
 
     def _phase(self) -> str:
         """The run's phase; the last known one if the syncer doesn't answer."""
@@ -132,7 +132,7 @@ class FollowedRun:
             text = "the syncer doesn't answer; waiting up to %.0f s for run %r: %s"
             log.warning(text, LONGEST_SILENCE_S, invite.run, look.why)
         phase = str(look.status.get("phase", ""))
-        if self._is_to_stop and phase == "training":
+        if self._wants_stop and phase == "training":
             with suppress(UnreachableError):  # try again next time
                 ask_to_stop(invite)
         self._tokens = int(look.status.get("trained", 0))

@@ -26,7 +26,7 @@ from atoll.links import LinkError, RefusedError
 from atoll.links.endpoint import endpoint_of
 from atoll.run.run_file import read_run_file
 from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run.watcher import fetch_status, run_at
+from atoll.run.watcher import fetch_status, store_of
 from atoll.run_log.reader import read_run, read_run_in
 from atoll.run_log.snapshots import read_snapshot, snapshot_name
 from atoll.run_log.versions import read_full, read_parameters
@@ -77,7 +77,7 @@ def parameters_at(run: Path, snapshot: int | None = None) -> Parameters:
     status = {} if invite.store else fetch_status(invite)  # with a store, the syncer isn't needed
     phase = status.get("phase")
     # At the end of a run, the syncer may exit before it has sent everything.
-    if phase in (None, FINISHING, ENDED) and (blobs := run_at(run)) is not None:
+    if phase in (None, FINISHING, ENDED) and (blobs := store_of(run)) is not None:
         return from_store(invite.run, run, blobs)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
         raise NotPublishedError(f"run {invite.run!r} has no model yet: a learner has to join first")
@@ -93,7 +93,7 @@ def from_syncer(invite: Invite) -> Parameters:
             parts = [follower.published(fragment) for fragment in range(layout.num_fragments)]
         until_s = time.monotonic() + FOLLOW_S
         with closing(FirstContact(endpoint_of(invite.looking()), until_s)) as contact:
-            return _together(invite.run, layout, parts, "syncer", contact.model_files())
+            return _assemble(invite.run, layout, parts, "syncer", contact.model_files())
     except LinkError as error:
         status = error.status if isinstance(error, RefusedError) else 0
         fixes = {401: f"; {OTHER_INVITE}", 403: ""}  # the message of a 403 names its own fix
@@ -114,7 +114,7 @@ def from_store(name: str, run: Path, blobs: Blobs) -> Parameters:
             "has to join first"
         )
     parts = [held[fragment].published for fragment in range(len(held))]
-    return _together(name, found.layout, parts, "store", kept_model_files(blobs))
+    return _assemble(name, found.layout, parts, "store", kept_model_files(blobs))
 
 
 def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
@@ -152,7 +152,7 @@ def from_snapshot(folder: RunFolder, number: int) -> Parameters:
     except StoreError as error:
         text = f"can't read snapshot {number} of run {name!r}: {error}"
         raise NotPublishedError(text) from error
-    return _together(name, layout, parts, "snapshot", kept_model_files(blobs))
+    return _assemble(name, layout, parts, "snapshot", kept_model_files(blobs))
 
 
 def _settings(folder: RunFolder) -> SyncerSettings:
@@ -164,7 +164,7 @@ def _settings(folder: RunFolder) -> SyncerSettings:
     return read_run_file(folder.run_file).syncer
 
 
-def _together(
+def _assemble(
     run: str, layout: Layout, parts: list[Published], source: Source, files: ModelFiles
 ) -> Parameters:
     tensors = {spec.name: torch.empty(spec.shape) for spec in layout.tensors}

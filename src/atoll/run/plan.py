@@ -93,7 +93,7 @@ class Bucket:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class Setup:
     """The run to plan. Set `tokens` or `budget_money`, or neither for 20 tokens per parameter."""
 
     params: Count
@@ -115,10 +115,10 @@ class Ask:
             raise SettingsError("budget_money needs prices: set price_per_hour for each site")
 
 
-def read_ask(path: Path) -> Ask:
+def read_setup(path: Path) -> Setup:
     """Read a TOML file with `params`, a [[site]] table for each site, [syncer], and a budget."""
     try:
-        return ask_from(tomllib.loads(path.read_text(encoding="utf-8")))
+        return setup_from(tomllib.loads(path.read_text(encoding="utf-8")))
     except SettingsError as error:
         raise SettingsError(f"{path}: {error}") from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
@@ -127,10 +127,10 @@ def read_ask(path: Path) -> Ask:
         ) from error
 
 
-def ask_from(plain: Mapping[str, Any]) -> Ask:
-    """Make an `Ask` from the tables of such a file. Raises SettingsError for unknown keys."""
+def setup_from(plain: Mapping[str, Any]) -> Setup:
+    """Make an `Setup` from the tables of such a file. Raises SettingsError for unknown keys."""
     tables = {"sites" if key == "site" else key: value for key, value in plain.items()}
-    return from_table(Ask, tables, strict=False)
+    return from_table(Setup, tables, strict=False)
 
 
 # ---------------------------------------------------------------- the answer
@@ -165,7 +165,7 @@ LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
 class Plan:
     """Settings for a run, and everything that follows from them."""
 
-    ask: Ask
+    setup: Setup
     P: int
     H: int
     uplink: Codec
@@ -180,7 +180,7 @@ class Plan:
     @property
     def step_s(self) -> float:
         """The step time of the fastest site, which sets the pace of the rounds."""
-        return min(each.step_s for each in self.ask.sites)
+        return min(each.step_s for each in self.setup.sites)
 
     @property
     def round_s(self) -> float:
@@ -190,17 +190,17 @@ class Plan:
     @property
     def fragment_params(self) -> int:
         """The number of parameters in a fragment."""
-        return math.ceil(self.ask.params / self.P)
+        return math.ceil(self.setup.params / self.P)
 
     @property
     def up_bytes_s(self) -> float:
         """What a learner sends per second."""
-        return encoded_bytes(self.uplink, self.ask.params) / self.round_s
+        return encoded_bytes(self.uplink, self.setup.params) / self.round_s
 
     @property
     def down_bytes_s(self) -> float:
         """What a learner receives per second."""
-        return encoded_bytes(self.downlink, self.ask.params) / self.round_s
+        return encoded_bytes(self.downlink, self.setup.params) / self.round_s
 
     def fullness(self, site: Site) -> float:
         """How much of a site's link is used, in the busier direction. Above 1 it is too slow."""
@@ -208,25 +208,25 @@ class Plan:
             _share(self.up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s)
         )
 
-    def way_s(self, site: Site) -> float:
+    def round_trip_s(self, site: Site) -> float:
         """A message's round-trip time to the syncer."""
-        bucket_ms = 0.0 if self.ask.bucket is None else self.ask.bucket.latency_ms
+        bucket_ms = 0.0 if self.setup.bucket is None else self.setup.bucket.latency_ms
         return 2 * (site.latency_ms + bucket_ms) / 1000
 
-    def back_s(self, site: Site) -> float:
+    def turnaround_s(self, site: Site) -> float:
         """How long it takes from a fragment's call until its new version has arrived."""
         busy_s = self.round_s / self.P * _share(self.up_bytes_s, site.up_mbit_s)
         busy_s += self.round_s / self.P * _share(self.down_bytes_s, site.down_mbit_s)
-        return busy_s + self.merge_s + self.way_s(site)
+        return busy_s + self.merge_s + self.round_trip_s(site)
 
     def join_s(self, site: Site) -> float:
         """How long a new learner needs to download all parameters. They come in fp32."""
-        return _share(4 * self.ask.params, site.down_mbit_s) + self.way_s(site)
+        return _share(4 * self.setup.params, site.down_mbit_s) + self.round_trip_s(site)
 
     @property
     def tau(self) -> int:
-        """What `tau = "auto"` will find: `back_s` of the slowest site in steps, plus one."""
-        slowest_s = max(map(self.back_s, self.ask.sites))
+        """What `tau = "auto"` will find: `turnaround_s` of the slowest site in steps, plus one."""
+        slowest_s = max(map(self.turnaround_s, self.setup.sites))
         return max(1, math.ceil(slowest_s / self.step_s)) + 1
 
     # ------------------------------------------------------------ the syncer
@@ -235,14 +235,14 @@ class Plan:
         """The time to merge this many values: on a single core, and in core seconds that all cores
         can share. Assumes that the matrices have the usual width for a model of this size.
         """
-        width = (self.ask.params * 128 / 12) ** (1 / 3)
+        width = (self.setup.params * 128 / 12) ** (1 / 3)
         return numel / MERGE_PARAMS_S, ISOTROPIC_S * width * numel
 
     @property
     def merge_s(self) -> float:
         """How long it takes to merge a fragment."""
-        alone_s, shared_s = self._core_s(self.ask.params / self.P)
-        return alone_s + shared_s / max(1.0, BUSY * self.ask.syncer.cores)
+        alone_s, shared_s = self._core_s(self.setup.params / self.P)
+        return alone_s + shared_s / max(1.0, BUSY * self.setup.syncer.cores)
 
     @property
     def merge_threads(self) -> int:
@@ -252,18 +252,18 @@ class Plan:
     @property
     def cores(self) -> int:
         """How many cores the syncer needs for merging."""
-        return max(1, math.ceil(sum(self._core_s(self.ask.params)) / (BUSY * self.round_s)))
+        return max(1, math.ceil(sum(self._core_s(self.setup.params)) / (BUSY * self.round_s)))
 
     @property
     def waiting_bytes(self) -> int:
         """The syncer's memory for contributions, if all learners send at once."""
         at_once = 1 + math.ceil(self.tau * self.P / self.H)
-        return len(self.ask.sites) * at_once * encoded_bytes(self.uplink, self.fragment_params)
+        return len(self.setup.sites) * at_once * encoded_bytes(self.uplink, self.fragment_params)
 
     @property
     def memory_bytes(self) -> int:
         """The syncer's memory: its state, the last increments, merges, and contributions."""
-        params = self.ask.params
+        params = self.setup.params
         merging = self.merge_threads * (STATE_BYTES + 8) * self.fragment_params
         increments = KEPT_INCREMENTS * encoded_bytes(self.downlink, params)
         return STATE_BYTES * params + increments + merging + self.waiting_bytes
@@ -276,21 +276,21 @@ class Plan:
     @property
     def disk_bytes_s(self) -> float:
         """What the syncer writes per second: snapshots, and the change of every version."""
-        params = self.ask.params
+        params = self.setup.params
         changes = encoded_bytes(self.downlink, params) / self.round_s
         return changes + SNAPSHOT_BYTES * params / self.snapshot_s
 
     @property
     def disk_bytes(self) -> float:
         """The disk space that the run needs, including the tapes and the snapshots for rollback."""
-        for_rollback = ServiceSettings().keep_snapshots * SNAPSHOT_BYTES * self.ask.params
+        for_rollback = ServiceSettings().keep_snapshots * SNAPSHOT_BYTES * self.setup.params
         return SNAPSHOTS * self.snapshot_s * self.disk_bytes_s + for_rollback + KEPT_BYTES
 
     @property
     def learner_bytes(self) -> int:
         """A learner's host memory: a copy of the model in fp32, and two fragments in transit."""
         fragment = self.fragment_params
-        return 4 * self.ask.params + 2 * (8 * fragment + encoded_bytes(self.uplink, fragment))
+        return 4 * self.setup.params + 2 * (8 * fragment + encoded_bytes(self.uplink, fragment))
 
     # ------------------------------------------------------------ the whole run
 
@@ -304,36 +304,36 @@ class Plan:
     @property
     def tokens_s(self) -> float:
         """Tokens per second of all sites together, with interruptions."""
-        return sum(each.tokens_s * self.goodput_of(each) for each in self.ask.sites)
+        return sum(each.tokens_s * self.goodput_of(each) for each in self.setup.sites)
 
     @property
     def goodput(self) -> float:
         """The progress compared to the same sites without interruptions."""
-        return self.tokens_s / sum(each.tokens_s for each in self.ask.sites)
+        return self.tokens_s / sum(each.tokens_s for each in self.setup.sites)
 
     @property
     def hours(self) -> float:
         """How long the run takes."""
-        if self.ask.budget_money:
-            return self.ask.budget_money / sum(self.hourly().values())
-        tokens = self.ask.tokens or TOKENS_PER_PARAM * self.ask.params
+        if self.setup.budget_money:
+            return self.setup.budget_money / sum(self.hourly().values())
+        tokens = self.setup.tokens or TOKENS_PER_PARAM * self.setup.params
         return tokens / self.tokens_s / HOUR_S
 
     def hourly(self) -> dict[str, float]:
         """The cost of an hour, by category."""
-        ask, sites = self.ask, self.ask.sites
+        setup, sites = self.setup, self.setup.sites
         up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
         egress = sum(up_gb * each.egress_per_gb for each in sites)
         requests = 0.0
-        if ask.bucket is None:
-            egress += len(sites) * down_gb * ask.syncer.egress_per_gb
+        if setup.bucket is None:
+            egress += len(sites) * down_gb * setup.syncer.egress_per_gb
         else:  # the syncer writes each version to the bucket once
-            egress += down_gb * ask.syncer.egress_per_gb
-            egress += len(sites) * (up_gb + down_gb) * ask.bucket.egress_per_gb
-            requests = self._requests(ask.bucket)
+            egress += down_gb * setup.syncer.egress_per_gb
+            egress += len(sites) * (up_gb + down_gb) * setup.bucket.egress_per_gb
+            requests = self._requests(setup.bucket)
         return {
             "computing": sum(each.price_per_hour for each in sites),
-            "syncer": ask.syncer.price_per_hour,
+            "syncer": setup.syncer.price_per_hour,
             "egress": egress,
             "requests": requests,
         }
@@ -345,8 +345,8 @@ class Plan:
 
     def _requests(self, bucket: Bucket) -> float:
         """The cost of the requests in an hour. Listings cost as much as writes."""
-        num, merges = len(self.ask.sites), HOUR_S * self.P / self.round_s
-        letters = sum(HOUR_S / max(LETTER_S, each.step_s) for each in self.ask.sites)
+        num, merges = len(self.setup.sites), HOUR_S * self.P / self.round_s
+        letters = sum(HOUR_S / max(LETTER_S, each.step_s) for each in self.setup.sites)
         looks = HOUR_S / BUCKET_LOOK_S
         # For each merge, a learner gets a call and a version, and sends a cut in two parts.
         writes = letters + 4 * merges * num + max(HOUR_S, merges) + merges + looks
@@ -359,9 +359,9 @@ class Plan:
         gradients in a ring after every step. The backward pass, two thirds of a step, hides some of
         that time.
         """
-        sites, num = self.ask.sites, len(self.ask.sites)
+        sites, num = self.setup.sites, len(self.setup.sites)
         step_s = max(each.step_s for each in sites)
-        ring_bytes = 2 * (num - 1) / num * 2 * self.ask.params
+        ring_bytes = 2 * (num - 1) / num * 2 * self.setup.params
         slowest_s = max(
             _share(ring_bytes, rate) for s in sites for rate in (s.up_mbit_s, s.down_mbit_s)
         )
@@ -371,7 +371,7 @@ class Plan:
     @property
     def times_data_parallel(self) -> float:
         """How many times faster this run is than data-parallel training."""
-        tokens = sum(each.step_tokens for each in self.ask.sites)
+        tokens = sum(each.step_tokens for each in self.setup.sites)
         return self.tokens_s * self.data_parallel_step_s / tokens
 
     # ------------------------------------------------------------ whether it is possible
@@ -379,8 +379,8 @@ class Plan:
     @property
     def trouble(self) -> str:
         """Why these settings aren't possible, as a sentence. Empty if they are."""
-        syncer, num = self.ask.syncer, len(self.ask.sites)
-        for site in self.ask.sites:
+        syncer, num = self.setup.syncer, len(self.setup.sites)
+        for site in self.setup.sites:
             if (share := self.fullness(site)) > BUSY:
                 return f"the link of {site.name} would be {share:.0%} full"
         first_H = ProtocolSettings(P=self.P, H=self.H).shortest_H
@@ -417,7 +417,7 @@ PRECISIONS: Final[tuple[tuple[Codec, Codec], ...]] = (
     ("int4", "int4"),
 )
 ROUNDS: Final = (12, 24, 48, 96, 192)
-FEW: Final = ProtocolSettings().P
+USUAL_P: Final = ProtocolSettings().P
 """The usual number of fragments. If these take too long to merge, there is one for each of the H
 steps."""
 MOST_FRAGMENTS: Final = 96
@@ -425,22 +425,22 @@ SMALLEST_FRAGMENT: Final = 5_000
 """With smaller fragments, most of the traffic would be messages."""
 
 
-def choose(ask: Ask) -> Plan:
+def choose(setup: Setup) -> Plan:
     """The best settings that are possible. If a site's link is too slow for any, the site is left
     out. If there are still none, the plan's `trouble` says why.
     """
-    most = max(1, min(MOST_FRAGMENTS, ask.params // SMALLEST_FRAGMENT))
-    rounds = [H for H in ROUNDS if usual_H(len(ask.sites)) <= H]
+    most = max(1, min(MOST_FRAGMENTS, setup.params // SMALLEST_FRAGMENT))
+    rounds = [H for H in ROUNDS if usual_H(len(setup.sites)) <= H]
     instead_of = ""
     for H in rounds:
-        for P in (FEW, H):
+        for P in (USUAL_P, H):
             for up, down in PRECISIONS:
-                plan = Plan(ask, min(P, most), H, up, down, instead_of)
+                plan = Plan(setup, min(P, most), H, up, down, instead_of)
                 if not (trouble := plan.trouble):
                     return plan
                 instead_of = f"{up} up, {down} down, P = {plan.P} and H = {H}, but {trouble}"
-    too_slow = tuple(each.name for each in ask.sites if plan.fullness(each) > BUSY)
-    if not 0 < len(too_slow) < len(ask.sites):
+    too_slow = tuple(each.name for each in setup.sites if plan.fullness(each) > BUSY)
+    if not 0 < len(too_slow) < len(setup.sites):
         return plan
-    rest = choose(replace(ask, sites=tuple(s for s in ask.sites if s.name not in too_slow)))
+    rest = choose(replace(setup, sites=tuple(s for s in setup.sites if s.name not in too_slow)))
     return replace(rest, left_out=(*too_slow, *rest.left_out))

@@ -39,7 +39,7 @@ START_S = 60.0
 STOP_S = 20.0
 FENCED = 3
 """The exit status of a syncer if another one has taken over the run."""
-TOLD = ("healed", HEALTHY, DEGRADED, STOPPED)
+SHOWN_EVENTS = ("healed", HEALTHY, DEGRADED, STOPPED)
 """Which of the syncer's events are shown. Process events aren't: we observe those directly."""
 
 log = logging.getLogger("atoll.run")
@@ -102,7 +102,7 @@ class LocalRun:
         self.progress = Progress(doing="starting the syncer and the learners")
         command = [sys.executable, "-m", "atoll", "syncer", str(folder.run_file)]
         self.syncer = Child("syncer", [*command, "--watch-stdin", "--json"], folder.log("syncer"))
-        self._told_at = time.time()
+        self._last_event_at = time.time()
         threads = run_file.local.threads
         names = [f"island-{number}" for number in range(run_file.local.learners)]
         self.learners = {
@@ -146,7 +146,7 @@ class LocalRun:
         if answer.get("event") != "ready":
             process.kill()
             process.wait()
-            why = answer.get("error", {}).get("message") or self.syncer.last_words()
+            why = answer.get("error", {}).get("message") or self.syncer.last_error()
             raise LaunchError(f"the syncer didn't start: {why} (see {self.syncer.log})")
 
     def _owner_watch(self) -> OwnerWatch:
@@ -160,7 +160,7 @@ class LocalRun:
             self._restart_if_dead(child)
         if status := self._status():
             self.progress.status = status
-            self._say_news()
+            self._say_new_events()
         self.progress.running = sum(child.is_running for child in self.learners.values())
         return self.progress
 
@@ -191,7 +191,7 @@ class LocalRun:
         how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
         hopeless = child.why_give_up(self.run_file.local.restarts)
         if child is self.syncer and status == FENCED:
-            hopeless = f"another process has taken over this run: {child.last_words()}"
+            hopeless = f"another process has taken over this run: {child.last_error()}"
         if hopeless:
             self.say(child.name, how)
             raise LaunchError(hopeless)
@@ -199,12 +199,12 @@ class LocalRun:
         when = f" in {pause_s:.1f} s" if pause_s > 0.1 else ""
         self.say(child.name, f"{how}; restarting it{when}")
 
-    def _say_news(self) -> None:
+    def _say_new_events(self) -> None:
         """Add the syncer's new events: changes of the run's health, and learners that recovered."""
         for at, kind, who, what in self.progress.status["events"]:
-            if at > self._told_at and kind in TOLD:
+            if at > self._last_event_at and kind in SHOWN_EVENTS:
                 self.say(who or "run", what)
-            self._told_at = max(self._told_at, at)
+            self._last_event_at = max(self._last_event_at, at)
 
     def _has_ended(self) -> bool:
         """Whether the run has ended, according to the syncer or, once it has exited, the log."""
@@ -231,7 +231,7 @@ class LocalRun:
 
 
 POLL_S = 0.25
-GOODBYE_S = 60.0
+EXIT_S = 60.0
 
 
 @dataclass(slots=True)
@@ -289,7 +289,7 @@ class Session:
             progress = self.local.poll()
             now_s = time.monotonic()
             if progress.phase == "ended" and over_by_s == math.inf:
-                over_by_s = now_s + GOODBYE_S
+                over_by_s = now_s + EXIT_S
                 self.look(progress)
             elif progress.trained and now_s >= look_at_s:
                 look_at_s = now_s + self.run_file.local.evaluate_every_s

@@ -42,8 +42,8 @@ SYNCER_TABLES: Mapping[str, type[Any]] = {
     "outer": OuterSettings,
     "service": ServiceSettings,
 }
-SINGLES = ("uplink", "strategy", "seed")
-SYNCER_KEYS = (*SYNCER_TABLES, *SINGLES)
+TOP_LEVEL_KEYS = ("uplink", "strategy", "seed")
+SYNCER_KEYS = (*SYNCER_TABLES, *TOP_LEVEL_KEYS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ def parse(plain: Mapping[str, Any]) -> RunFile:
     for key, value in plain.items():
         if key not in known:
             raise SettingsError(unknown_key(key, known))
-        if key not in SINGLES and not isinstance(value, Mapping):
+        if key not in TOP_LEVEL_KEYS and not isinstance(value, Mapping):
             raise SettingsError(f"{key} = {value!r}: this has to be a table of settings")
     local = from_table(LocalSettings, plain.get("local", {}), "local")
     tables = {key: value for key, value in plain.items() if key in SYNCER_KEYS}
@@ -236,10 +236,10 @@ class Change:
 def differences(old: RunFile, new: RunFile, tables: Sequence[str]) -> list[Change]:
     """The settings in these tables that differ, in the order of the file."""
     before, after = to_plain(old), to_plain(new)
-    return [each for table in tables for each in _within(before[table], after[table], table)]
+    return [each for table in tables for each in _changes_in(before[table], after[table], table)]
 
 
-def what_stays(
+def ignored_changes(
     run: RunFile, asked: RunFile, tables: Sequence[str] = ("train", "local")
 ) -> Iterator[str]:
     """Messages about changes in the run file that have no effect, because the run has started."""
@@ -254,10 +254,10 @@ def _shown(value: object) -> str:
     return f"{value:,}" if type(value) is int else repr(value)
 
 
-def _within(old: Any, new: Any, key: str) -> Iterator[Change]:
+def _changes_in(old: Any, new: Any, key: str) -> Iterator[Change]:
     if isinstance(old, Mapping) and isinstance(new, Mapping):
         for name in [*old, *(each for each in new if each not in old)]:
-            yield from _within(old.get(name), new.get(name), f"{key}.{name}")
+            yield from _changes_in(old.get(name), new.get(name), f"{key}.{name}")
     elif old != new:
         yield Change(key, old, new)
 
@@ -267,7 +267,7 @@ def _within(old: Any, new: Any, key: str) -> Iterator[Change]:
 
 STEPS_PER_LEASE = 64
 """The usual size of a lease."""
-PIECES_PER_LEARNER = 8
+LEASES_PER_LEARNER = 8
 """With little data, leases are smaller, so that each learner gets at least this many per pass."""
 
 
@@ -284,7 +284,7 @@ def with_leases(run_file: RunFile) -> RunFile:
 
     sources = load_sources(train.data, train.model.context)
     num_items = len(sources.train)
-    fair = num_items // (PIECES_PER_LEARNER * run_file.syncer.protocol.M)
+    fair = num_items // (LEASES_PER_LEARNER * run_file.syncer.protocol.M)
     steps = max(1, min(STEPS_PER_LEASE, fair // train.batch_size))
     lease_items = run.lease_items or steps * train.batch_size
     return run_file.with_syncer("run", dataset_items=num_items, lease_items=lease_items)

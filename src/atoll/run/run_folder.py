@@ -368,17 +368,17 @@ def whole_folder(path: Path, option: str) -> Iterator[Path]:
     disk, place = Disk(), Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
     try:
         place.parent.mkdir(parents=True, exist_ok=True)
-        beside = place.with_name(f".{place.name}-{secrets.token_hex(4)}")
-        beside.mkdir()
+        temporary = place.with_name(f".{place.name}-{secrets.token_hex(4)}")
+        temporary.mkdir()
     except OSError as error:
         raise SettingsError(f"can't write next to {path}: {error.strerror}") from error
     try:
-        yield beside
-        for each in (*beside.rglob("*"), beside):
+        yield temporary
+        for each in (*temporary.rglob("*"), temporary):
             (disk.fsync_dir if each.is_dir() else disk.fsync_file)(each)
         refuse_taken(path, option)
-        beside.rename(place)
+        temporary.rename(place)
     except BaseException:
-        shutil.rmtree(beside, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
         raise
     disk.fsync_dir(place.parent)

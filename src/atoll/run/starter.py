@@ -54,7 +54,7 @@ class Forked:
         files = [Connection(fd) for fd in (stdin, out, os.dup(stderr.fileno()))]
         program = ([*arguments], dict(environment), str(Path.cwd()), files)
         with _lock:
-            self._process = _forked(_context(), program)
+            self._process = _fork(_context(), program)
         for each in files:
             each.close()
 
@@ -113,10 +113,10 @@ def preload() -> None:
         forkserver.ensure_running()
 
 
-def _forked(context: ForkServerContext, program: tuple[object, ...]) -> ForkServerProcess:
+def _fork(context: ForkServerContext, program: tuple[object, ...]) -> ForkServerProcess:
     """Fork a process. If the fork server was killed, try again: it is restarted soon."""
     for _ in range(TRIES):
-        process = context.Process(target=_become, args=program)
+        process = context.Process(target=_run_in_fork, args=program)
         with suppress(ConnectionError):
             process.start()
             return process
@@ -151,7 +151,7 @@ def start(
     )
 
 
-def _become(
+def _run_in_fork(
     arguments: list[str], environment: dict[str, str], folder: str, files: list[Connection]
 ) -> None:
     """In the fork: set up everything as in a new interpreter, and run the program."""

@@ -83,15 +83,15 @@ class Watcher:
     def ask(self, path: str) -> tuple[dict[str, Any], str]:
         """Get a JSON document from the syncer. If it is empty, the second value says why."""
         if self.invite.store and path == STATUS:
-            return self._written()
+            return self._status_in_store()
         try:
             return _ask(self.invite, "GET", path)
         except RefusedHereError as error:
-            if not self._ended():
+            if not self._final_status():
                 raise
             return {}, str(error)  # by now, the syncer of another run may be at this address
 
-    def _written(self) -> tuple[dict[str, Any], str]:
+    def _status_in_store(self) -> tuple[dict[str, Any], str]:
         """The status that the syncer writes to the store every few seconds. It needs no letter."""
         assert self.blobs is not None, "a run in a store can be read"
         past, now_s = kept_history(self.blobs), time.monotonic()
@@ -103,7 +103,7 @@ class Watcher:
             return past.status, ""
         return {}, "its syncer hasn't written anything for a while"
 
-    def _ended(self) -> dict[str, Any]:
+    def _final_status(self) -> dict[str, Any]:
         """The final status, if the run has ended and its log can be read."""
         kept = {} if self.blobs is None else kept_status(self.blobs)
         return kept if kept.get("phase") == "ended" else {}
@@ -114,7 +114,7 @@ class Watcher:
         if status:
             self._last, self._silent_since_s = status, -1.0
             return Look(status)
-        self._last = self._ended() or self._last
+        self._last = self._final_status() or self._last
         now_s = time.monotonic()
         if self._silent_since_s < 0:
             self._silent_since_s = now_s
@@ -123,10 +123,10 @@ class Watcher:
 
 def watcher_at(run: Path) -> Watcher:
     """A watcher for the run with this invite or folder."""
-    return Watcher(invite_at(run), run_at(run))
+    return Watcher(invite_at(run), store_of(run))
 
 
-def run_at(run: Path) -> Blobs | None:
+def store_of(run: Path) -> Blobs | None:
     """The store with the run's log, if this machine can read it."""
     if run.is_dir():
         return RunFolder(run).blobs()
