@@ -48,7 +48,7 @@ def test_next_syncer_knows_what_was_revoked_without_one(
     run: Path, port: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert command("revoke", run, "site-a") == 2, "nobody has begun the run"
-    assert "start it again" in capsys.readouterr().err
+    assert "restart the syncer" in capsys.readouterr().err
     with serving(run / "state", settings_of(port=port), new=True):
         begun(port).leave()
     assert command("invite", run, "site-a") == 0
@@ -70,7 +70,7 @@ def test_a_misspelt_name_is_an_error_that_names_the_known_ones(
             capsys.readouterr()
             assert command("revoke", run, misspelt) == 2
             said = " ".join(capsys.readouterr().err.split())
-            assert "did you mean 'site-b'? Known names: site-a, site-b" in said
+            assert "Did you mean 'site-b'? Known names: site-a, site-b" in said
         assert command("revoke", run, "site-b") == 0, "it was invited, but has never joined"
         assert "run.invite" not in capsys.readouterr().out
         assert command("revoke", run, "site-a") == 0

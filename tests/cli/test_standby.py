@@ -39,7 +39,7 @@ def test_init_with_a_standby_puts_it_into_run_file_invite_and_certificate(tmp_pa
 def test_init_prints_how_to_start_the_standby(tmp_path, capsys):
     assert command("init", tmp_path / "reef", "--standby", "127.0.0.1:7421") == 0
     said = capsys.readouterr().out
-    assert "a standby that shares its disk on the machine at 127.0.0.1:7421" in said
+    assert "the standby on the machine at 127.0.0.1:7421" in said
     assert not read_invite(tmp_path / "reef/run.invite").has_tls
 
 

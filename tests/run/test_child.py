@@ -56,7 +56,7 @@ def test_process_that_always_fails_is_given_up_after_three_starts(tmp_path: Path
         one_life(child)
         assert child.why_give_up(20) == ""
     one_life(child)
-    assert "ended 3 times within 10 s of its start: out of memory" in child.why_give_up(20)
+    assert "failed 3 times within 10 s of starting: out of memory" in child.why_give_up(20)
 
 
 def test_killed_process_is_restarted_until_it_happens_too_often(tmp_path: Path) -> None:

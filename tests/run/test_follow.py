@@ -52,7 +52,7 @@ def test_last_version_is_evaluated_even_if_the_syncer_is_gone(tmp_path: Path) ->
                 merger.round()
                 ask_to_stop(invite)
                 merger.client.leave()
-                until(lambda: run._has_last, "the thread beside has fetched it")
+                until(lambda: run.has_ended, "the thread beside has fetched it")
                 last = from_syncer(invite).tensors
                 stack.close()
         assert len(judged) == 2

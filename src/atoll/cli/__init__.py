@@ -48,7 +48,7 @@ COMMANDS: Final[dict[str, str]] = {
     "rollback": "Return to an earlier snapshot of the model.",
     "move": "Move a run into a bucket or a shared folder.",
     "rm": "Delete a run: its folder, and its files in a bucket.",
-    "plan": "Find settings for a run on several machines, and what it will cost.",
+    "plan": "Suggest settings for a run on several machines, and estimate its cost.",
     "doctor": "Check whether this machine is ready.",
     "verify": "Check a run's recordings for wrong decisions and work merged twice.",
     "chaos": "Break a run on purpose, and check that it recovers.",
@@ -64,7 +64,7 @@ DISK_FIXES: Final[dict[int | None, str]] = {
     errno.ENOSPC: FREE_SPACE,
     errno.EDQUOT: FREE_SPACE,
 }
-"""The fix for each disk error that the user can do something about."""
+"""The disk errors that the user can fix, and how."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -79,7 +79,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise
         path = f"{error.filename}: " if error.filename else ""
         return _report(arguments, error, f"{path}{error.strerror}", DISK_FIXES[error.errno])
-    except Exception as error:  # top level: prints our errors, raises all others
+    except Exception as error:  # print our own errors; any other is a bug, so keep its traceback
         if not is_users_mistake(error):
             raise
         return _report(arguments, error, str(error), str(getattr(error, "fix", "")))

@@ -15,7 +15,7 @@ from atoll.run.run_file import read_run_file
 
 
 def chaos(
-    plan: Annotated[Path, typer.Argument(help="A fault plan, or a run file for a random storm.")],
+    plan: Annotated[Path, typer.Argument(help="A fault plan, or a run file for random faults.")],
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Run folder. Default: runs/NAME-chaos.")
     ] = None,
@@ -32,9 +32,9 @@ def chaos(
 ) -> None:
     """Break a run on purpose, and check that it recovers.
 
-    It kills processes, cuts links and fills disks. These are real processes, but it needs no root.
-    The exit code is 0 only if every fault healed, all tokens are accounted for, the recordings
-    verify and the model is as good as before.
+    This kills real processes, cuts their links and fills their disks, without needing root. The
+    exit code is 0 only if the run recovered from every fault, all tokens are accounted for, the
+    recordings pass `atoll verify`, and the model didn't get worse.
     """
     from atoll.chaos.campaign import Campaign  # deferred: importing torch takes seconds
 

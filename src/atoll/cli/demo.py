@@ -27,8 +27,8 @@ def demo(
 ) -> None:
     """Train on three learners, kill one, and watch the run heal.
 
-    All of it runs on this machine, with real processes. At the end you get a report: loss, how much
-    of the training was merged, and the traffic.
+    Everything runs on this machine, in real processes. The final report shows the loss, how much of
+    the training was merged, and the traffic.
     """
     run = read_run_file(Path(str(resources.files("atoll.cli") / "demo.toml")))
     folder = directory or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")

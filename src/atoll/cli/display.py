@@ -1,4 +1,4 @@
-"""What a terminal shows of a run: its current state, incidents above that, and the final report."""
+"""Shows a run in the terminal: its incidents, its current state, and the final report."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class StartupStage:
 
 
 def view(progress: Progress) -> Group:
-    """First state, progress bar, time left and loss; then the reason; then more figures."""
+    """Three parts: the state with a progress bar, the reason for that state, and the figures."""
     health = progress.health
     state = str(health.get("state", "starting"))
     first = Table.grid(padding=(0, 2))
@@ -105,13 +105,16 @@ def show_report(console: Console, report: Report) -> None:
     ratio = 2 * report.bytes_data_parallel / max(1, report.bytes_up + report.bytes_down)
     worse = f", WORSE than its best, {report.loss_best:.3f}" if report.is_ruined else ""
     loss = f"{report.loss_first:.3f} -> {report.loss_last:.3f} nats per token{worse}"
+    thin = (
+        f" ({report.thin_merges} with under half the expected work)" if report.thin_merges else ""
+    )
     rows = [
         ("held-out loss", loss),
         ("data", _data(report)),
         ("goodput", _goodput(report)),
-        ("participation", f"{report.participation:.1%} of live learners, per round"),
+        ("participation", f"{report.participation:.1%} of live learners in an average merge"),
         ("tokens", _tokens(report)),
-        ("merges", f"{report.merges} ({report.thin_merges} thin) in {report.seconds:.0f} s"),
+        ("merges", f"{report.merges} in {report.seconds:.0f} s{thin}"),
         ("faults", _faults(report)),
         ("ledger", "balanced" if report.ledger_balanced else "NOT BALANCED"),
         ("tapes", "verified" if report.verified else f"FAILED: {', '.join(report.checks_failed)}"),
@@ -143,7 +146,7 @@ def _data(report: Report) -> str:
 
 
 def _faults(report: Report) -> str:
-    """How many healed, then a line for each kind."""
+    """The number of healed faults, then a line for each kind of fault."""
     if not report.fault_list:
         return "none"
     kinds: dict[str, list[Fault]] = {}

@@ -1,6 +1,7 @@
 """`atoll doctor`: check whether this machine is ready for a run.
 
-It changes nothing here. To check a bucket, it writes a few small files there and deletes them.
+It changes nothing on this machine. To check a bucket, it writes a few small files there and deletes
+them.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def doctor(
 ) -> None:
     """Check whether this machine is ready.
 
-    Exit code 1 if something fails. Warnings are fine.
+    The exit code is 1 if a check fails. Warnings don't count as failures.
     """
     findings = examine(directory)
     if place:
@@ -143,13 +144,14 @@ def examine_disk(directory: Path) -> Finding:
 
 
 def examine_congestion_control() -> Finding:
-    """Whether BBR congestion control is available, found out by setting it on a socket."""
+    """Check whether BBR congestion control is available, by trying it on a socket."""
     try:
         with socket.socket() as probe:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
     except (OSError, AttributeError):  # AttributeError: not on this system
         note = (
-            "only matters if packets get lost. On Linux, as root: modprobe tcp_bbr && "
+            "BBR speeds up links that lose packets. To enable it on Linux, run as root: "
+            "modprobe tcp_bbr && "
             "sysctl -w net.ipv4.tcp_allowed_congestion_control='reno cubic bbr'"
         )
         return Finding("bbr", "warn", "not available", note)

@@ -83,9 +83,9 @@ def export(
     print(f"read from the {parameters.source}, versions {low} to {high}")
     if loader:
         print(f"  {loader}(...) loads it; see its README.md")
-        print(f"  hf upload YOU/NAME {out}  pushes it to the Hugging Face Hub")
+        print(f"  to push it to the Hugging Face Hub: hf upload YOU/NAME {out}")
     elif parameters.layout.frozen_digests:
-        print("  without the frozen parameters: its README.md shows how to load it")
+        print("  the frozen parameters aren't included; its README.md shows how to load it")
     else:
         print("  it uses your own model's tensor names; see its README.md")
 
@@ -95,7 +95,7 @@ def _show(run: Path, kept: list[KeptSnapshot], as_json: bool) -> None:
         print_json({"command": "export", "snapshots": [asdict(each) for each in kept]})
         return
     if not kept:
-        print(f"{run} has no snapshot yet: export the newest model, without --snapshot")
+        print(f"{run} has no snapshot yet: omit --snapshot to export the newest model")
         return
     table = Table(box=None, pad_edge=False)
     for heading in ("snapshot", "tokens", "size", "written", "kept because"):

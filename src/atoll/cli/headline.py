@@ -1,6 +1,6 @@
-"""The first line about a run, the same in all commands: state, progress, time left and the reason.
+"""The one-line summary of a run that all commands share: state, progress, time left and reason.
 
-The syncer decides all of this and sends it as `health`. This module only turns it into text.
+The syncer computes all of this and sends it as `health`. This module only formats it.
 """
 
 from __future__ import annotations
@@ -75,15 +75,15 @@ def figures(status: dict[str, Any]) -> list[str]:
 
 
 def truncated(line: str) -> Text:
-    """The line, cut if the terminal is narrow. Wrapped lines would make the lines below jump."""
+    """A line that is truncated in a narrow terminal. Wrapping would make the lines below jump."""
     return Text(line, no_wrap=True, overflow="ellipsis")
 
 
 def next_step(run: Path) -> str:
-    """What to type after a run has ended. `run` is the path that the user passed.
+    """The command to suggest after a run has ended. `run` is the path that the user passed.
 
-    The syncer ends with the run, so an invite no longer leads to the model. Only the run's folder
-    or bucket does.
+    The syncer exits when the run ends, so an invite is no longer enough to export the model. That
+    takes the run's folder or bucket.
     """
     place = address_of(run)
     if run.is_dir() or is_bucket(place):

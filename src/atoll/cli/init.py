@@ -35,9 +35,7 @@ def init(
     learners: Annotated[int, typer.Option(help="How many learners you expect.")] = 2,
     preset: Annotated[
         str,
-        typer.Option(
-            help="Built-in model: tiny, micro or small. `own`: your script provides the model."
-        ),
+        typer.Option(help="A built-in model (tiny, micro or small), or `own` to bring your own."),
     ] = "tiny",
     tokens: Annotated[
         int,
@@ -63,7 +61,7 @@ def init(
 ) -> None:
     """Prepare a run: run file, certificates, invite.
 
-    This starts nothing and overwrites nothing. It prints the commands to type next.
+    This starts nothing and overwrites nothing. It prints the commands to run next.
     """
     try:
         name = checked_name(directory.resolve().name)
@@ -147,12 +145,14 @@ def _print_next_steps(
         print(f"\nStart the syncer on any machine that can reach {store}:\n\n  {lines['syncer']}")
         print(f"\nA second machine with a copy of {folder} can take over if the first one dies:")
         print(f"\n  {lines['standby']}")
-        intro = "Anyone who can read that bucket or folder also has the invite"
+        intro = "The invite is stored there too, so anyone with access can join"
     else:
         print(f"  (`atoll invite {folder} NAME` writes a revocable invite for one site)")
         print(f"\nStart the syncer on the machine at {addresses[0]}:\n\n  {lines['syncer']}")
         if addresses[1:]:
-            print(f"\nand a standby that shares its disk on the machine at {addresses[1]}:")
+            print(
+                f"\nStart the standby on the machine at {addresses[1]}, with the same shared disk:"
+            )
             print(f"\n  {lines['standby']}")
         intro = "Copy the invite to each site"
     if is_own:

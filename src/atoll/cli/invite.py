@@ -19,7 +19,8 @@ from atoll.run.run_folder import RunFolder
 DAY_S = 86_400
 LEARNERS = 8
 """The default limit for an invite with a pattern. Without a limit, one site could start so many
-learners that it decides what the model learns."""
+learners that it would control what the model learns.
+"""
 
 
 class RoleName(StrEnum):
@@ -37,14 +38,14 @@ def invite(
     role: Annotated[
         RoleName,
         typer.Option(
-            help="trusted: a learner without limits. observer: can only watch. operator: can "
-            "also end the run."
+            help="learner: trains as a guest. trusted: trains without a guest's limits. "
+            "observer: can only watch. operator: can also end the run."
         ),
     ] = RoleName.LEARNER,
     days: Annotated[float, typer.Option(help="Days until it expires; 0: never.")] = 0,
     step_tokens: Annotated[
         int,
-        typer.Option(metavar="N", help="Tokens per step that it may claim; 0: same as the others."),
+        typer.Option(metavar="N", help="Limit on its tokens per step; 0: same as the others."),
     ] = 0,
     learners: Annotated[
         int,
@@ -58,8 +59,9 @@ def invite(
     """Write an invite for a single learner.
 
     Use this for sites that you don't fully trust, because `run.invite` lets anyone join under any
-    name. A learner with its own invite is a guest: however fast it claims to be, it counts for no
-    more than your best trusted learner or the majority. `atoll revoke` cancels an invite.
+    name. A learner with its own invite is a guest: Atoll doesn't trust the speed it reports, and
+    gives it no more weight than your best trusted learner or the majority. `atoll revoke` cancels
+    an invite.
     """
     folder = RunFolder(run)
     expires = int(time.time() + days * DAY_S) if days else 0
@@ -79,5 +81,5 @@ def invite(
         print_json({**document, "learners": limit})
         return
     print(file)
-    note = f", for {limit} learners at a time (--learners)" if limit else ""
-    print(f"copy it to {name} instead of {INVITE}{note}, and keep it private", file=sys.stderr)
+    note = f". It works for {limit} learners at a time (--learners)" if limit else ""
+    print(f"give it to {name} instead of {INVITE}, and keep it private{note}", file=sys.stderr)

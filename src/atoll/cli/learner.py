@@ -23,8 +23,9 @@ from atoll.run.run_folder import RunFolder
 from atoll.run_log.reader import LOG
 
 LINGER_S = 60.0
-"""With --may-sync, this learner has a syncer beside it. When the run is over, that syncer gets this
-long to serve the last versions to other learners."""
+"""With --may-sync, this learner runs a standby syncer. After the run ends, that syncer gets this
+long to serve the final versions to the other learners.
+"""
 
 
 def learner(
@@ -39,7 +40,7 @@ def learner(
         str,
         typer.Option(
             metavar="PATH",
-            help="File or folder to train on. The run file can't set this for you.",
+            help="File or folder to train on. For safety, the run file's path is ignored.",
         ),
     ] = "",
     batch_size: Annotated[
@@ -73,13 +74,13 @@ def learner(
     ] = LEAVE_S,
     max_alone: Annotated[
         float,
-        typer.Option(metavar="S", help="Exit after this long without the syncer; 0: never."),
+        typer.Option(metavar="S", help="Exit after S seconds without the syncer; 0: never."),
     ] = 0.0,
     may_sync: Annotated[
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="A copy of the run's folder: if the syncer dies, this machine takes over.",
+            help="Take over if the syncer dies, using this copy of the run's folder.",
         ),
     ] = None,
     shard: Annotated[
@@ -93,7 +94,7 @@ def learner(
     The learner gets its settings from the syncer, and exits when the run is over. On SIGTERM or
     Ctrl-C it sends its remaining work and exits with code 0; a second signal ends it immediately.
 
-    With torchrun (`torchrun ... -m atoll learner ...`), all processes are one learner.
+    With torchrun (`torchrun ... -m atoll learner ...`), all processes together form one learner.
     """
     from atoll.cli import training  # deferred: importing torch takes seconds
     from atoll.learner import IslandOptions
@@ -101,10 +102,10 @@ def learner(
     log_to_stderr("info")
     if watch_stdin:
         _stop_with_parent()
-    if checkpoint is None:  # a fixed place: after a crash, the same command finds it there
+    if checkpoint is None:  # use a fixed path, so that the same command finds it after a crash
         beside = invite / INVITE if invite.is_dir() else invite
         if is_bucket(str(invite)) or (invite / LOG).is_dir():
-            beside = Path(invite.name)  # other sites share the run's place, so keep it here
+            beside = Path(invite.name)  # the store is shared, so use the working directory
         checkpoint = beside.parent / f"{beside.stem}.{name or socket.gethostname()}.optimizer"
     is_first = training.is_first()
     if not is_first:

@@ -21,9 +21,9 @@ def move(
 ) -> None:
     """Move a run into a bucket or a shared folder.
 
-    Learners then only need access to that location, not the syncer. The syncer stops: start it
-    again with the same command, and copy the new invite to the learners. The old files stay, but
-    the run can't continue from them.
+    Learners then only need access to that location, not to the syncer. Moving stops the syncer:
+    start it again with the same command, and copy the new invite to the learners. The old files
+    aren't deleted, but the run can't continue from them.
     """
     folder = RunFolder(run)
     name, secret = invite_at(run).run, folder.own_secret()

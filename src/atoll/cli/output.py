@@ -28,7 +28,7 @@ def print_json(document: Mapping[str, Any]) -> None:
 
 
 def page() -> Console:
-    """Standard output for tables. In a file or a pipe, rich's default width would be too narrow."""
+    """A console for tables. In a file or a pipe, it is wider than rich's default."""
     console = Console()
     return console if console.is_terminal else Console(width=max(PAGE_COLUMNS, console.width))
 

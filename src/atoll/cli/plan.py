@@ -44,7 +44,7 @@ def plan(
     bucket: Annotated[
         float | None,
         typer.Option(
-            metavar="PRICE", help="Use a bucket, with this price per GB of traffic out of it."
+            metavar="PRICE", help="Plan for a bucket that charges this per GB downloaded."
         ),
     ] = None,
     tokens: Annotated[
@@ -53,7 +53,7 @@ def plan(
     budget: Annotated[float, typer.Option(help="Money to spend, instead of --tokens.")] = 0.0,
     as_json: AsJson = False,
 ) -> None:
-    """Find settings for a run on several machines, and what it will cost."""
+    """Suggest settings for a run on several machines, and estimate its cost."""
     if description is not None:
         _refuse_options(description, context)
         best = choose(read_setup(description))
@@ -93,7 +93,7 @@ def plan(
 
 
 def _refuse_options(description: Path, context: typer.Context) -> None:
-    """Refuse options for something that the file already sets."""
+    """Raise SettingsError if the user passed both a file and options that describe the run."""
     others = [name for name in context.params if name not in ("description", "as_json")]
     sources = {name: context.get_parameter_source(name) for name in others}
     passed = [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
@@ -136,14 +136,14 @@ def _show(plan: Plan) -> None:
     """Print the settings for the run file, and what to expect from them."""
     setup = plan.setup
     if plan.left_out:
-        print(f"Left out, because their links are too slow: {', '.join(plan.left_out)}")
+        print(f"Sites left out because their links are too slow: {', '.join(plan.left_out)}")
     if plan.trouble:
-        print(f"No settings fit: {plan.trouble}. You need faster links, longer steps,")
+        print(f"No settings work: {plan.trouble}. You need faster links, longer steps,")
         print("a larger machine for the syncer, or a smaller model. The closest settings are:")
     memory_bytes = max(ServiceSettings().memory_bytes, 2 * plan.waiting_bytes)
     print(RUN_FILE.format(plan=plan, M=len(setup.sites), memory_bytes=memory_bytes))
     if plan.instead_of:
-        print(f"The next step up would be {plan.instead_of}.\n")
+        print(f"The next better settings are {plan.instead_of}.\n")
     if (plan.uplink, plan.downlink) != ("int4", "int4"):
         with_int4 = replace(plan, uplink="int4", downlink="int4")
         share = 2 * with_int4.up_bytes_s / (plan.up_bytes_s + plan.down_bytes_s)
@@ -186,7 +186,7 @@ def _show(plan: Plan) -> None:
             _size(plan.disk_bytes),
             f"{plan.disk_bytes_s / 1e6:.1f} MB/s for the log and snapshots",
         ),
-        "learner's host memory": (_size(plan.learner_bytes), "in addition to training"),
+        "learner's host memory": (_size(plan.learner_bytes), "in addition to what training needs"),
         "joining": (
             in_time(plan.join_s(slowest)),
             f"at {slowest.name}, which has to download the whole model",

@@ -22,7 +22,7 @@ def retire(
 ) -> None:
     """Tell a run that a site won't come back.
 
-    The run is then healthy without it. The site may still join again later.
+    The run then no longer reports the site as missing. The site can still rejoin later.
     """
     watcher = watcher_at(run)
     for site in sites:

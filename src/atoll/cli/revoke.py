@@ -25,7 +25,7 @@ def revoke(
 ) -> None:
     """Remove a learner, and cancel its invites.
 
-    In the run's own folder this works even if the syncer is down. `atoll invite` can write a new
+    With the run's own folder, this works even if the syncer is down. `atoll invite` can write a new
     invite for the same name later.
     """
     invite, folder = invite_at(run), RunFolder(run)
@@ -49,10 +49,11 @@ def revoke(
 
 
 def _note_on_rejoining(run: Path, name: str) -> str:
-    """What to do about a learner without an invite of its own. Raises if there is no such learner.
+    """A warning for a learner that has no invite of its own. Raises if the name is unknown.
 
-    We only know the invites in the run's folder, and this name may have one elsewhere. So it is
-    revoked before this check: a typo does no harm, but an invite that still works might.
+    We only see the invites in the run's folder, and this name may have one elsewhere. That is why
+    the caller revokes first and checks afterwards: revoking a misspelled name is harmless, but
+    leaving a real invite valid is not.
     """
     joined = history_of(watcher_at(run)).carried
     if name in joined:
@@ -63,8 +64,8 @@ def _note_on_rejoining(run: Path, name: str) -> str:
     invited = {path.stem for path in run.glob("*.invite")} - {"run"}
     known = sorted({*joined, *invited})
     near = get_close_matches(name, known, n=1)
-    hint = f"did you mean {near[0]!r}? " if near else ""
+    hint = f"Did you mean {near[0]!r}? " if near else ""
     raise SettingsError(
-        f"nobody called {name!r} has joined or has an invite here: {hint}Known names: "
-        f"{', '.join(known) or 'none'}. If the name is right, its invites no longer work"
+        f"nobody called {name!r} has joined or has an invite here. {hint}Known names: "
+        f"{', '.join(known) or 'none'}. If the name is correct, its invites have been revoked"
     )

@@ -30,7 +30,8 @@ def rm(
     blobs, where = folder.blobs(), f"{folder.place}/{invite.run}"
     names = blobs.names("") if folder.is_shared else []
     if not yes:
-        typer.confirm(f"Delete {run}, and {len(names)} files in {where}?", abort=True)
+        also = f" and {len(names)} files in {where}" if names else ""
+        typer.confirm(f"Delete {run}{also}?", abort=True)
     blobs.delete(names)
     shutil.rmtree(run)
     if as_json:

@@ -16,8 +16,8 @@ POLL_S = 0.5
 def stop(run: Operated, as_json: AsJson = False) -> None:
     """End a run early.
 
-    Everything is merged once more, then learners and syncer exit. The command waits for that. If
-    you stop waiting with Ctrl-C, the run still ends.
+    The learners' remaining work is merged, then the learners and the syncer exit. This command
+    waits until the run has ended. If you interrupt it with Ctrl-C, the run still ends.
     """
     watcher, shown = watcher_at(run), ""
     try:
@@ -26,7 +26,7 @@ def stop(run: Operated, as_json: AsJson = False) -> None:
             if not is_ending:
                 ask_to_stop(watcher.invite)
             line = first_line(look, watcher.invite.run)
-            news = line if look.answers else "silent"  # not every second of the silence
+            news = line if look.answers else "silent"  # report a silent syncer only once
             if is_ending and news != shown:
                 print(line, file=sys.stderr)
                 shown = news

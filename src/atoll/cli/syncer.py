@@ -41,12 +41,13 @@ def syncer(
 ) -> None:
     """Start the syncer of a run.
 
-    `atoll init` prepares the run. Run the same command again to continue a run. Learners need
-    `run.invite` from the run's folder.
+    First prepare the run with `atoll init`. Learners need `run.invite` from the run's folder. To
+    resume a run, start the syncer again with the same command.
 
-    With --standby it waits until the other syncer stops or falls silent, and then takes over the
-    run. In a bucket it only needs a copy of the run's folder. Otherwise both need the same folder
-    on a shared disk, and a run prepared with `atoll init --standby`.
+    With --standby, this syncer waits until the active one stops or falls silent, and then takes
+    over. For a run in a bucket, the standby only needs a copy of the run's folder. Otherwise both
+    syncers need the same folder on a shared disk, and the run has to be prepared with `atoll init
+    --standby`.
     """
     from atoll.syncer.main import STOPPED, Manner, serve_run  # deferred: torch takes seconds
 
@@ -89,7 +90,7 @@ def syncer(
 
 
 def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
-    """The folder that `atoll init` made. Raises if it is another one, perhaps after a typo."""
+    """The run's folder. Raises SettingsError if `directory` isn't one, perhaps after a typo."""
     if RunFolder(directory).invite.exists():
         return RunFolder(directory)
     if RunFolder(run_file.parent).invite.exists():
@@ -100,7 +101,9 @@ def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
 
 
 def _refuse_second_syncer(folder: RunFolder) -> None:
-    """At another address, this one would take the run from a syncer that the learners can reach."""
+    """Raise SettingsError if a syncer is running. A second one at another address would take over
+    the run, and the learners wouldn't find it.
+    """
     invite = invite_at(folder.root)
     if fetch_status(invite):
         raise SettingsError(
@@ -120,7 +123,7 @@ def _standby_port(run: RunFile) -> int:
 
 
 def _check_invite(folder: RunFolder, run: RunFile, host: str) -> None:
-    """Check that the invite fits the run file. If only the port has changed, update the invite."""
+    """Check that the invite matches the run file. If only the port differs, update the invite."""
     invite, service = invite_at(folder.invite), run.syncer.service
     if invite.run != run.name:
         raise SettingsError(
@@ -154,10 +157,10 @@ def _begin(folder: RunFolder, run: RunFile, host: str, port: int) -> RunFile:
         print(why_not, file=sys.stderr)
     if not port and not folder.is_shared:
         raise SettingsError(
-            "service.port = 0: set a port in the run file, so that learners can find it"
+            "service.port = 0: set a port in the run file, so learners can find the syncer"
         )
     try:
-        # Fail now if the port is taken: the settings that are written below are final.
+        # Fail now if the port is taken: once saved, the port can't be changed.
         listen(host, port).close()
     except OSError as error:
         raise SettingsError(str(error)) from error

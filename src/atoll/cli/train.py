@@ -65,7 +65,7 @@ def run_here(
 
 
 def show_run(looks: Generator[Progress, None, None], as_json: bool, page: str = "") -> None:
-    """Show a run until it ends. `page` is an address to open in a browser, or empty."""
+    """Show a run until it ends. If `page` is set, open that URL in a browser."""
     with _stopped_by_sigterm(), closing(looks), RunDisplay() as display:
         for progress in looks:
             if page and progress.status:
@@ -85,7 +85,7 @@ def _print_lines(lines: Iterable[str]) -> None:
 
 @contextmanager
 def _stopped_by_sigterm() -> Iterator[None]:
-    """SIGTERM stops the processes in order, as Ctrl-C does. A second SIGTERM is ignored."""
+    """Make SIGTERM shut the run down cleanly, as Ctrl-C does. A second SIGTERM is ignored."""
 
     def stop(number: int, _: FrameType | None) -> NoReturn:
         signal.signal(number, signal.SIG_IGN)
@@ -99,7 +99,7 @@ def _stopped_by_sigterm() -> Iterator[None]:
 
 
 def finish(report: Report, as_json: bool) -> None:
-    """Print the report. The exit code is 1 if something in it is wrong (`Report.is_good`)."""
+    """Print the report. Exit with code 1 unless `Report.is_good`."""
     if as_json:
         print_json(asdict(report))
     else:

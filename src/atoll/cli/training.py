@@ -1,7 +1,7 @@
 """The training behind `atoll learner`, in a file of its own because importing torch takes seconds.
 
-The run file comes from the syncer, which somebody else may operate. So it never chooses which files
-this machine reads: only the command line does.
+The run file comes from the syncer, which someone else may operate. So it must never decide which
+files this machine reads: only the command line does.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def fetch_run(invite: Path, options: IslandOptions) -> RunFile:
 def with_site_options(
     run: RunFile, device: str, data: str, batch_size: int, threads: int
 ) -> RunFile:
-    """The run file with the command line's options for this machine."""
+    """Apply the command line's options for this machine to the run file."""
     train, local = run.train, run.local
     kind = train.data.kind
     if data and kind == "stdlib":
@@ -61,8 +61,8 @@ def with_site_options(
         # this machine, and then read it out of the merged model.
         what = "a data set" if kind == "huggingface" else "a file or folder"
         raise SettingsError(
-            f"run {run.name!r} trains on {kind} data, and only you can choose what is read "
-            f"on this machine: add --data with {what} (the run file has "
+            f"run {run.name!r} trains on {kind} data: add --data with {what}. For safety, "
+            "a run file can't choose what is read on this machine (it suggests "
             f"{train.data.path!r})"
         )
     train = replace(train, data=replace(train.data, path=data))
@@ -114,8 +114,8 @@ def _train(
 ) -> Iterator[dict[str, Any]]:
     """Train until the run is over. Yields the metrics of each step.
 
-    Three lines differ from training alone: the learning rate follows the progress of the whole run,
-    batches come from the run's leases on data, and `learner.step` reports each step.
+    Three things differ from an ordinary loop: the learning rate follows the progress of the whole
+    run, batches come from the run's leases on data, and `learner.step` reports each step.
     """
     settings, device = run.train, torch.device(run.train.device)
     batches: Iterator[Batch] = learner.batches(source, settings.batch_size, collate=stack)
@@ -142,7 +142,7 @@ def _train(
 
 
 class Output:
-    """Writes metrics to a file and to standard output. A full disk loses lines, but no training."""
+    """Writes metrics to a file and to standard output. A full disk only drops lines."""
 
     def __init__(self, path: Path | None, as_json: bool):
         self.as_json = as_json
@@ -159,7 +159,7 @@ class Output:
 
 
 def say(text: str, out: TextIO) -> None:
-    """Print a line. Carry on if the disk is full, but stop if the pipe's reader has gone."""
+    """Print a line. Carry on if the disk is full, but raise if the pipe is closed."""
     try:
         print(text, file=out, flush=True)
     except BrokenPipeError:

@@ -19,7 +19,8 @@ def verify(
 ) -> None:
     """Check a run's recordings for wrong decisions and work merged twice.
 
-    It replays the run and compares every decision. Exit code 1 if a check fails.
+    This replays the recorded run and checks that every decision comes out the same. The exit code
+    is 1 if a check fails.
     """
     tapes = run_dir / "tapes"
     report = verifier.verify(tapes if tapes.is_dir() else run_dir)

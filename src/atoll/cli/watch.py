@@ -117,7 +117,7 @@ def save_page(watcher: Watcher, file: Path) -> None:
 
 
 def open_page(watcher: Watcher, run: Path) -> None:
-    """Open the run's page in a browser: the syncer's, or if that doesn't answer, a saved one."""
+    """Open the run's page in a browser: the live one if possible, otherwise a saved copy."""
     address = page_address(watcher.invite)
     if not (address and watcher.look().answers):
         # `run` may also be an invite or a bucket.
@@ -166,13 +166,13 @@ def summary(look: Look, run: str) -> dict[str, Any]:
 
 
 def _learner(each: dict[str, Any]) -> dict[str, Any]:
-    """Omits `merged`, because that count includes work that was overwritten or lost."""
+    """A learner's status without `merged`, because that also counts overwritten and lost work."""
     plain = {key: value for key, value in each.items() if key != "merged"}
     return plain | {"tokens_since_merge": each["tokens"] - each["merged"]}
 
 
 def first_line(look: Look, run: str) -> str:
-    """The headline, or that the state is unknown because the syncer doesn't answer."""
+    """The headline, or an explanation if the syncer doesn't answer."""
     if look.answers or is_over(look):
         return f"run '{run}' {headline(look.status)}"
     if not look.silent_s:  # this command has never reached it

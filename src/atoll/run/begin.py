@@ -29,9 +29,9 @@ def begin(
         with atoll.attach(model, optimizer, invite=place, name="site-a"):
             ...
 
-    If the run's folder already exists, the run resumes. Returns the `invite` for the learners. `at`
-    is a bucket or a shared folder; without it, all learners have to be on this machine. The syncer
-    stops when this process exits.
+    Returns the `invite` to pass to the learners. If the run's folder already exists, the run
+    resumes. `at` is a bucket or a shared folder to keep the run in; without it, all learners have
+    to be on this machine. The syncer stops when this process exits.
     """
     path = Path(folder)
     if not path.exists():

@@ -1,11 +1,11 @@
 """A child process: starts it, notices when it has died, and stops it.
 
 A child's standard input is a pipe from this process, and the child stops when the pipe closes. So
-nothing is left behind, even if this process is killed. Each child has its own session, so Ctrl-C
-only reaches this process, which stops its children in the right order.
+no child survives this process, even if it is killed. Each child has its own session, so Ctrl-C only
+reaches this process, which then stops its children in the right order.
 
-If a child dies soon after starting, the pause before the next restart is twice as long. If it ran
-for `HEALTHY_S`, it is restarted immediately.
+A child that ran for at least `HEALTHY_S` is restarted immediately. Otherwise the restart is
+delayed, and the delay doubles with each such death in a row.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ FIRST_TRIES = 3
 
 @dataclass(slots=True)
 class Child:
-    """A process, which may be restarted."""
+    """A process that can be started again after it has died."""
 
     name: str
     command: list[str]
@@ -52,7 +52,9 @@ class Child:
     _deaths_s: list[float] = field(default_factory=list, repr=False)
 
     def start(self, has_stdout: bool = False) -> None:
-        """Start it. It prints to its log. `has_stdout`: its standard output can be read instead."""
+        """Start the process, with its output going to its log. With `has_stdout`, its standard
+        output is a pipe that the caller can read instead.
+        """
         assert not self.is_running
         self.log.parent.mkdir(parents=True, exist_ok=True)
         environment = dict(os.environ, OMP_NUM_THREADS=str(self.threads), PYTHONUNBUFFERED="1")
@@ -90,15 +92,15 @@ class Child:
         return self.status
 
     def why_give_up(self, most_deaths: int) -> str:
-        """Why restarting it is useless. Empty if it isn't."""
+        """The reason not to restart the process, or empty if it should be restarted."""
         num_deaths, last_error = len(self._deaths_s), self.last_error()
         if self.status == USER_ERROR and self.starts == 1:
             return f"{self.name} can't run: {last_error} (see {self.log})"
         has_failed = self.status > 0 and not self._was_healthy
         if has_failed and self._quick_deaths >= FIRST_TRIES:
             return (
-                f"{self.name} ended {self._quick_deaths} times within {HEALTHY_S:.0f} s of "
-                f"its start: {last_error} (see {self.log})"
+                f"{self.name} failed {self._quick_deaths} times within {HEALTHY_S:.0f} s of "
+                f"starting: {last_error} (see {self.log})"
             )
         if num_deaths > most_deaths or self._quick_deaths > most_deaths:
             return (
@@ -114,7 +116,7 @@ class Child:
             self.process.send_signal(signal.SIGKILL)
 
     def ask_to_stop(self) -> None:
-        """Send SIGTERM, but only once. After a second one, a learner would exit immediately."""
+        """Send SIGTERM, at most once: a second signal makes a learner drop its unsent work."""
         if self.process is not None and self.is_running and not self._was_asked:
             self._was_asked = True
             self.process.terminate()
@@ -140,7 +142,7 @@ class Child:
         self.process = None
 
     def last_error(self) -> str:
-        """The error message at the end of its log, with the fix. Without one, the last line."""
+        """Atoll's error message and fix at the end of the log, or else the log's last line."""
         try:
             lines = self.log.read_text(errors="replace").strip().splitlines()
         except OSError:

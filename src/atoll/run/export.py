@@ -2,7 +2,7 @@
 
 The built-in trainer's model is exported as a Llama or Mixtral model. Other models get the
 configuration and the tokenizer that a learner has sent. Without those, the folder has only the
-weights, and its README says how to load them. If something fails, no folder is left behind.
+weights, and its README says how to load them. If the export fails, no folder is left behind.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def _write_own(folder: Path, parameters: Parameters) -> tuple[str, str]:
 def _write_weights(path: Path, tensors: dict[str, Tensor]) -> None:
     try:
         save_file(tensors, path, {"format": "pt"})
-    except SafetensorError as error:  # it wraps the disk's errors
+    except SafetensorError as error:  # disk errors are wrapped in this
         raise SettingsError(f"can't write the weights ({error}): use another --out") from error
 
 
@@ -91,7 +91,7 @@ def _write_json(path: Path, content: dict[str, Any]) -> None:
 README_REFERENCE = """\
 # {run}
 
-Trained with Atoll. A decoder in the form of LlamaForCausalLM:
+Trained with Atoll. It is a decoder that `transformers` can load:
 
 ```python
 import torch
@@ -102,14 +102,15 @@ tokens = torch.tensor([list(b"import ")])
 print(bytes(model.generate(tokens, max_new_tokens=40)[0].tolist()).decode(errors="replace"))
 ```
 
-Each token is a byte, and byte 0 separates documents. `atoll.json` has the version of each fragment.
+Each token is a byte, and byte 0 separates documents. `atoll.json` records the run and the version
+of the model.
 """
 PROCESSORS = {
     "processor_config.json": "processor = transformers.AutoProcessor",
     "preprocessor_config.json": "processor = transformers.AutoImageProcessor",
     "tokenizer_config.json": "tokenizer = transformers.AutoTokenizer",
 }
-"""What loads a file. A processor may contain a tokenizer, so it comes first."""
+"""The class that loads each file. Processors come first, since they may include a tokenizer."""
 NO_TOKENIZER = "# The tokenizer isn't here. To include it: atoll.attach(..., tokenizer=tokenizer)"
 README_LIBRARY = """\
 # {run}
@@ -124,7 +125,7 @@ model = transformers.{loader}(folder)
 {processor}
 ```
 
-`atoll.json` has the version of each fragment.
+`atoll.json` records the run and the version of the model.
 """
 README_ADAPTER = """\
 # {run}
@@ -143,7 +144,7 @@ model = {loader}(base, folder)
 ```
 
 If `transformers` reports that the base model's head is missing, ignore it: the adapter supplies it.
-`atoll.json` has the version of each fragment.
+`atoll.json` records the run and the version of the model.
 """
 README_FROZEN = """\
 # {run}
@@ -163,14 +164,14 @@ model.load_state_dict(load_file(folder + "/model.safetensors"), strict=False)
 {processor}
 ```
 
-After `model.save_pretrained(folder)`, the folder has everything. `atoll.json` has the version of
-each fragment, and the names of the frozen tensors.
+To save the complete model in this folder, call `model.save_pretrained(folder)`. `atoll.json`
+records the run, the version of the model, and the names of the frozen tensors.
 """
 README_OWN = """\
 # {run}
 
-Trained with Atoll. `model.safetensors` has the tensors under the model's own names. Tied tensors
-are included once, and frozen ones not at all:
+Trained with Atoll. `model.safetensors` contains the tensors under your model's own names. Tied
+tensors are stored once, and frozen ones are left out:
 
 ```python
 from safetensors.torch import load_file
@@ -178,5 +179,5 @@ from safetensors.torch import load_file
 model.load_state_dict(load_file("model.safetensors"), strict=False)
 ```
 
-`atoll.json` has the version of each fragment, and the names of the frozen tensors.
+`atoll.json` records the run, the version of the model, and the names of the frozen tensors.
 """

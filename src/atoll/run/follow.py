@@ -1,8 +1,8 @@
 """`follow`: repeatedly loads the merged model during a run, for example to evaluate it.
 
-It connects as an observer. The syncer exits a few seconds after its learners. So while the caller
-evaluates a version, a thread watches for the end of the run, and downloads the last version in
-time.
+It connects as an observer. The syncer exits a few seconds after its learners, which may be in the
+middle of a long evaluation. So while the caller evaluates, a thread watches for the end of the run
+and downloads the final version in time.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class FollowedRun:
         tell_evaluation(self._watcher.invite, loss)
 
     def stop(self) -> None:
-        """End the run early, as `atoll stop` does. One last version will follow."""
+        """End the run early, as `atoll stop` does. The loop still gets the final version."""
         self._wants_stop = True
 
     def _watch_for_end(self, follower: Follower, is_evaluated: Event) -> None:
@@ -109,14 +109,12 @@ class FollowedRun:
             self._look(follower, fetches=False)
 
     def _look(self, follower: Follower, fetches: bool, patience_s: float = 60.0) -> None:
-        """Check the run's status. Download a newer version if `fetches`, and the last one in any
-        case.
-        """
+        """Check the run's status. Download the newest version if `fetches` or the run has ended."""
         if self._has_final:
             return
         has_ended = self._phase() == "ended"
         if fetches or has_ended:
-            with suppress(LinkBrokenError):  # if that goes on for too long, `_phase` raises
+            with suppress(LinkBrokenError):  # `_phase` raises if the link stays down
                 follower.poll(patience_s)
                 self._has_final = has_ended
 

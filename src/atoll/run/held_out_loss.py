@@ -1,7 +1,7 @@
 """Measures the held-out loss of the merged model during a run, and writes it to `published.jsonl`.
 
-It only reads from the syncer. If the syncer doesn't answer, a measurement is missing, but the run
-isn't disturbed.
+It only reads from the syncer. If the syncer doesn't answer, that measurement is skipped and the run
+continues.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ POLL_S = 10.0
 
 
 class PublishedLoss:
-    """Measures the loss. `first` is that of the initial weights, `best` the lowest one."""
+    """Measures the loss, and keeps the `first` (initial weights), `best` and `last` values."""
 
     def __init__(self, folder: RunFolder, run_file: RunFile):
         torch.set_num_threads(1)  # the learners need the other cores

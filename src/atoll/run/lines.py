@@ -1,6 +1,6 @@
 """Appends metrics to a file, one line of JSON per record.
 
-A full disk never raises here, because training has to go on.
+Write errors, such as a full disk, are logged instead of raised, so that training continues.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ log = logging.getLogger("atoll.run")
 
 
 class Lines:
-    """`add` appends a line. Lines are lost while the disk refuses them, with one warning."""
+    """A file of JSON lines. While it can't be written, lines are dropped, with a single warning."""
 
     def __init__(self, path: Path):
         self.path = path

@@ -1,7 +1,7 @@
 """Gets the merged model of a run: from its syncer, or from its log if no syncer is running.
 
-This never changes the run. Versions that are computed from the log are compared with their
-published digests.
+This never changes the run. Versions that are rebuilt from the log are checked against their
+recorded digests.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Parameters:
 
 @dataclass(frozen=True, slots=True)
 class KeptSnapshot:
-    """A snapshot of the run. `why` says why it is kept."""
+    """A snapshot of the run. `why` is the reason it hasn't been deleted."""
 
     number: int
     tokens: int
@@ -70,13 +70,13 @@ class KeptSnapshot:
 
 
 def parameters_at(run: Path, snapshot: int | None = None) -> Parameters:
-    """The newest model of the run with this invite or folder, or the one in a snapshot."""
+    """Get the newest model, or the one in `snapshot`. `run` is an invite, folder or bucket."""
     if snapshot is not None:
         return from_snapshot(RunFolder(run), snapshot)
     invite = invite_at(run)
     status = {} if invite.store else fetch_status(invite)  # with a store, the syncer isn't needed
     phase = status.get("phase")
-    # At the end of a run, the syncer may exit before it has sent everything.
+    # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
     if phase in (None, FINISHING, ENDED) and (blobs := store_of(run)) is not None:
         return from_store(invite.run, run, blobs)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
@@ -102,7 +102,7 @@ def from_syncer(invite: Invite) -> Parameters:
 
 
 def from_store(name: str, run: Path, blobs: Blobs) -> Parameters:
-    """Read the model from the run's log. That works with and without a running syncer."""
+    """Read the model from the run's log. This works whether or not a syncer is running."""
     try:
         _, found = read_parameters(blobs, read_run(blobs))
     except StoreError as error:
@@ -141,11 +141,11 @@ def from_snapshot(folder: RunFolder, number: int) -> Parameters:
         if snapshot is None:
             raise NotPublishedError(
                 f"run {name!r} has no snapshot {number}: `atoll export {folder.root} "
-                "--list` shows them"
+                "--list` shows the available ones"
             )
         layout = Layout.from_dict(snapshot.layout)
         if len(snapshot.versions) < layout.num_fragments:
-            text = f"snapshot {number} of run {name!r} is from before the model was complete"
+            text = f"snapshot {number} of run {name!r} was taken before the model was complete"
             raise NotPublishedError(text)
         versions = [snapshot.versions[fragment] for fragment in range(layout.num_fragments)]
         parts = [read_full(blobs, layout, *each).published for each in enumerate(versions)]
@@ -158,7 +158,7 @@ def from_snapshot(folder: RunFolder, number: int) -> Parameters:
 def _settings(folder: RunFolder) -> SyncerSettings:
     if not folder.run_file.exists():
         raise NotPublishedError(
-            f"{folder.root} has no run that has started: start its syncer, or use another folder"
+            f"no run has started in {folder.root}: start its syncer, or use another folder"
         )
     invite_at(folder.root)  # raises if another version of Atoll made this run
     return read_run_file(folder.run_file).syncer

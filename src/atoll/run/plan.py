@@ -6,8 +6,8 @@ size of the encoded model and the duration of a round: how full each link is, ho
 has to merge and write, and what the traffic costs. An example: 12 billion parameters in int8 are
 12 GB. 24 steps of 3 s take 72 s. That requires 1.3 Gbit/s.
 
-`choose` starts with the settings that train best. If they are too much for a link, the syncer or
-the budget, it tries fewer bits, then smaller fragments, then longer rounds.
+`choose` starts with the settings that train best. If they overload a link or the syncer, or the
+traffic costs too much, it tries fewer bits, then smaller fragments, then longer rounds.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from atoll.tensors.sizes import encoded_bytes
 from atoll.wire.protocol import KEPT_INCREMENTS
 
 TOKENS_PER_PARAM = 20
-"""Tokens to train without `tokens` and `budget_money`: about the compute-optimal number."""
+"""The run's length if no budget is set. This is about the compute-optimal number."""
 MEGABIT_BYTES = 1e6 / 8
 HOUR_S = 3600.0
 
-# ---------------------------------------------------------------- the question
+# ---------------------------------------------------------------- the input
 
 Amount = Annotated[float, Meta(ge=0, le=1e15)]
 """0 means free, unlimited or never."""
@@ -80,12 +80,12 @@ class SyncerPlace:
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """A bucket, for a run without a server. The default prices of requests are Amazon's. Others
-    cost the same or less.
+    """A bucket, for a run without a server. The default request prices are Amazon's; other
+    providers charge the same or less.
     """
 
     egress_per_gb: Amount = 0.0
-    """The price of a GB of downloads: learners get versions, the syncer gets contributions."""
+    """The price per GB downloaded from the bucket, by the learners or by the syncer."""
     per_million_writes: Amount = 5.0
     per_million_reads: Amount = 0.4
     latency_ms: Amount = 700.0
@@ -123,26 +123,26 @@ def read_setup(path: Path) -> Setup:
         raise SettingsError(f"{path}: {error}") from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise SettingsError(
-            f"can't read the sites in {path} ({error}): examples/plan has an example"
+            f"can't read the sites in {path} ({error}): see examples/plan for an example"
         ) from error
 
 
 def setup_from(plain: Mapping[str, Any]) -> Setup:
-    """Make an `Setup` from the tables of such a file. Raises SettingsError for unknown keys."""
+    """Make a `Setup` from the tables of such a file. Raises SettingsError for unknown keys."""
     tables = {"sites" if key == "site" else key: value for key, value in plain.items()}
     return from_table(Setup, tables, strict=False)
 
 
-# ---------------------------------------------------------------- the answer
+# ---------------------------------------------------------------- the estimates
 
 MERGE_PARAMS_S = 60e6
 """How many parameters a core merges per second with `rule = "mean"`, including the outer step,
 publishing and the digest. 10^9 of them took 16 s on an AVX2 processor, and 24 to 30 s on a busy one
 with AVX-512. This and the next figure come from `benchmarks/merge_speed.py`."""
 ISOTROPIC_S = 1.8e-11
-"""The extra CPU time with `rule = "isotropic"`: for each value of a matrix, times the length of its
-shorter side. For 10^9 values that was 18 s in matrices of 768 x 3072, 64 s in those of
-4096 x 11008, and 90 s in those of 4096 x 4096.
+"""The extra CPU seconds that `rule = "isotropic"` needs for a matrix are this constant, times its
+number of values, times its shorter side. Measured for 10^9 values: 18 s in matrices of 768 x 3072,
+64 s in 4096 x 11008, and 90 s in 4096 x 4096.
 """
 BUSY: Final = 0.7
 """Links, cores and disks may be busy for this share of the time. The rest is for catching up, for
@@ -154,11 +154,11 @@ SNAPSHOT_BYTES = 4
 SNAPSHOT_EVERY_S, SNAPSHOT_EVERY_MERGES = 600.0, 200
 """The syncer writes a snapshot after this time or this many merges, whichever comes first."""
 SNAPSHOTS = 3
-"""How many snapshots need space, each with the log after it: two are kept, one is being written."""
+"""Snapshots on disk at once, each with the log after it: two are kept, one is being written."""
 EGRESS_SHARE: Final = 0.2
-"""If traffic costs more than this share of the machines, settings with less traffic are chosen."""
+"""The most that traffic may cost, as a share of what the machines cost."""
 LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
-"""The minimum time between a learner's letters, and between checks for new ones."""
+"""In a bucket: the minimum time between a learner's messages, and between polls for new ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +171,7 @@ class Plan:
     uplink: Codec
     downlink: Codec
     instead_of: str = ""
-    """The settings one step up, and why they aren't feasible."""
+    """The next better settings, and why they were rejected."""
     left_out: tuple[str, ...] = ()
     """Sites whose link is too slow for any settings."""
 
@@ -184,7 +184,7 @@ class Plan:
 
     @property
     def round_s(self) -> float:
-        """How long a round takes, in which every fragment is merged once."""
+        """How long it takes to merge every fragment once."""
         return self.H * self.step_s
 
     @property
@@ -194,16 +194,16 @@ class Plan:
 
     @property
     def up_bytes_s(self) -> float:
-        """What a learner sends per second."""
+        """Bytes that a learner sends per second."""
         return encoded_bytes(self.uplink, self.setup.params) / self.round_s
 
     @property
     def down_bytes_s(self) -> float:
-        """What a learner receives per second."""
+        """Bytes that a learner receives per second."""
         return encoded_bytes(self.downlink, self.setup.params) / self.round_s
 
     def fullness(self, site: Site) -> float:
-        """How much of a site's link is used, in the busier direction. Above 1 it is too slow."""
+        """The share of a site's link in use, in the busier direction. Above 1, it can't keep up."""
         return max(
             _share(self.up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s)
         )
@@ -220,20 +220,20 @@ class Plan:
         return busy_s + self.merge_s + self.round_trip_s(site)
 
     def join_s(self, site: Site) -> float:
-        """How long a new learner needs to download all parameters. They come in fp32."""
+        """How long a new learner needs to download all parameters, which are sent in fp32."""
         return _share(4 * self.setup.params, site.down_mbit_s) + self.round_trip_s(site)
 
     @property
     def tau(self) -> int:
-        """What `tau = "auto"` will find: `turnaround_s` of the slowest site in steps, plus one."""
+        """The value that `tau = "auto"` will pick: the longest turnaround in steps, plus one."""
         slowest_s = max(map(self.turnaround_s, self.setup.sites))
         return max(1, math.ceil(slowest_s / self.step_s)) + 1
 
     # ------------------------------------------------------------ the syncer
 
     def _core_s(self, numel: float) -> tuple[float, float]:
-        """The time to merge this many values: on a single core, and in core seconds that all cores
-        can share. Assumes that the matrices have the usual width for a model of this size.
+        """The CPU time to merge `numel` values, in two parts: one that runs on a single core, and
+        one that is spread over all cores. Assumes the usual matrix width for a model of this size.
         """
         width = (self.setup.params * 128 / 12) ** (1 / 3)
         return numel / MERGE_PARAMS_S, ISOTROPIC_S * width * numel
@@ -275,7 +275,7 @@ class Plan:
 
     @property
     def disk_bytes_s(self) -> float:
-        """What the syncer writes per second: snapshots, and the change of every version."""
+        """Bytes that the syncer writes per second: snapshots, and the change of every version."""
         params = self.setup.params
         changes = encoded_bytes(self.downlink, params) / self.round_s
         return changes + SNAPSHOT_BYTES * params / self.snapshot_s
@@ -308,7 +308,7 @@ class Plan:
 
     @property
     def goodput(self) -> float:
-        """The progress compared to the same sites without interruptions."""
+        """Throughput, relative to the same sites without interruptions."""
         return self.tokens_s / sum(each.tokens_s for each in self.setup.sites)
 
     @property
@@ -374,18 +374,18 @@ class Plan:
         tokens = sum(each.step_tokens for each in self.setup.sites)
         return self.tokens_s * self.data_parallel_step_s / tokens
 
-    # ------------------------------------------------------------ whether it is possible
+    # ------------------------------------------------------------ feasibility
 
     @property
     def trouble(self) -> str:
-        """Why these settings aren't possible, as a sentence. Empty if they are."""
+        """The reason these settings won't work, or empty if they will."""
         syncer, num = self.setup.syncer, len(self.setup.sites)
         for site in self.setup.sites:
             if (share := self.fullness(site)) > BUSY:
                 return f"the link of {site.name} would be {share:.0%} full"
         first_H = ProtocolSettings(P=self.P, H=self.H).shortest_H
         if self.tau > (limit := max(2, min(self.H // 4, first_H // 2))):
-            return f"a merge would take {self.tau} steps, and {limit} is the limit"
+            return f"a merge would take {self.tau} steps (the limit is {limit})"
         for bytes_s, mbit_s in (
             (self.up_bytes_s, syncer.down_mbit_s),
             (self.down_bytes_s, syncer.up_mbit_s),
@@ -393,7 +393,7 @@ class Plan:
             if (share := _share(num * bytes_s, mbit_s)) > BUSY:
                 return f"the syncer's link would be {share:.0%} full"
         if self.cores > syncer.cores:
-            return f"merging takes {self.cores} cores, but the syncer has {syncer.cores}"
+            return f"merging would need {self.cores} cores, but the syncer has {syncer.cores}"
         if (share := self.disk_bytes_s / 1e6 / syncer.disk_mb_s) > BUSY:
             return f"the syncer's disk would be {share:.0%} busy"
         hour = self.hourly()
@@ -404,8 +404,8 @@ class Plan:
 
 
 def _share(num_bytes: float, mbit_s: float) -> float:
-    """How many seconds a link needs for these bytes. For bytes per second, this is the share of the
-    link that they use. 0 if the link has no limit.
+    """How many seconds a link needs for these bytes. Given bytes per second, the result is the
+    share of the link they use. 0 if the link has no limit.
     """
     return num_bytes / (mbit_s * MEGABIT_BYTES) if mbit_s else 0.0
 
@@ -418,16 +418,15 @@ PRECISIONS: Final[tuple[tuple[Codec, Codec], ...]] = (
 )
 ROUNDS: Final = (12, 24, 48, 96, 192)
 USUAL_P: Final = ProtocolSettings().P
-"""The usual number of fragments. If these take too long to merge, there is one for each of the H
-steps."""
+"""The default number of fragments. If merging one takes too long, `choose` tries P = H."""
 MOST_FRAGMENTS: Final = 96
 SMALLEST_FRAGMENT: Final = 5_000
-"""With smaller fragments, most of the traffic would be messages."""
+"""In parameters. Below this, control messages would make up most of the traffic."""
 
 
 def choose(setup: Setup) -> Plan:
-    """The best settings that are possible. If a site's link is too slow for any, the site is left
-    out. If there are still none, the plan's `trouble` says why.
+    """Find the best settings that work. A site whose link is too slow for all of them is left out.
+    If nothing works even then, the plan's `trouble` says why.
     """
     most = max(1, min(MOST_FRAGMENTS, setup.params // SMALLEST_FRAGMENT))
     rounds = [H for H in ROUNDS if usual_H(len(setup.sites)) <= H]

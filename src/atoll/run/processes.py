@@ -3,8 +3,8 @@
 `LocalRun` starts the processes, restarts those that have died, and stops all of them at the end. A
 restarted learner joins again under its old name. `Progress.incidents` lists what happened.
 
-`Session` has everything from the start to the report. It also measures the held-out loss of the
-merged model, and can kill learners on purpose.
+`Session` wraps a `LocalRun`. It measures the held-out loss of the merged model, can kill learners
+on purpose, and writes the final report.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ STOP_S = 20.0
 FENCED = 3
 """The exit status of a syncer if another one has taken over the run."""
 SHOWN_EVENTS = ("healed", HEALTHY, DEGRADED, STOPPED)
-"""Which of the syncer's events are shown. Process events aren't: we observe those directly."""
+"""The syncer's events that become incidents. Deaths aren't included: we see those ourselves."""
 
 log = logging.getLogger("atoll.run")
 
@@ -63,7 +63,7 @@ class Progress:
     """The state of a run, for a display."""
 
     doing: str = ""
-    """What is being started, until the syncer answers."""
+    """The current startup stage. It is shown until the syncer answers."""
     status: dict[str, Any] = field(default_factory=dict)
     running: int = 0
     loss: float = math.nan
@@ -93,7 +93,7 @@ class Progress:
 
 
 class LocalRun:
-    """Call `start`, then `poll` until `is_over`, and always `stop`."""
+    """The processes of a run. Call `start`, then `poll` until `is_over`, and always `stop`."""
 
     def __init__(self, folder: RunFolder, run_file: RunFile):
         self.folder = folder
@@ -134,12 +134,13 @@ class LocalRun:
         self.syncer.start(has_stdout=True)
         process = self.syncer.process
         assert process is not None and process.stdout is not None
+        # Reading a large run takes a while. Keep waiting as long as the syncer writes to the log.
         while not (ready := wait([process.stdout.fileno()], START_S)):
             turn = watch.look()
             if turn.do != WAIT or not turn.entry:
                 break
             seconds = time.monotonic() - self.began_s
-            what = f"is still reading the run {seconds:.0f} s after starting: waiting for it"
+            what = f"is still reading the run {seconds:.0f} s after starting; waiting for it"
             self.say("syncer", what)
             log.warning("the syncer %s", what)  # incidents appear only once the syncer listens
         answer = json.loads(process.stdout.readline() or b"{}") if ready else {}
@@ -176,7 +177,7 @@ class LocalRun:
     def _restart_if_dead(self, child: Child) -> None:
         status = child.died()
         if status == 0:
-            # Otherwise it was told to stop, for example by hand.
+            # A clean exit before the run's end means that someone stopped it, so we restart it.
             child.ended_well = self._has_ended()
         if status is not None and not child.ended_well:
             self._say_death(child, status)
@@ -187,7 +188,7 @@ class LocalRun:
         self.say(child.name, "was restarted")
 
     def _say_death(self, child: Child, status: int) -> None:
-        """Add an incident for a process that has died. Raises LaunchError if it isn't restarted."""
+        """Add an incident for a process that has died. Raises LaunchError if we give up on it."""
         how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
         hopeless = child.why_give_up(self.run_file.local.restarts)
         if child is self.syncer and status == FENCED:
@@ -222,7 +223,7 @@ class LocalRun:
         command += ["--leave-s", str(STOP_S - 2.0), "--checkpoint", str(folder.optimizer(name))]
         command += ["--metrics", str(folder.metrics(name)), "--tapes", str(folder.tapes)]
         data = self.run_file.train.data
-        if data.kind != "stdlib":  # learners don't trust paths in a run file, but this one is ours
+        if data.kind != "stdlib":  # learners ignore the run file's path, so pass it explicitly
             command += ["--data", data.path]
         return command
 
@@ -232,6 +233,7 @@ class LocalRun:
 
 POLL_S = 0.25
 EXIT_S = 60.0
+"""How long the learners get to exit after the run has ended."""
 
 
 @dataclass(slots=True)

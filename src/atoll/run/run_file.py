@@ -5,7 +5,7 @@
                                                  learners bring their own model
     [local]                                      for `atoll train`: how many learners to start here
 
-Each setting is in one place only. If M isn't set, it is the number of learners in [local].
+Each setting has exactly one place. M defaults to the number of learners in [local].
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ def tokens_of(run: RunSettings, train: TrainSettings) -> int:
 def to_plain(run_file: RunFile) -> dict[str, Any]:
     """The tables that `parse` reads, with every default spelled out."""
     syncer, train = run_file.syncer, _table_of(run_file.train)
-    merge = syncer.numbers()["merge"]  # has "auto" for everything that version 0 decides
+    merge = syncer.numbers()["merge"]  # "auto" where the initial weights decide
     outer = merge.pop("outer")
     del train["budget_tokens"], train["seed"]
     if not run_file.names_model:
@@ -187,8 +187,8 @@ def _table_of(settings: Any) -> dict[str, Any]:
 def write_resolved(path: Path, run_file: RunFile) -> None:
     """Write a run file with all settings, including the defaults."""
     head = (
-        "# Written by Atoll: all settings of this run, with the defaults. To change one, edit the\n"
-        "# file that the run was started with.\n\n"
+        "# Written by Atoll: all settings of this run, including defaults. Don't edit this file.\n"
+        "# To change a setting, edit the run file that you started the run with.\n\n"
     )
     write_whole(path, head + dump(to_plain(run_file)))
 
@@ -242,7 +242,7 @@ def differences(old: RunFile, new: RunFile, tables: Sequence[str]) -> list[Chang
 def ignored_changes(
     run: RunFile, asked: RunFile, tables: Sequence[str] = ("train", "local")
 ) -> Iterator[str]:
-    """Messages about changes in the run file that have no effect, because the run has started."""
+    """A message for each change in the run file that is ignored because the run has started."""
     for change in differences(run, asked, tables):
         yield (
             f"{change.key} keeps its original value, {change.old!r}, instead of "
@@ -272,9 +272,10 @@ LEASES_PER_LEARNER = 8
 
 
 def with_leases(run_file: RunFile) -> RunFile:
-    """The same run, but its learners share passes over the data. This counts the data's items.
+    """Count the items in the data, and set up leases so that the learners share each pass over it.
 
-    Nothing changes if the run file sets this itself, wants no leases, or has no built-in model.
+    The run is returned unchanged if it already sets up leases, turns them off, or has no built-in
+    model.
     """
     run, train = run_file.syncer.run, run_file.train
     wants_leases = train.data.leases and not (run.dataset_items or run.num_streams)
@@ -291,14 +292,14 @@ def with_leases(run_file: RunFile) -> RunFile:
 
 
 def with_leases_or_why(run_file: RunFile) -> tuple[RunFile, str]:
-    """Like `with_leases`, for a machine that may not have the data. Then the second value says why
-    there are no leases.
+    """Like `with_leases`, for a machine that may not have the data. If it can't read the data, this
+    returns the run unchanged, along with a message for the user.
     """
     try:
         return with_leases(run_file), ""
     except (OSError, ValueError, ImportError) as error:
         return run_file, (
             "each learner reads all of the data in its own order, because this machine "
-            f"can't count the items ({error}). To share the data, start the run with their "
-            "number in [run] dataset_items"
+            f"can't count the items ({error}). To split the data among the learners, set "
+            "[run] dataset_items before you start a run"
         )

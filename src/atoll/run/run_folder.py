@@ -1,6 +1,6 @@
 """The run folder, with everything that belongs to a run.
 
-run.toml        all settings, with the defaults
+run.toml        all settings, including defaults
 run.invite      lets learners with any name join (mode 0600)
 keys/           the run's secret, and the syncer's certificate if the run uses TLS
 state/          the run's log, unless that is in a bucket or a shared folder
@@ -67,7 +67,7 @@ class RunFolder:
 
     @property
     def run_file(self) -> Path:
-        """All settings, with the defaults."""
+        """The file with all settings, including defaults."""
         return self.root / "run.toml"
 
     @property
@@ -77,7 +77,7 @@ class RunFolder:
 
     @property
     def secret(self) -> Path:
-        """The secret for the syncer."""
+        """The file with the run's secret."""
         return self.root / "keys" / "secret"
 
     @property
@@ -108,7 +108,7 @@ class RunFolder:
 
     @property
     def written_file(self) -> Path:
-        """The run file that the user wrote. `run.toml` if there is no other one."""
+        """The run file that the user edits, or `run.toml` if the folder has no other."""
         name = read_invite(self.invite).run if self.invite.exists() else ""
         found = sorted(
             self.root.glob("*.toml"), key=lambda path: (path.stem != name, path == self.run_file)
@@ -122,7 +122,7 @@ class RunFolder:
         if not self.secret.exists():
             raise SettingsError(
                 f"{address_of(self.root)} doesn't contain the run's secret: use the run's "
-                "own folder, where `atoll init` made it"
+                "own folder, the one that `atoll init` created"
             )
         return read_secret(self.secret)
 
@@ -169,23 +169,25 @@ class RunFolder:
     def is_new(self) -> bool:
         """Whether no syncer has started this run yet.
 
-        If there are tapes but no log, the run had started, and its log was lost. Then this is
-        False, so that no new run replaces it unnoticed.
+        Tapes without a log mean that the run did start, but its log was lost. Such a run isn't new,
+        so that a syncer doesn't silently start it from scratch.
         """
         has_tapes = self.tapes.is_dir() and any(self.tapes.iterdir())
         return self.tapes.is_dir() and not has_tapes and not has_begun(self.blobs())
 
     def prepare(self, run_file: RunFile) -> RunFile:
-        """Make the folder for a new run, or check that it has this run. Returns its settings."""
+        """Create the folder of a new run, or resume the run in it. Returns the run's settings."""
         if not run_file.names_model:
             raise SettingsError(
                 'the run file has no model: add [train.model], such as preset = "tiny". '
-                "Runs for your own loop need `atoll syncer`"
+                "To train with your own loop, use `atoll syncer` instead"
             )
         if self.run_file.exists():
             return self.resume(run_file)
         if self.root.exists() and any(self.root.iterdir()):
-            raise SettingsError(f"{self.root} contains something else: use another --dir")
+            raise SettingsError(
+                f"{self.root} isn't empty and isn't a run folder: use another --dir"
+            )
         run_file = _on_this_machine(run_file)
         service = run_file.syncer.service
         standby = [parse_address(service.standby)] if service.standby else []
@@ -200,9 +202,9 @@ class RunFolder:
     ) -> Invite:
         """Make the secret, the certificates and the invite of a new run.
 
-        `addresses` are the syncer's, as learners reach it, and perhaps a standby's. The certificate
-        is valid for all of them. A run in a `store` has none. There, the invite is also written to
-        the store, which reserves the run's name. Nothing is overwritten.
+        `addresses` are where learners reach the syncer and, if there is one, the standby. The
+        certificate is valid for all of them. A run in a `store` has no addresses. Its invite is
+        also written to the store, which reserves the run's name. Nothing is overwritten.
         """
         self.secret.parent.mkdir(parents=True, exist_ok=True)
         ca_pem = ""
@@ -214,7 +216,7 @@ class RunFolder:
         invite = invite_to(run, addresses, ca_pem, secret, store)
         if store:
             blobs, text = store_at(store), text_of(invite)
-            # If it exists, we may have written it ourselves, and only the answer was lost.
+            # An identical invite is our own: the write succeeded, but its response was lost.
             if not blobs.create(INVITE, text) and blobs.get(INVITE) != text:
                 raise SettingsError(f"{store} belongs to another run: use another name")
         write_private(self.secret, secret.reveal().encode())
@@ -239,9 +241,9 @@ class RunFolder:
     def resume(self, asked: RunFile) -> RunFile:
         """Continue the run in this folder. Raises SettingsError if the settings have changed.
 
-        Only these may change: the budget can grow, even after the run has ended. `K`,
-        `on_quorum_loss` and [service] can have new values. But the syncer keeps its addresses,
-        because the learners know them.
+        Some changes are allowed. The budget may be raised, even after the run has ended. `K`,
+        `on_quorum_loss` and [service] may change too, but the syncer keeps its addresses because
+        they are in the invites.
         """
         if self.invite.exists():
             invite_at(self.invite)  # raises if another version of Atoll made this run
@@ -257,13 +259,13 @@ class RunFolder:
         if changes:
             raise SettingsError(
                 f"the run in {self.root} has different settings from the run file: "
-                f"{'; '.join(map(str, changes))}. You can't change them now: change them "
-                "back, or start a new run in another folder"
+                f"{'; '.join(map(str, changes))}. These are fixed once a run has started: change "
+                "them back, or start a new run in another folder"
             )
         return self._with_changes(kept, asked)
 
     def _with_changes(self, kept: RunFile, asked: RunFile) -> RunFile:
-        """Take over the settings that may change, and save them."""
+        """Apply the changes that are allowed, and save the result."""
         old, wanted = kept.syncer.service, asked.syncer.run
         service = replace(asked.syncer.service, host=old.host, port=old.port, standby=old.standby)
         run = replace(
@@ -275,7 +277,7 @@ class RunFolder:
         train = replace(kept.train, budget_tokens=tokens_of(run, kept.train))
         changed = replace(kept, syncer=syncer, train=train)
         if run != kept.syncer.run:
-            self.report.unlink(missing_ok=True)  # it describes how the run ended before
+            self.report.unlink(missing_ok=True)  # the run continues, so the report is outdated
         if changed != kept:
             self.begin(changed)
         return changed
@@ -302,8 +304,8 @@ class RunFolder:
 
 
 def invite_at(path: Path) -> Invite:
-    """The invite in a file, run folder or bucket. If the folder has the run's secret, the invite
-    allows everything that the operator may do.
+    """Read the invite from a file, run folder or bucket. If the folder has the run's secret, the
+    invite gets operator rights.
     """
     try:
         invite, secret = find_invite(path), RunFolder(path).secret
@@ -354,7 +356,7 @@ def _on_this_machine(run_file: RunFile) -> RunFile:
 
 
 def refuse_taken(path: Path, option: str) -> None:
-    """Raise SettingsError if the path is in use. `option` is the option to use another one."""
+    """Raise SettingsError if the path is in use. The message tells the user to change `option`."""
     if path.is_dir() and not any(path.iterdir()):
         return
     if path.exists() or path.is_symlink():

@@ -1,9 +1,9 @@
 """Starts Python programs quickly, by forking a process that has already imported everything.
 
-Importing torch takes two seconds or more, for each process and after each restart. The fork server
-of `multiprocessing` does it only once. It uses no GPU and no connections, so its forks are as good
-as new processes. It ends with the process that started it. On systems other than Linux, programs
-start in the usual way.
+Importing torch takes two seconds or more, in every process and after every restart. The fork server
+of `multiprocessing` imports it only once. The server opens no GPU and no connections, so a fork
+behaves like a new process. The server exits with the process that started it. On systems other than
+Linux, programs start in the usual way.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ NAME_BYTES = 15
 """How much of a process's name Linux shows."""
 
 _lock = threading.Lock()
-"""An exit status can be read only once, and starting a process reads those of earlier ones."""
+"""Guards exit statuses. Each can be read only once, and `Process.start` also reads those of earlier
+processes.
+"""
 
 
 class Forked:
@@ -50,7 +52,8 @@ class Forked:
         from_stdout, out = (-1, os.dup(stdout.fileno())) if stdout is not None else os.pipe()
         self.stdin: IO[bytes] = os.fdopen(to_stdin, "wb", 0)
         self.stdout = None if stdout is not None else os.fdopen(from_stdout, "rb")
-        atexit.register(self.stdin.close)  # at exit, multiprocessing waits until all have ended
+        # At exit, multiprocessing waits for its children. Closing the pipe tells them to stop.
+        atexit.register(self.stdin.close)
         files = [Connection(fd) for fd in (stdin, out, os.dup(stderr.fileno()))]
         program = ([*arguments], dict(environment), str(Path.cwd()), files)
         with _lock:
@@ -114,7 +117,7 @@ def preload() -> None:
 
 
 def _fork(context: ForkServerContext, program: tuple[object, ...]) -> ForkServerProcess:
-    """Fork a process. If the fork server was killed, try again: it is restarted soon."""
+    """Fork a process. If the fork server was killed, retry until it has restarted."""
     for _ in range(TRIES):
         process = context.Process(target=_run_in_fork, args=program)
         with suppress(ConnectionError):
@@ -133,8 +136,8 @@ def start(
     stdout: IO[bytes] | None,
     stderr: IO[bytes],
 ) -> Process:
-    """Run a command in its own session. Its standard input is a pipe, and so is its standard output
-    if there is no file for that.
+    """Run a command in its own session. Its standard input is a pipe. So is its standard output if
+    `stdout` is None.
 
     Only Python programs are forked, and only on Linux.
     """
@@ -180,6 +183,6 @@ def _run_in_fork(
             sys.argv = arguments
             sys.path.insert(0, str(Path(how).parent))
             runpy.run_path(how, run_name="__main__")
-    finally:
+    finally:  # shut down as a normal interpreter does: join threads, then run atexit handlers
         threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001
         atexit._run_exitfuncs()  # noqa: SLF001

@@ -57,7 +57,7 @@ TEXT = """\
 #
 # The syncer reads this file and passes it on to the learners. Once the run has started, you can
 # only raise the budget, and change K, on_quorum_loss and [service] (except host, port and standby).
-# Stop the syncer first.
+# Changes take effect when you restart the syncer.
 
 # How learners encode what they send: int4 (smallest), int8, bf16 or fp32.
 # uplink = "int4"
@@ -67,7 +67,7 @@ seed = 1
 
 [run]
 run = "{run}"
-# The run ends when this much is merged, counted over all learners: budget_tokens or budget_steps.
+# The run's length, as budget_tokens or budget_steps. It counts the merged work of all learners.
 {budget}
 
 [protocol]
@@ -77,14 +77,16 @@ M = {learners}
 K = 1
 # Steps between two merges of a fragment.
 # H = {H}
-# What happens to training done during a merge: overwrite or keep.
+# What a learner does with the steps it takes during a merge: overwrite or keep. "auto" overwrites
+# them for new models, and keeps them for pretrained ones.
 # receipt = "auto"
 
 [service]
 # Where the syncer listens.
 host = "{host}"
 port = {port}
-# host:port of a second syncer. `atoll init --standby` also puts it into the invite.
+# host:port of a second syncer that can take over.
+# `atoll init --standby` also puts it into the invite.
 {standby}
 """
 TRAINER = """\
@@ -108,7 +110,7 @@ kind = "stdlib"
 # path = ""
 
 [train.optimizer]
-# The learning rate follows the run's progress.
+# The peak learning rate. Its schedule follows the progress of the whole run.
 learning_rate = {rate}
 
 [local]

@@ -1,8 +1,8 @@
-"""Asks a syncer for the run's status, and sends it the operator's orders, such as `atoll stop`.
+"""Asks a syncer for the run's status, and sends it the operator's commands, such as `atoll stop`.
 
-If the syncer doesn't answer, that isn't an error, because it may be restarting. The result has the
-last known status, the reason, and how long the syncer has been silent. After the end of a run, its
-folder still has the final status.
+A syncer that doesn't answer isn't an error, because it may be restarting. The result then has the
+last known status, the reason, and how long the syncer has been silent. After a run has ended, its
+final status is read from its folder.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from atoll.wire.protocol import EVALUATION, HISTORY, RETIRE, REVOKE, ROOT, STATU
 
 STATUS_S = 2.0
 LETTER_S = 5.0
-"""Additional time if the question and the answer go through a store."""
+"""Extra time for a request and its response to pass through a store."""
 CLOSE_S = 1.0
 STOP_S = 30.0
-"""How long to wait for the answer to an order. The syncer's machine may be busy."""
+"""How long to wait for the response to a command. The syncer's machine may be busy."""
 
 
 class RefusedHereError(ValueError):
@@ -43,13 +43,13 @@ class RefusedHereError(ValueError):
 
 
 class UnreachableError(ValueError):
-    """The syncer doesn't answer, but is needed."""
+    """A command needs the syncer, but it doesn't answer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """A run's status. If the syncer doesn't answer, it is the last known one, and `why` has the
-    reason.
+    """The result of one poll. If the syncer didn't answer, `status` is the last known one, and
+    `why` is the reason.
     """
 
     status: dict[str, Any]
@@ -74,14 +74,14 @@ class Watcher:
     _written_at: float = 0.0
     """When the syncer last wrote its status, by its own clock."""
     _changed_s: float = -math.inf
-    """When we noticed that, by our monotonic clock. The two wall clocks may differ."""
+    """When we last saw `_written_at` change. This also works if the two wall clocks disagree."""
 
     def __post_init__(self) -> None:
         if self.blobs is None and self.invite.store:
             self.blobs = store_at(self.invite.store)
 
     def ask(self, path: str) -> tuple[dict[str, Any], str]:
-        """Get a JSON document from the syncer. If it is empty, the second value says why."""
+        """Get a JSON document from the syncer. On failure, returns an empty one and the reason."""
         if self.invite.store and path == STATUS:
             return self._status_in_store()
         try:
@@ -89,10 +89,10 @@ class Watcher:
         except RefusedHereError as error:
             if not self._final_status():
                 raise
-            return {}, str(error)  # by now, the syncer of another run may be at this address
+            return {}, str(error)  # another run's syncer may have taken over the address
 
     def _status_in_store(self) -> tuple[dict[str, Any], str]:
-        """The status that the syncer writes to the store every few seconds. It needs no letter."""
+        """Read the status that the syncer saves in the store every few seconds, if it is recent."""
         assert self.blobs is not None, "a run in a store can be read"
         past, now_s = kept_history(self.blobs), time.monotonic()
         if self._written_at and past.at != self._written_at:
@@ -135,8 +135,8 @@ def store_of(run: Path) -> Blobs | None:
 
 
 def page_address(invite: Invite) -> str:
-    """The address of the run's page. If other machines can open it, it contains a pass that only
-    allows watching. Empty if only the syncer's own machine can open the page.
+    """The URL of the run's page. With TLS, it includes a read-only pass. A run in a store has no
+    URL, because its syncer isn't reachable from other machines.
     """
     if invite.store:
         return ""
@@ -162,7 +162,7 @@ def history_of(watcher: Watcher) -> Past:
 
 
 def tell_evaluation(invite: Invite, loss: float) -> None:
-    """Show the loss of the merged model on the run's page. Does nothing if the syncer is away."""
+    """Show the loss of the merged model on the run's page. Does nothing if the syncer is down."""
     _ask(invite, "POST", f"{ROOT}/{invite.run}/{EVALUATION}?loss={loss}")
 
 
@@ -172,12 +172,14 @@ def ask_to_stop(invite: Invite) -> None:
 
 
 def ask_to_revoke(invite: Invite, name: str, issued_ms: int = 0) -> None:
-    """Revoke all invites for a name, including one issued at `issued_ms` by another clock."""
+    """Revoke all invites for a name. `issued_ms` is when the newest known one was issued, so that
+    it is revoked even if the issuer's clock was ahead of the syncer's.
+    """
     _order(invite, f"{REVOKE}?name={quote(name)}&issued={issued_ms}", "revoke an invite")
 
 
 def ask_to_retire(invite: Invite, learner: str) -> None:
-    """Stop expecting a missing site. This is guaranteed once the status no longer lists it."""
+    """Stop expecting a missing site. The change is saved once the status no longer lists it."""
     _order(invite, f"{RETIRE}?learner={quote(learner)}", "retire a site")
 
 
@@ -186,7 +188,7 @@ def _order(invite: Invite, path: str, action: str) -> None:
     if why:
         raise UnreachableError(
             f"can't {action}, because the syncer of run {invite.run!r} doesn't answer ({why}): "
-            "start it again with the same command, and then repeat this one"
+            "restart the syncer, then try again"
         )
 
 
@@ -201,9 +203,7 @@ def fetch_status(invite: Invite) -> dict[str, Any]:
 def _ask(
     invite: Invite, method: str, path: str, limit_s: float = STATUS_S
 ) -> tuple[dict[str, Any], str]:
-    """Ask each address in turn until one answers. If the answer is empty, the second value says
-    why.
-    """
+    """Try each address in turn. If none answers, returns an empty document and the reasons."""
     endpoint, request, whys = endpoint_of(invite), Request(method, path), []
     for address in invite.addresses or [None]:  # a run in a store has none
         if address is not None:
