@@ -31,7 +31,7 @@ import typer
 from rich.markup import escape
 
 from atoll import __version__
-from atoll.cli.output import print_json, print_mistake
+from atoll.cli.output import print_json
 
 COMMANDS: Final[dict[str, str]] = {
     "demo": "Train on three learners, kill one, and watch the run heal.",
@@ -48,7 +48,7 @@ COMMANDS: Final[dict[str, str]] = {
     "rollback": "Return to an earlier snapshot of the model.",
     "move": "Move a run into a bucket or a shared folder.",
     "rm": "Delete a run: its folder, and its files in a bucket.",
-    "plan": "Find settings for a run on several machines, and what it will cost.",
+    "plan": "Suggest settings for a run on several machines, and estimate its cost.",
     "doctor": "Check whether this machine is ready.",
     "verify": "Check a run's recordings for wrong decisions and work merged twice.",
     "chaos": "Break a run on purpose, and check that it recovers.",
@@ -64,7 +64,7 @@ DISK_FIXES: Final[dict[int | None, str]] = {
     errno.ENOSPC: FREE_SPACE,
     errno.EDQUOT: FREE_SPACE,
 }
-"""The fix for each disk error that the user can do something about."""
+"""The disk errors that the user can fix, and how."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -79,7 +79,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise
         path = f"{error.filename}: " if error.filename else ""
         return _report(arguments, error, f"{path}{error.strerror}", DISK_FIXES[error.errno])
-    except Exception as error:  # top level: prints our errors, raises all others
+    except Exception as error:  # print our own errors; any other is a bug, so keep its traceback
         if not is_users_mistake(error):
             raise
         return _report(arguments, error, str(error), str(getattr(error, "fix", "")))
@@ -87,11 +87,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _report(arguments: list[str], error: Exception, message: str, fix: str) -> int:
+    """Print an error, and return the exit code. `fix` is empty if the message already names it."""
     if "--json" in arguments:
         kind = type(error).__name__
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
-        print_mistake(message, fix)
+        print("atoll:", *message.split(), file=sys.stderr)  # on one line
+        if fix:
+            print(f"  fix: {fix}", file=sys.stderr)
     return 1 if getattr(error, "retryable", False) else 2
 
 
@@ -119,10 +122,7 @@ def _help_of(function: Callable[..., Any]) -> str:
 
 def load(name: str) -> Callable[..., Any]:
     """Import the file of a command, and return its function."""
-    function = name.replace("-", "_")
-    command: Callable[..., Any] = getattr(
-        importlib.import_module(f"atoll.cli.{function}"), function
-    )
+    command: Callable[..., Any] = getattr(importlib.import_module(f"atoll.cli.{name}"), name)
     return command
 
 

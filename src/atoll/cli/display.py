@@ -1,7 +1,8 @@
-"""What a terminal shows of a run: its current state, incidents above that, and the final report."""
+"""Shows a run in the terminal: its incidents, its current state, and the final report."""
 
 from __future__ import annotations
 
+import math
 import time
 from statistics import median
 from typing import Self
@@ -12,7 +13,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from atoll.cli.headline import COLOURS, cut, figures
+from atoll.cli.headline import COLOURS, figures, truncated
 from atoll.cli.quantities import in_time, mega
 from atoll.run.processes import Progress
 from atoll.run.report import Fault, Report
@@ -27,7 +28,7 @@ class RunDisplay:
         self.console = Console(stderr=True)
         self._live = Live(console=self.console, refresh_per_second=2)
         self._seen = 0
-        self._doing = Doing("")
+        self._stage = StartupStage("")
 
     def show(self, progress: Progress) -> None:
         """Print new incidents, and update the state below them."""
@@ -38,17 +39,17 @@ class RunDisplay:
             self.console.print(line)
             self._seen += 1
         if not progress.status:
-            self.start_is_at(progress.doing)
+            self.show_stage(progress.doing)
             return
         self._live.update(view(progress), refresh=True)
 
-    def start_is_at(self, what: str) -> None:
+    def show_stage(self, what: str) -> None:
         """Name the current startup stage, which may take a while on a slow machine."""
-        if what == self._doing.what:
+        if what == self._stage.what:
             return
-        self._doing = Doing(what)
+        self._stage = StartupStage(what)
         if self.console.is_terminal:
-            self._live.update(self._doing, refresh=True)
+            self._live.update(self._stage, refresh=True)
         else:
             self.console.print(f"starting: {what}")
 
@@ -62,7 +63,7 @@ class RunDisplay:
             self.console.line()  # rich only ends the last line in a terminal
 
 
-class Doing:
+class StartupStage:
     """A line that names a slow startup stage, and counts its seconds."""
 
     def __init__(self, what: str) -> None:
@@ -75,7 +76,7 @@ class Doing:
 
 
 def view(progress: Progress) -> Group:
-    """First state, progress bar, time left and loss; then the reason; then more figures."""
+    """Three parts: the state with a progress bar, the reason for that state, and the figures."""
     health = progress.health
     state = str(health.get("state", "starting"))
     first = Table.grid(padding=(0, 2))
@@ -88,13 +89,13 @@ def view(progress: Progress) -> Group:
         _time_and_loss(progress),
     )
     why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
-    return Group(first, *filter(None, [Text(why)]), *map(cut, figures(progress.status)))
+    return Group(first, *([Text(why)] if why else []), *map(truncated, figures(progress.status)))
 
 
 def _time_and_loss(progress: Progress) -> str:
     left_s = progress.health.get("left_s")
     words = [f"{in_time(left_s)} left"] if left_s is not None else []
-    words += [f"loss {progress.loss:.3f}"] if progress.loss == progress.loss else []
+    words += [f"loss {progress.loss:.3f}"] if not math.isnan(progress.loss) else []
     return "  ".join(words)
 
 
@@ -102,17 +103,18 @@ def show_report(console: Console, report: Report) -> None:
     """Print the report as a table."""
     table = Table(title=f"run '{report.run}'", title_justify="left", show_header=False)
     ratio = 2 * report.bytes_data_parallel / max(1, report.bytes_up + report.bytes_down)
-    worse = f", WORSE than its best, {report.loss_best:.3f}" * report.is_ruined
+    worse = f", WORSE than its best, {report.loss_best:.3f}" if report.is_ruined else ""
+    loss = f"{report.loss_first:.3f} -> {report.loss_last:.3f} nats per token{worse}"
+    thin = (
+        f" ({report.thin_merges} with under half the expected work)" if report.thin_merges else ""
+    )
     rows = [
-        (
-            "held-out loss",
-            f"{report.loss_first:.3f} -> {report.loss_last:.3f} nats per token{worse}",
-        ),
+        ("held-out loss", loss),
         ("data", _data(report)),
         ("goodput", _goodput(report)),
-        ("participation", f"{report.participation:.1%} of live learners, per round"),
+        ("participation", f"{report.participation:.1%} of live learners in an average merge"),
         ("tokens", _tokens(report)),
-        ("merges", f"{report.merges} ({report.thin_merges} thin) in {report.seconds:.0f} s"),
+        ("merges", f"{report.merges} in {report.seconds:.0f} s{thin}"),
         ("faults", _faults(report)),
         ("ledger", "balanced" if report.ledger_balanced else "NOT BALANCED"),
         ("tapes", "verified" if report.verified else f"FAILED: {', '.join(report.checks_failed)}"),
@@ -131,7 +133,7 @@ def _tokens(report: Report) -> str:
 
 
 def _goodput(report: Report) -> str:
-    by_design = " drops steps taken during a merge" * (report.receipt == "overwrite")
+    by_design = " drops steps taken during a merge" if report.receipt == "overwrite" else ""
     rule = f'receipt = "{report.receipt}"{by_design}'
     return f"{report.goodput:.1%} of the learners' time went into merged steps ({rule})"
 
@@ -144,7 +146,7 @@ def _data(report: Report) -> str:
 
 
 def _faults(report: Report) -> str:
-    """How many healed, then a line for each kind."""
+    """The number of healed faults, then a line for each kind of fault."""
     if not report.fault_list:
         return "none"
     kinds: dict[str, list[Fault]] = {}
@@ -158,6 +160,7 @@ def _faults(report: Report) -> str:
             text += f": merged again after {median(healed_s):.1f} s"
         if len(healed_s) < len(faults):
             text += f", {len(faults) - len(healed_s)} NOT healed"
-        left_out = len([1 for each in faults if each.at_s < 0])
-        lines.append(text + f" ({left_out} skipped, because the target was gone)" * bool(left_out))
+        if skipped := sum(each.at_s < 0 for each in faults):
+            text += f" ({skipped} skipped, because the target was gone)"
+        lines.append(text)
     return "\n".join(lines)

@@ -1,6 +1,7 @@
 """`atoll doctor`: check whether this machine is ready for a run.
 
-It changes nothing here. To check a bucket, it writes a few small files there and deletes them.
+It changes nothing on this machine. To check a bucket, it writes a few small files there and deletes
+them.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from atoll.blobs import StoreError
+from atoll.blobs.places import check_store, checked_place, store_at
 from atoll.cli.output import AsJson, page, print_json
 
 LITTLE_DISK_BYTES = 5_000_000_000
@@ -49,7 +52,7 @@ def doctor(
 ) -> None:
     """Check whether this machine is ready.
 
-    Exit code 1 if something fails. Warnings are fine.
+    The exit code is 1 if a check fails. Warnings don't count as failures.
     """
     findings = examine(directory)
     if place:
@@ -71,13 +74,6 @@ def examine(directory: Path) -> list[Finding]:
 
 def examine_place(place: str) -> Finding:
     """Check whether a run can be kept in this place, and how long requests take."""
-    from atoll.blobs import StoreError
-    from atoll.blobs.places import (
-        check_store,  # deferred: only needed to check a bucket
-        checked_place,
-        store_at,
-    )
-
     times: dict[str, list[float]] = {"write": [], "read": [], "list": []}
     try:
         address = checked_place(place)
@@ -138,7 +134,7 @@ def examine_disk(directory: Path) -> Finding:
         each for each in [directory.absolute(), *directory.absolute().parents] if each.exists()
     )
     free_bytes = shutil.disk_usage(nearest).free
-    value = f"{gigabytes(free_bytes)} free at {nearest}"
+    value = f"{free_bytes / 1e9:.1f} GB free at {nearest}"
     if not os.access(nearest, os.W_OK):
         return Finding("disk", "fail", value, "not writable: choose another --dir")
     if free_bytes < LITTLE_DISK_BYTES:
@@ -148,19 +144,15 @@ def examine_disk(directory: Path) -> Finding:
 
 
 def examine_congestion_control() -> Finding:
-    """Whether BBR congestion control is available, found out by setting it on a socket."""
+    """Check whether BBR congestion control is available, by trying it on a socket."""
     try:
         with socket.socket() as probe:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
     except (OSError, AttributeError):  # AttributeError: not on this system
         note = (
-            "only matters if packets get lost. On Linux, as root: modprobe tcp_bbr && "
+            "BBR speeds up links that lose packets. To enable it on Linux, run as root: "
+            "modprobe tcp_bbr && "
             "sysctl -w net.ipv4.tcp_allowed_congestion_control='reno cubic bbr'"
         )
         return Finding("bbr", "warn", "not available", note)
     return Finding("bbr", "ok", "available")
-
-
-def gigabytes(num_bytes: int) -> str:
-    """Such as 2.5 GB."""
-    return f"{num_bytes / 1e9:.1f} GB"

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -17,16 +16,16 @@ import typer
 
 from atoll.access.invite import INVITE
 from atoll.blobs.places import is_bucket
-from atoll.observe.lines import log_to_stderr
-from atoll.run.begin import syncer_beside
+from atoll.cli.output import log_to_stderr
+from atoll.core.settings import LEAVE_S
+from atoll.run.begin import start_syncer
 from atoll.run.run_folder import RunFolder
 from atoll.run_log.reader import LOG
 
-LAST_S = 60.0
-"""With --may-sync, this learner has a syncer beside it. When the run is over, that syncer gets this
-long to serve the last versions to other learners."""
-LEAVE_S = 25.0
-"""Clouds and clusters kill a process 30 seconds or more after SIGTERM."""
+LINGER_S = 60.0
+"""With --may-sync, this learner runs a standby syncer. After the run ends, that syncer gets this
+long to serve the final versions to the other learners.
+"""
 
 
 def learner(
@@ -41,7 +40,7 @@ def learner(
         str,
         typer.Option(
             metavar="PATH",
-            help="File or folder to train on. The run file can't set this for you.",
+            help="File or folder to train on. For safety, the run file's path is ignored.",
         ),
     ] = "",
     batch_size: Annotated[
@@ -75,13 +74,13 @@ def learner(
     ] = LEAVE_S,
     max_alone: Annotated[
         float,
-        typer.Option(metavar="S", help="Exit after this long without the syncer; 0: never."),
+        typer.Option(metavar="S", help="Exit after S seconds without the syncer; 0: never."),
     ] = 0.0,
     may_sync: Annotated[
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="A copy of the run's folder: if the syncer dies, this machine takes over.",
+            help="Take over if the syncer dies, using this copy of the run's folder.",
         ),
     ] = None,
     shard: Annotated[
@@ -95,7 +94,7 @@ def learner(
     The learner gets its settings from the syncer, and exits when the run is over. On SIGTERM or
     Ctrl-C it sends its remaining work and exits with code 0; a second signal ends it immediately.
 
-    With torchrun (`torchrun ... -m atoll learner ...`), all processes are one learner.
+    With torchrun (`torchrun ... -m atoll learner ...`), all processes together form one learner.
     """
     from atoll.cli import training  # deferred: importing torch takes seconds
     from atoll.learner import IslandOptions
@@ -103,13 +102,13 @@ def learner(
     log_to_stderr("info")
     if watch_stdin:
         _stop_with_parent()
-    if checkpoint is None:  # a fixed place: after a crash, the same command finds it there
+    if checkpoint is None:  # use a fixed path, so that the same command finds it after a crash
         beside = invite / INVITE if invite.is_dir() else invite
         if is_bucket(str(invite)) or (invite / LOG).is_dir():
-            beside = Path(invite.name)  # other sites share the run's place, so keep it here
+            beside = Path(invite.name)  # the store is shared, so use the working directory
         checkpoint = beside.parent / f"{beside.stem}.{name or socket.gethostname()}.optimizer"
-    several = training.num_processes() > 1
-    if several and not training.is_first():
+    is_first = training.is_first()
+    if not is_first:
         metrics = tapes = None
     options = IslandOptions(
         proxy=proxy,
@@ -120,19 +119,15 @@ def learner(
         leave_on=(signal.SIGTERM, signal.SIGINT),
         max_alone_s=max_alone,
     )
-    standby = None if may_sync is None else syncer_beside(RunFolder(may_sync), "--standby")
-    run = training.run_to_train(invite, options)
-    run = training.at_this_site(run, device, data, batch_size, threads)
-    if several:
-        run = replace(run, train=replace(run.train, device=training.meet(run.train.device)))
-    me = training.take_part(run, (invite, name), options, training.Output(metrics, as_json), shard)
-    if several:
-        training.leave_group()
-        if not training.is_first():
-            return
+    standby = None if may_sync is None else start_syncer(RunFolder(may_sync), "--standby")
+    run = training.fetch_run(invite, options)
+    run = training.with_site_options(run, device, data, batch_size, threads)
+    me = training.take_part(run, invite, name, options, training.Output(metrics, as_json), shard)
+    if not is_first:
+        return
     if standby is not None:
         with suppress(subprocess.TimeoutExpired):  # others may still need the last versions
-            standby.wait(LAST_S if me.why_over else 0)
+            standby.wait(LINGER_S if me.why_over else 0)
         standby.terminate()
     if me.is_alone:
         training.say(f"this learner has stopped: {me.why_over}", sys.stderr)

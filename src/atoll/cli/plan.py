@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -11,7 +12,7 @@ from rich.table import Table
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, in_time
 from atoll.core.settings import SettingsError
-from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, ask_from, choose, read_ask
+from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, choose, read_setup, setup_from
 from atoll.syncer.settings import ServiceSettings
 
 
@@ -43,7 +44,7 @@ def plan(
     bucket: Annotated[
         float | None,
         typer.Option(
-            metavar="PRICE", help="Use a bucket, with this price per GB of traffic out of it."
+            metavar="PRICE", help="Plan for a bucket that charges this per GB downloaded."
         ),
     ] = None,
     tokens: Annotated[
@@ -52,10 +53,10 @@ def plan(
     budget: Annotated[float, typer.Option(help="Money to spend, instead of --tokens.")] = 0.0,
     as_json: AsJson = False,
 ) -> None:
-    """Find settings for a run on several machines, and what it will cost."""
+    """Suggest settings for a run on several machines, and estimate its cost."""
     if description is not None:
         _refuse_options(description, context)
-        best = choose(read_ask(description))
+        best = choose(read_setup(description))
     else:
         for option, value in (("--params 12B", params), ("--step-s 3", step_s)):
             if not value:
@@ -82,7 +83,7 @@ def plan(
             "tokens": count_of(tokens, "--tokens") if tokens else 0,
             "budget_money": budget,
         }
-        best = choose(ask_from(request))
+        best = choose(setup_from(request))
     if as_json:
         print_json(document(best))
     else:
@@ -92,7 +93,7 @@ def plan(
 
 
 def _refuse_options(description: Path, context: typer.Context) -> None:
-    """Refuse options for something that the file already sets."""
+    """Raise SettingsError if the user passed both a file and options that describe the run."""
     others = [name for name in context.params if name not in ("description", "as_json")]
     sources = {name: context.get_parameter_source(name) for name in others}
     passed = [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
@@ -102,6 +103,7 @@ def _refuse_options(description: Path, context: typer.Context) -> None:
 
 
 FIGURES = (
+    "cost",
     "trouble",
     "left_out",
     "goodput",
@@ -122,31 +124,34 @@ FIGURES = (
 
 def document(plan: Plan) -> dict[str, Any]:
     """What `--json` prints."""
-    settings = {"M": len(plan.ask.sites), "K": 1, "P": plan.P, "H": plan.H}
+    settings = {"M": len(plan.setup.sites), "K": 1, "P": plan.P, "H": plan.H}
     return {
         "command": "plan",
         "settings": settings | {"uplink": plan.uplink, "downlink_codec": plan.downlink},
-        "cost": {name: plan.hours * price for name, price in plan.hourly().items()},
         **{name: getattr(plan, name) for name in FIGURES},
     }
 
 
 def _show(plan: Plan) -> None:
     """Print the settings for the run file, and what to expect from them."""
-    console, ask = page(), plan.ask
+    setup = plan.setup
     if plan.left_out:
-        print(f"Left out, because their links are too slow: {', '.join(plan.left_out)}")
+        print(f"Sites left out because their links are too slow: {', '.join(plan.left_out)}")
     if plan.trouble:
-        print(f"No settings fit: {plan.trouble}. You need faster links, longer steps,")
+        print(f"No settings work: {plan.trouble}. You need faster links, longer steps,")
         print("a larger machine for the syncer, or a smaller model. The closest settings are:")
     memory_bytes = max(ServiceSettings().memory_bytes, 2 * plan.waiting_bytes)
-    print(RUN_FILE.format(plan=plan, M=len(ask.sites), memory_bytes=memory_bytes))
+    print(RUN_FILE.format(plan=plan, M=len(setup.sites), memory_bytes=memory_bytes))
     if plan.instead_of:
-        print(f"The next step up would be {plan.instead_of}.\n")
-    cost = {name: plan.hours * price for name, price in plan.hourly().items()}
-    fullest = max(ask.sites, key=plan.fullness)
-    worst = min(ask.sites, key=plan.goodput_of)
-    slowest = max(ask.sites, key=plan.join_s)
+        print(f"The next better settings are {plan.instead_of}.\n")
+    if (plan.uplink, plan.downlink) != ("int4", "int4"):
+        with_int4 = replace(plan, uplink="int4", downlink="int4")
+        share = 2 * with_int4.up_bytes_s / (plan.up_bytes_s + plan.down_bytes_s)
+        print("Runs use int4 by default. This plan has room for more bits, which lose less to")
+        print(f"rounding. With int4, the traffic would be {share:.0%} of the figures below.\n")
+    fullest = max(setup.sites, key=plan.fullness)
+    worst = min(setup.sites, key=plan.goodput_of)
+    slowest = max(setup.sites, key=plan.join_s)
     tokens = HOUR_S * plan.hours * plan.tokens_s
     rows = {
         "time": (
@@ -154,8 +159,8 @@ def _show(plan: Plan) -> None:
             f"{tokens:.3g} tokens at {plan.tokens_s:,.0f} per second",
         ),
         "cost": (
-            f"{sum(cost.values()):,.0f}",
-            ", ".join(f"{name} {price:,.0f}" for name, price in cost.items() if price),
+            f"{sum(plan.cost.values()):,.0f}",
+            ", ".join(f"{name} {price:,.0f}" for name, price in plan.cost.items() if price),
         ),
         "goodput": (
             f"{plan.goodput:.1%}",
@@ -166,7 +171,7 @@ def _show(plan: Plan) -> None:
             f"up / down; fills {plan.fullness(fullest):.0%} of {fullest.name}'s link",
         ),
         "syncer traffic": (
-            _rates(len(ask.sites) * plan.down_bytes_s, len(ask.sites) * plan.up_bytes_s),
+            _rates(len(setup.sites) * plan.down_bytes_s, len(setup.sites) * plan.up_bytes_s),
             "up / down, for all learners",
         ),
         "syncer's memory": (
@@ -175,13 +180,13 @@ def _show(plan: Plan) -> None:
         ),
         "syncer's cores": (
             str(plan.cores),
-            f"a merge takes {plan.merge_s:.1f} s on its {ask.syncer.cores} cores",
+            f"a merge takes {plan.merge_s:.1f} s on its {setup.syncer.cores} cores",
         ),
         "syncer's disk": (
             _size(plan.disk_bytes),
             f"{plan.disk_bytes_s / 1e6:.1f} MB/s for the log and snapshots",
         ),
-        "learner's host memory": (_size(plan.learner_bytes), "in addition to training"),
+        "learner's host memory": (_size(plan.learner_bytes), "in addition to what training needs"),
         "joining": (
             in_time(plan.join_s(slowest)),
             f"at {slowest.name}, which has to download the whole model",
@@ -194,7 +199,7 @@ def _show(plan: Plan) -> None:
     table = Table(title="What to expect", title_justify="left", show_header=False, box=None)
     for name, (value, why) in rows.items():
         table.add_row(name, value, why)
-    console.print(table)
+    page().print(table)
 
 
 RUN_FILE = """

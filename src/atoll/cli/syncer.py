@@ -10,11 +10,10 @@ from typing import Annotated
 import typer
 
 from atoll.access.addresses import parse_address, refuse_plain_listener
-from atoll.access.invite import write_invite
 from atoll.cli.headline import headline, next_step
+from atoll.cli.output import log_to_stderr
 from atoll.core.settings import SettingsError
-from atoll.observe.lines import log_to_stderr
-from atoll.run.run_file import RunFile, read_run_file, what_stays, with_leases_or_why
+from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status
 from atoll.syncer.standby import SILENCE_S
@@ -42,12 +41,13 @@ def syncer(
 ) -> None:
     """Start the syncer of a run.
 
-    `atoll init` prepares the run. Run the same command again to continue a run. Learners need
-    `run.invite` from the run's folder.
+    First prepare the run with `atoll init`. Learners need `run.invite` from the run's folder. To
+    resume a run, start the syncer again with the same command.
 
-    With --standby it waits until the other syncer stops or falls silent, and then takes over the
-    run. In a bucket it only needs a copy of the run's folder. Otherwise both need the same folder
-    on a shared disk, and a run prepared with `atoll init --standby`.
+    With --standby, this syncer waits until the active one stops or falls silent, and then takes
+    over. For a run in a bucket, the standby only needs a copy of the run's folder. Otherwise both
+    syncers need the same folder on a shared disk, and the run has to be prepared with `atoll init
+    --standby`.
     """
     from atoll.syncer.main import STOPPED, Manner, serve_run  # deferred: torch takes seconds
 
@@ -62,17 +62,14 @@ def syncer(
             f"no run has started in {folder.root}: start its syncer first, without --standby"
         )
     if new:
-        _check_invite(folder, run, host or run.syncer.service.host)
-        service = replace(run.syncer.service, port=port or run.syncer.service.port)
-        run, why_not = with_leases_or_why(replace(run, syncer=replace(run.syncer, service=service)))
-        if why_not:
-            print(why_not, file=sys.stderr)
-        _begin(folder, run, host or service.host, standby)
+        run = _begin(folder, run, host or run.syncer.service.host, port or run.syncer.service.port)
+        if not standby:
+            print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
     else:
         if (host or port) and not (standby or folder.is_shared):
             _refuse_second_syncer(folder)
         requested, run = run, folder.resume(run)
-        for sentence in what_stays(run, requested, ("train", "local", "service")):
+        for sentence in ignored_changes(run, requested, ("train", "local", "service")):
             print(sentence, file=sys.stderr)
     if standby:
         port = port or (0 if folder.is_shared else _standby_port(run))
@@ -93,7 +90,7 @@ def syncer(
 
 
 def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
-    """The folder that `atoll init` made. Raises if it is another one, perhaps after a typo."""
+    """The run's folder. Raises SettingsError if `directory` isn't one, perhaps after a typo."""
     if RunFolder(directory).invite.exists():
         return RunFolder(directory)
     if RunFolder(run_file.parent).invite.exists():
@@ -104,7 +101,9 @@ def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
 
 
 def _refuse_second_syncer(folder: RunFolder) -> None:
-    """At another address, this one would take the run from a syncer that the learners can reach."""
+    """Raise SettingsError if a syncer is running. A second one at another address would take over
+    the run, and the learners wouldn't find it.
+    """
     invite = invite_at(folder.root)
     if fetch_status(invite):
         raise SettingsError(
@@ -124,7 +123,7 @@ def _standby_port(run: RunFile) -> int:
 
 
 def _check_invite(folder: RunFolder, run: RunFile, host: str) -> None:
-    """Check that the invite fits the run file. If only the port has changed, update the invite."""
+    """Check that the invite matches the run file. If only the port differs, update the invite."""
     invite, service = invite_at(folder.invite), run.syncer.service
     if invite.run != run.name:
         raise SettingsError(
@@ -144,26 +143,26 @@ def _check_invite(folder: RunFolder, run: RunFile, host: str) -> None:
         )
     if service.port not in (0, first.port):
         first = replace(first, port=service.port)
-        new = folder.invite.with_suffix(".new")
-        write_invite(new, replace(invite, addresses=(first, *others)))
-        new.replace(folder.invite)
+        folder.replace_invite(replace(invite, addresses=(first, *others)))
         print(f"{folder.invite} now points to {first}: copy it to each site again", file=sys.stderr)
 
 
-def _begin(folder: RunFolder, run: RunFile, host: str, is_standby: bool) -> None:
-    """Start a new run."""
+def _begin(folder: RunFolder, run: RunFile, host: str, port: int) -> RunFile:
+    """Check and save the settings of a new run. Returns them as saved."""
     from atoll.syncer.accept import listen  # deferred, as above
 
-    service = replace(run.syncer.service, host=host)
-    if not service.port and not folder.is_shared:
+    _check_invite(folder, run, host)
+    run, why_not = with_leases_or_why(run.with_syncer("service", host=host, port=port))
+    if why_not:
+        print(why_not, file=sys.stderr)
+    if not port and not folder.is_shared:
         raise SettingsError(
-            "service.port = 0: set a port in the run file, so that learners can find it"
+            "service.port = 0: set a port in the run file, so learners can find the syncer"
         )
     try:
-        # Fail now if the port is taken: the settings that are written below are final.
-        listen(host, service.port).close()
+        # Fail now if the port is taken: once saved, the port can't be changed.
+        listen(host, port).close()
     except OSError as error:
         raise SettingsError(str(error)) from error
-    folder.begin(replace(run, syncer=replace(run.syncer, service=service)))
-    if not is_standby:
-        print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
+    folder.begin(run)
+    return run

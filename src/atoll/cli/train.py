@@ -18,7 +18,7 @@ from atoll.cli.display import RunDisplay, show_report
 from atoll.cli.output import JsonLines, Opens, page, print_json
 from atoll.run.processes import Progress, Session
 from atoll.run.report import Report
-from atoll.run.run_file import RunFile, read_run_file, what_stays, with_leases
+from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.starter import preload
 from atoll.run.watcher import page_address
@@ -37,8 +37,7 @@ def train(
     Stop the run with Ctrl-C. The same command resumes it.
     """
     run = read_run_file(run_file)
-    report = run_here(run, directory or Path("runs") / run.name, as_json, opens)
-    finish(report, as_json)
+    finish(run_here(run, directory or Path("runs") / run.name, as_json, opens), as_json)
 
 
 def run_here(
@@ -52,21 +51,21 @@ def run_here(
     folder, requested = RunFolder(directory), run
     if folder.report.exists():
         run = folder.prepare(run)
-        _print_lines(what_stays(run, requested))
+        _print_lines(ignored_changes(run, requested))
         _print_lines(["this run is over; here is its report. For a new run, use another --dir"])
         return Report.read(folder.report)
     with RunDisplay() as display:
-        display.start_is_at("reading the training data")
+        display.show_stage("reading the training data")
         preload()
         run = folder.prepare(run if folder.run_file.exists() else with_leases(run))
-    _print_lines(what_stays(run, requested))
+    _print_lines(ignored_changes(run, requested))
     session = Session(folder, run, disturb)
     show_run(session.run(), as_json, page_address(invite_at(directory)) if opens else "")
     return session.report()
 
 
 def show_run(looks: Generator[Progress, None, None], as_json: bool, page: str = "") -> None:
-    """Show a run until it ends. `page` is an address to open in a browser, or empty."""
+    """Show a run until it ends. If `page` is set, open that URL in a browser."""
     with _stopped_by_sigterm(), closing(looks), RunDisplay() as display:
         for progress in looks:
             if page and progress.status:
@@ -86,7 +85,7 @@ def _print_lines(lines: Iterable[str]) -> None:
 
 @contextmanager
 def _stopped_by_sigterm() -> Iterator[None]:
-    """SIGTERM stops the processes in order, as Ctrl-C does. A second SIGTERM is ignored."""
+    """Make SIGTERM shut the run down cleanly, as Ctrl-C does. A second SIGTERM is ignored."""
 
     def stop(number: int, _: FrameType | None) -> NoReturn:
         signal.signal(number, signal.SIG_IGN)
@@ -100,7 +99,7 @@ def _stopped_by_sigterm() -> Iterator[None]:
 
 
 def finish(report: Report, as_json: bool) -> None:
-    """Print the report. The exit code is 1 if something in it is wrong (`Report.is_good`)."""
+    """Print the report. Exit with code 1 unless `Report.is_good`."""
     if as_json:
         print_json(asdict(report))
     else:

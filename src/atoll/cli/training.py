@@ -1,7 +1,7 @@
 """The training behind `atoll learner`, in a file of its own because importing torch takes seconds.
 
-The run file comes from the syncer, which somebody else may operate. So it never chooses which files
-this machine reads: only the command line does.
+The run file comes from the syncer, which someone else may operate. So it must never decide which
+files this machine reads: only the command line does.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from torch import nn
 from atoll.core.settings import SettingsError
 from atoll.learner import IslandOptions, Learner, join
 from atoll.learner.join import fetch_run_file
-from atoll.observe.lines import Lines
+from atoll.run.lines import Lines
 from atoll.run.run_file import RunFile, parse
 from atoll.train.data import Batch, TokenSource, load_sources, stack
 from atoll.train.model import Layer, build_model
@@ -34,7 +34,7 @@ from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rat
 log = logging.getLogger("atoll.learner")
 
 
-def run_to_train(invite: Path, options: IslandOptions) -> RunFile:
+def fetch_run(invite: Path, options: IslandOptions) -> RunFile:
     """Get the run file from the syncer."""
     run = parse(tomllib.loads(fetch_run_file(invite, options)))
     if not run.names_model:
@@ -45,8 +45,10 @@ def run_to_train(invite: Path, options: IslandOptions) -> RunFile:
     return run
 
 
-def at_this_site(run: RunFile, device: str, data: str, batch_size: int, threads: int) -> RunFile:
-    """The run file with the command line's options for this machine."""
+def with_site_options(
+    run: RunFile, device: str, data: str, batch_size: int, threads: int
+) -> RunFile:
+    """Apply the command line's options for this machine to the run file."""
     train, local = run.train, run.local
     kind = train.data.kind
     if data and kind == "stdlib":
@@ -59,8 +61,8 @@ def at_this_site(run: RunFile, device: str, data: str, batch_size: int, threads:
         # this machine, and then read it out of the merged model.
         what = "a data set" if kind == "huggingface" else "a file or folder"
         raise SettingsError(
-            f"run {run.name!r} trains on {kind} data, and only you can choose what is read "
-            f"on this machine: add --data with {what} (the run file has "
+            f"run {run.name!r} trains on {kind} data: add --data with {what}. For safety, "
+            "a run file can't choose what is read on this machine (it suggests "
             f"{train.data.path!r})"
         )
     train = replace(train, data=replace(train.data, path=data))
@@ -76,18 +78,20 @@ def at_this_site(run: RunFile, device: str, data: str, batch_size: int, threads:
 
 
 def take_part(
-    run: RunFile, who: tuple[Path, str], options: IslandOptions, out: Output, shard: bool
+    run: RunFile, invite: Path, name: str, options: IslandOptions, out: Output, shard: bool
 ) -> Learner:
-    """Train until the run is over or this learner has to leave. `who` is its invite and name."""
+    """Train until the run is over or this learner has to leave."""
+    has_group = _num_processes() > 1
+    if has_group:
+        run = replace(run, train=replace(run.train, device=_join_group(run.train.device)))
     torch.set_num_threads(run.local.threads)
     model: nn.Module = build_model(run.train.model, run.train.seed).to(run.train.device)
-    if torch.distributed.is_initialized():
-        model = spread(model, run.train, shard=shard)
+    if has_group:
+        model = distribute(model, run.train, shard=shard)
     optimizer = build_optimizer(model, run.train.optimizer)
     sources = load_sources(run.train.data, run.train.model.context)
     if is_first():
         log.info("this learner trains on %s", sources.train.description)
-    invite, name = who
     with join(model, optimizer, invite=invite, name=name, options=options) as me:
         out.write({"event": "joined", "incarnation": me.incarnation, "data": me.data_seed})
         out.write({"event": "restored", **asdict(me.restored)})
@@ -96,6 +100,8 @@ def take_part(
             if record["step"] % 50 == 0 and not out.as_json and is_first():
                 line = "step {step}  loss {loss:.3f}  run {progress:.0%}".format(**record)
                 say(line, sys.stderr)
+    if has_group:
+        dist.destroy_process_group()
     return me
 
 
@@ -108,8 +114,8 @@ def _train(
 ) -> Iterator[dict[str, Any]]:
     """Train until the run is over. Yields the metrics of each step.
 
-    Three lines differ from training alone: the learning rate follows the progress of the whole run,
-    batches come from the run's leases on data, and `learner.step` reports each step.
+    Three things differ from an ordinary loop: the learning rate follows the progress of the whole
+    run, batches come from the run's leases on data, and `learner.step` reports each step.
     """
     settings, device = run.train, torch.device(run.train.device)
     batches: Iterator[Batch] = learner.batches(source, settings.batch_size, collate=stack)
@@ -136,7 +142,7 @@ def _train(
 
 
 class Output:
-    """Writes metrics to a file and to standard output. A full disk loses lines, but no training."""
+    """Writes metrics to a file and to standard output. A full disk only drops lines."""
 
     def __init__(self, path: Path | None, as_json: bool):
         self.as_json = as_json
@@ -153,7 +159,7 @@ class Output:
 
 
 def say(text: str, out: TextIO) -> None:
-    """Print a line. Carry on if the disk is full, but stop if the pipe's reader has gone."""
+    """Print a line. Carry on if the disk is full, but raise if the pipe is closed."""
     try:
         print(text, file=out, flush=True)
     except BrokenPipeError:
@@ -165,17 +171,17 @@ def say(text: str, out: TextIO) -> None:
 # ---------------------------------------------------------------- several processes
 
 
-def num_processes() -> int:
+def _num_processes() -> int:
     """How many processes torchrun has started for this learner; 1 without torchrun."""
     return int(os.environ.get("WORLD_SIZE", "1"))
 
 
 def is_first() -> bool:
     """Whether this process is rank 0, the only one that writes files and reports progress."""
-    return os.environ.get("RANK", "0") == "0"
+    return _num_processes() <= 1 or os.environ.get("RANK", "0") == "0"
 
 
-def meet(device: str) -> str:
+def _join_group(device: str) -> str:
     """Join the process group. Returns this process's device: with CUDA, each has its own GPU."""
     if device == "cuda":
         device = f"cuda:{os.environ['LOCAL_RANK']}"
@@ -184,19 +190,15 @@ def meet(device: str) -> str:
     return device
 
 
-def leave_group() -> None:
-    """Leave the process group."""
-    dist.destroy_process_group()
-
-
-def spread(model: nn.Module, settings: TrainSettings, *, shard: bool) -> nn.Module:
-    """Wrap the model in DDP, or in FSDP2 if `shard`. Raises ValueError if Muon would be sharded."""
+def distribute(model: nn.Module, settings: TrainSettings, *, shard: bool) -> nn.Module:
+    """Wrap the model in DDP, or in FSDP2 if `shard`."""
     if not shard:
         return nn.parallel.DistributedDataParallel(model)
     if settings.optimizer.kind == "muon":
-        raise ValueError("muon needs whole matrices: remove --shard, or use adamw")
+        raise SettingsError("muon needs whole matrices: remove --shard, or use adamw")
     from torch.distributed.fsdp import fully_shard
 
-    for layer in (each for each in model.modules() if isinstance(each, Layer)):
-        fully_shard(layer)
+    for module in model.modules():
+        if isinstance(module, Layer):
+            fully_shard(module)
     return cast(nn.Module, fully_shard(model))

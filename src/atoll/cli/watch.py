@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import sys
 import time
+import tomllib
 import webbrowser
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Annotated, Any
 
 import typer
@@ -14,14 +18,18 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from atoll.cli.headline import COLOURS, cut, figures, headline, next_step
+from atoll.cli.headline import COLOURS, figures, headline, next_step, truncated
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import in_time
 from atoll.core.settings import SettingsError
 from atoll.dashboard import saved
+from atoll.run.run_file import parse, read_run_file
+from atoll.run.run_folder import RunFolder
 from atoll.run.watcher import Look, Watcher, history_of, page_address, watcher_at
+from atoll.run_log import documents
 
 STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
+FILE_COLUMNS = 200
 
 
 def watch(
@@ -47,24 +55,56 @@ def watch(
         save_page(watcher, save)
         return
     if opens:
-        open_page(watcher, run / "page.html")
-    if once:
-        look = watcher.look()
-        _show(look, watcher.invite.run, as_json)
-        if not (look.answers or is_over(look)):
-            raise typer.Exit(1)
-    elif as_json or not Console().is_terminal:
-        look = _lines(watcher, max(0.1, every_s), as_json)
-    else:
+        open_page(watcher, run)
+    name = watcher.invite.run
+    looks = islice(_looks(watcher, run, max(0.1, every_s)), 1 if once else None)
+    if as_json:
+        for look in looks:
+            print_json(summary(look, name))
+    elif once:
+        look = next(looks)
+        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(view(look, name))
+    elif Console().is_terminal:
         with Live(auto_refresh=False) as live:
-            while True:
-                look = watcher.look()
-                live.update(view(look, watcher.invite.run), refresh=True)
-                if is_over(look):
-                    break
-                time.sleep(max(0.1, every_s))
+            for look in looks:
+                live.update(view(look, name), refresh=True)
+    else:  # a file or a pipe gets a line whenever the state changes
+        before = None
+        for look in looks:
+            state = (look.answers, look.status.get("health", {}).get("state"))
+            if state != before:
+                print(first_line(look, name), flush=True)
+                before = state
+    if not (look.answers or is_over(look)):  # only with --once
+        raise typer.Exit(1)
     if is_over(look) and not as_json:
         print(next_step(run))
+
+
+def _looks(watcher: Watcher, run: Path, every_s: float) -> Iterator[Look]:
+    """Poll the status until the run has ended."""
+    while True:
+        look = watcher.look()
+        if is_over(look) and not look.answers and (raised := _raised_budget(RunFolder(run))):
+            look = Look({}, raised)  # the saved status is out of date
+        yield look
+        if is_over(look):
+            return
+        time.sleep(every_s)
+
+
+def _raised_budget(folder: RunFolder) -> str:
+    """A sentence if the run file has a larger budget than the last syncer had, otherwise empty."""
+    try:
+        file = folder.written_file
+        new = read_run_file(file).syncer.run
+        text = documents.kept(folder.blobs(), documents.RUN_FILE).decode()
+        old = parse(tomllib.loads(text)).syncer.run
+    except ValueError:  # this isn't the run's folder, or the file is being edited
+        return ""
+    if new.unit == old.unit and new.budget > old.budget:
+        return f"the budget in {file} was raised to {new.budget:,} {new.unit}"
+    return ""
 
 
 def save_page(watcher: Watcher, file: Path) -> None:
@@ -76,10 +116,12 @@ def save_page(watcher: Watcher, file: Path) -> None:
         raise SettingsError(f"can't write the page: {error}; use another --save") from error
 
 
-def open_page(watcher: Watcher, file: Path) -> None:
-    """Open the run's page in a browser: the syncer's, or if that doesn't answer, a saved one."""
+def open_page(watcher: Watcher, run: Path) -> None:
+    """Open the run's page in a browser: the live one if possible, otherwise a saved copy."""
     address = page_address(watcher.invite)
     if not (address and watcher.look().answers):
+        # `run` may also be an invite or a bucket.
+        file = (run if run.is_dir() else Path(mkdtemp(prefix="atoll-"))) / "page.html"
         save_page(watcher, file)
         address = file.resolve().as_uri()
     if not webbrowser.open(address):
@@ -124,13 +166,13 @@ def summary(look: Look, run: str) -> dict[str, Any]:
 
 
 def _learner(each: dict[str, Any]) -> dict[str, Any]:
-    """Omits `merged`, because that count includes work that was overwritten or lost."""
+    """A learner's status without `merged`, because that also counts overwritten and lost work."""
     plain = {key: value for key, value in each.items() if key != "merged"}
     return plain | {"tokens_since_merge": each["tokens"] - each["merged"]}
 
 
 def first_line(look: Look, run: str) -> str:
-    """The headline, or that the state is unknown because the syncer doesn't answer."""
+    """The headline, or an explanation if the syncer doesn't answer."""
     if look.answers or is_over(look):
         return f"run '{run}' {headline(look.status)}"
     if not look.silent_s:  # this command has never reached it
@@ -148,7 +190,7 @@ def view(look: Look, run: str) -> Group:
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
     if "tally" in look.status and not is_over(look):
-        parts += [cut(line) for line in figures(look.status)]
+        parts += [truncated(line) for line in figures(look.status)]
         parts.append(_learners(look.status))
     return Group(*parts)
 
@@ -165,27 +207,3 @@ def _learners(status: dict[str, Any]) -> Table:
         loss = f"{each['figures']['loss']:.3f}" if "loss" in each["figures"] else ""
         table.add_row(name, state, str(each["step"]), tokens, pace, loss, merged_in)
     return table
-
-
-def _show(look: Look, run: str, as_json: bool) -> None:
-    if as_json:
-        print_json(summary(look, run))
-    else:
-        wide = None if sys.stdout.isatty() else 200  # a file has room
-        Console(width=wide).print(view(look, run))
-
-
-def _lines(watcher: Watcher, every_s: float, as_json: bool) -> Look:
-    """Until the run ends, print JSON at every poll, or a line of text when the state changes."""
-    before: tuple[object, ...] = ()
-    while True:
-        look = watcher.look()
-        now = (look.answers, look.status.get("health", {}).get("state"))
-        if as_json:
-            print_json(summary(look, watcher.invite.run))
-        elif now != before:
-            print(first_line(look, watcher.invite.run), flush=True)
-            before = now
-        if is_over(look):
-            return look
-        time.sleep(every_s)

@@ -12,7 +12,7 @@ from pathlib import Path
 from atoll.core.settings import SettingsError
 from atoll.run.run_folder import RunFolder, free_port
 
-GOODBYE_S = 10.0
+EXIT_S = 10.0
 
 
 def begin(
@@ -29,9 +29,9 @@ def begin(
         with atoll.attach(model, optimizer, invite=place, name="site-a"):
             ...
 
-    If the run's folder already exists, the run resumes. Returns the `invite` for the learners. `at`
-    is a bucket or a shared folder; without it, all learners have to be on this machine. The syncer
-    stops when this process exits.
+    Returns the `invite` to pass to the learners. If the run's folder already exists, the run
+    resumes. `at` is a bucket or a shared folder to keep the run in; without it, all learners have
+    to be on this machine. The syncer stops when this process exits.
     """
     path = Path(folder)
     if not path.exists():
@@ -39,10 +39,12 @@ def begin(
         arguments += ["--at", at] if at else ["--address", f"127.0.0.1:{free_port()}"]
         arguments += ["--steps", steps] if steps else []
         arguments += ["--tokens", tokens] if tokens else []
-        _atoll(*arguments)
+        done = subprocess.run(_command(*arguments), capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
     run = RunFolder(path)
-    syncer = syncer_beside(run, "--json", stdout=subprocess.PIPE)
-    atexit.register(_end, syncer)
+    syncer = start_syncer(run, "--json", stdout=subprocess.PIPE)
+    atexit.register(_stop_syncer, syncer)
     assert syncer.stdout is not None
     ready = json.loads(syncer.stdout.readline() or b"{}")
     if ready.get("event") != "ready":
@@ -51,27 +53,18 @@ def begin(
     return f"{run.place}/{path.resolve().name}" if run.is_shared else str(run.invite)
 
 
-def syncer_beside(
-    run: RunFolder, option: str, stdout: int | None = None
-) -> subprocess.Popen[bytes]:
+def start_syncer(run: RunFolder, option: str, stdout: int | None = None) -> subprocess.Popen[bytes]:
     """Start the syncer of a run. It stops when this process closes its standard input or ends."""
     arguments = ["syncer", run.written_file, "--watch-stdin", option]
     return subprocess.Popen(_command(*arguments), stdin=subprocess.PIPE, stdout=stdout)
 
 
-def _end(syncer: subprocess.Popen[bytes]) -> None:
+def _stop_syncer(syncer: subprocess.Popen[bytes]) -> None:
     """Stop the syncer by closing its standard input."""
     with syncer, suppress(subprocess.TimeoutExpired):
         assert syncer.stdin is not None
         syncer.stdin.close()
-        syncer.wait(GOODBYE_S)
-
-
-def _atoll(*arguments: object) -> None:
-    """Run an `atoll` command. Raises SettingsError if it fails."""
-    done = subprocess.run(_command(*arguments), capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
+        syncer.wait(EXIT_S)
 
 
 def _command(*arguments: object) -> list[str]:

@@ -1,11 +1,11 @@
 """A child process: starts it, notices when it has died, and stops it.
 
 A child's standard input is a pipe from this process, and the child stops when the pipe closes. So
-nothing is left behind, even if this process is killed. Each child has its own session, so Ctrl-C
-only reaches this process, which stops its children in the right order.
+no child survives this process, even if it is killed. Each child has its own session, so Ctrl-C only
+reaches this process, which then stops its children in the right order.
 
-If a child dies soon after starting, the pause before the next restart is twice as long. If it ran
-for `HEALTHY_S`, it is restarted immediately.
+A child that ran for at least `HEALTHY_S` is restarted immediately. Otherwise the restart is
+delayed, and the delay doubles with each such death in a row.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import subprocess
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO
 
 from atoll.run.starter import Process, start
 
@@ -26,7 +25,7 @@ FIRST_PAUSE_S = 0.5
 LONGEST_PAUSE_S = 30.0
 WINDOW_S = 600.0
 """Only deaths within this window count towards the restart limit."""
-USERS_MISTAKE = 2
+USER_ERROR = 2
 """The exit status for mistakes that the user has to fix."""
 FIRST_TRIES = 3
 """How many times in a row a process may fail if it has never started successfully."""
@@ -34,7 +33,7 @@ FIRST_TRIES = 3
 
 @dataclass(slots=True)
 class Child:
-    """A process, which may be restarted."""
+    """A process that can be started again after it has died."""
 
     name: str
     command: list[str]
@@ -47,20 +46,20 @@ class Child:
     """The last exit status. Negative for a signal."""
     process: Process | None = None
     _began_s: float = 0.0
-    _short_lives: int = 0
+    _quick_deaths: int = 0
     _was_healthy: bool = False
     _was_asked: bool = False
     _deaths_s: list[float] = field(default_factory=list, repr=False)
-    _log_file: IO[bytes] | None = field(default=None, repr=False)
 
     def start(self, has_stdout: bool = False) -> None:
-        """Start it. It prints to its log. `has_stdout`: its standard output can be read instead."""
+        """Start the process, with its output going to its log. With `has_stdout`, its standard
+        output is a pipe that the caller can read instead.
+        """
         assert not self.is_running
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        self._log_file = self.log.open("ab")
-        stdout = None if has_stdout else self._log_file
         environment = dict(os.environ, OMP_NUM_THREADS=str(self.threads), PYTHONUNBUFFERED="1")
-        self.process = start(self.command, environment, stdout, self._log_file)
+        with self.log.open("ab") as log:  # the process gets its own copy of the descriptor
+            self.process = start(self.command, environment, None if has_stdout else log, log)
         self._began_s, self._was_asked = time.monotonic(), False
         self.starts += 1
 
@@ -84,30 +83,30 @@ class Child:
         self.ended_well = self.status == 0
         now_s = time.monotonic()
         if now_s - self._began_s >= HEALTHY_S:
-            self._short_lives, self._was_healthy, pause_s = 0, True, 0.0
+            self._quick_deaths, self._was_healthy, pause_s = 0, True, 0.0
         else:
-            pause_s = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2.0 ** min(10, self._short_lives))
-            self._short_lives += 1
+            pause_s = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2.0 ** min(10, self._quick_deaths))
+            self._quick_deaths += 1
         self._deaths_s = [each for each in self._deaths_s if each > now_s - WINDOW_S] + [now_s]
         self.again_at_s = now_s + pause_s
         return self.status
 
     def why_give_up(self, most_deaths: int) -> str:
-        """Why restarting it is useless. Empty if it isn't."""
-        num_deaths, last_words = len(self._deaths_s), self.last_words()
-        if self.status == USERS_MISTAKE and self.starts == 1:
-            return f"{self.name} can't run: {last_words} (see {self.log})"
+        """The reason not to restart the process, or empty if it should be restarted."""
+        num_deaths, last_error = len(self._deaths_s), self.last_error()
+        if self.status == USER_ERROR and self.starts == 1:
+            return f"{self.name} can't run: {last_error} (see {self.log})"
         has_failed = self.status > 0 and not self._was_healthy
-        if has_failed and self._short_lives >= FIRST_TRIES:
+        if has_failed and self._quick_deaths >= FIRST_TRIES:
             return (
-                f"{self.name} ended {self._short_lives} times within {HEALTHY_S:.0f} s of "
-                f"its start: {last_words} (see {self.log})"
+                f"{self.name} failed {self._quick_deaths} times within {HEALTHY_S:.0f} s of "
+                f"starting: {last_error} (see {self.log})"
             )
-        if num_deaths > most_deaths or self._short_lives > most_deaths:
+        if num_deaths > most_deaths or self._quick_deaths > most_deaths:
             return (
-                f"{self.name} died {max(num_deaths, self._short_lives)} times within "
+                f"{self.name} died {max(num_deaths, self._quick_deaths)} times within "
                 f"{WINDOW_S / 60:.0f} minutes, but only {most_deaths} restarts are allowed: "
-                f"{last_words} (see {self.log})"
+                f"{last_error} (see {self.log})"
             )
         return ""
 
@@ -117,7 +116,7 @@ class Child:
             self.process.send_signal(signal.SIGKILL)
 
     def ask_to_stop(self) -> None:
-        """Send SIGTERM, but only once. After a second one, a learner would exit immediately."""
+        """Send SIGTERM, at most once: a second signal makes a learner drop its unsent work."""
         if self.process is not None and self.is_running and not self._was_asked:
             self._was_asked = True
             self.process.terminate()
@@ -140,18 +139,15 @@ class Child:
         for pipe in (self.process.stdin, self.process.stdout):
             if pipe is not None:
                 pipe.close()
-        if self._log_file is not None:
-            self._log_file.close()
-            self._log_file = None
         self.process = None
 
-    def last_words(self) -> str:
-        """The error message at the end of its log, with the fix. Without one, the last line."""
+    def last_error(self) -> str:
+        """Atoll's error message and fix at the end of the log, or else the log's last line."""
         try:
             lines = self.log.read_text(errors="replace").strip().splitlines()
         except OSError:
             return ""
-        for place in range(len(lines) - 1, max(-1, len(lines) - 4), -1):
-            if lines[place].startswith("atoll: "):
-                return " ".join([lines[place].removeprefix("atoll: "), *lines[place + 1 :]])
+        for tail in (lines[-1:], lines[-2:], lines[-3:]):
+            if (message := " ".join(tail)).startswith("atoll: "):
+                return message.removeprefix("atoll: ")
         return lines[-1] if lines else ""

@@ -1,7 +1,7 @@
 """Gets the merged model of a run: from its syncer, or from its log if no syncer is running.
 
-This never changes the run. Versions that are computed from the log are compared with their
-published digests.
+This never changes the run. Versions that are rebuilt from the log are checked against their
+recorded digests.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from atoll.links import LinkError, RefusedError
 from atoll.links.endpoint import endpoint_of
 from atoll.run.run_file import read_run_file
 from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run.watcher import fetch_status, run_at
+from atoll.run.watcher import fetch_status, store_of
 from atoll.run_log.reader import read_run, read_run_in
-from atoll.run_log.snapshots import Kept, read_snapshot, snapshot_name
+from atoll.run_log.snapshots import read_snapshot, snapshot_name
 from atoll.run_log.versions import read_full, read_parameters
 from atoll.syncer.model_files import kept_model_files
 from atoll.syncer.settings import SyncerSettings
@@ -38,7 +38,6 @@ from atoll.tensors.published import Published
 from atoll.wire.model_files import ModelFiles
 
 FOLLOW_S = 60.0
-START_SYNCER = "start its syncer, or use the run's own folder"
 Source = Literal["syncer", "store", "snapshot"]
 
 
@@ -61,7 +60,7 @@ class Parameters:
 
 @dataclass(frozen=True, slots=True)
 class KeptSnapshot:
-    """A snapshot of the run. `why` says why it is kept."""
+    """A snapshot of the run. `why` is the reason it hasn't been deleted."""
 
     number: int
     tokens: int
@@ -71,15 +70,15 @@ class KeptSnapshot:
 
 
 def parameters_at(run: Path, snapshot: int | None = None) -> Parameters:
-    """The newest model of the run with this invite or folder, or the one in a snapshot."""
+    """Get the newest model, or the one in `snapshot`. `run` is an invite, folder or bucket."""
     if snapshot is not None:
         return from_snapshot(RunFolder(run), snapshot)
     invite = invite_at(run)
     status = {} if invite.store else fetch_status(invite)  # with a store, the syncer isn't needed
     phase = status.get("phase")
-    # At the end of a run, the syncer may exit before it has sent everything.
-    if phase in (None, FINISHING, ENDED) and (blobs := run_at(run)) is not None:
-        return from_store(run, blobs)
+    # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
+    if phase in (None, FINISHING, ENDED) and (blobs := store_of(run)) is not None:
+        return from_store(invite.run, run, blobs)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
         raise NotPublishedError(f"run {invite.run!r} has no model yet: a learner has to join first")
     return from_syncer(invite)
@@ -94,18 +93,16 @@ def from_syncer(invite: Invite) -> Parameters:
             parts = [follower.published(fragment) for fragment in range(layout.num_fragments)]
         until_s = time.monotonic() + FOLLOW_S
         with closing(FirstContact(endpoint_of(invite.looking()), until_s)) as contact:
-            return _together(invite.run, layout, parts, "syncer", contact.model_files())
+            return _assemble(invite.run, layout, parts, "syncer", contact.model_files())
     except LinkError as error:
         status = error.status if isinstance(error, RefusedError) else 0
-        fix = {401: f"; {OTHER_INVITE}", 403: ""}.get(
-            status, f"; {START_SYNCER}"
-        )  # 403 has its own
+        fixes = {401: f"; {OTHER_INVITE}", 403: ""}  # the message of a 403 names its own fix
+        fix = fixes.get(status, "; start its syncer, or use the run's own folder")
         raise NotPublishedError(f"can't download run {invite.run!r}: {error}{fix}") from error
 
 
-def from_store(run: Path, blobs: Blobs) -> Parameters:
-    """Read the model from the run's log. That works with and without a running syncer."""
-    name = invite_at(run).run
+def from_store(name: str, run: Path, blobs: Blobs) -> Parameters:
+    """Read the model from the run's log. This works whether or not a syncer is running."""
     try:
         _, found = read_parameters(blobs, read_run(blobs))
     except StoreError as error:
@@ -117,62 +114,57 @@ def from_store(run: Path, blobs: Blobs) -> Parameters:
             "has to join first"
         )
     parts = [held[fragment].published for fragment in range(len(held))]
-    return _together(name, found.layout, parts, "store", kept_model_files(blobs))
+    return _assemble(name, found.layout, parts, "store", kept_model_files(blobs))
 
 
 def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
     """The snapshots of a run, oldest first."""
     settings = _settings(folder)
     name, retention = settings.run.run, settings.retention
+    try:
+        _, run = read_run_in(folder.place, name)
+    except StoreError as error:
+        raise NotPublishedError(f"can't read run {name!r} in {folder.root}: {error}") from error
+    kept = () if run.snapshot is None else run.snapshot.kept
     found = []
-    for each in (refs := _kept_in(folder, name)):
-        why = retention.reason(each, refs) or "will be deleted at the next snapshot"
+    for each in kept:
+        why = retention.reason(each, kept) or "will be deleted at the next snapshot"
         found.append(KeptSnapshot(each.entry, each.tokens, each.written_s, each.num_bytes, why))
     return found
 
 
 def from_snapshot(folder: RunFolder, number: int) -> Parameters:
     """Read the model from a snapshot."""
-    settings = _settings(folder)
-    name = settings.run.run
-    blobs = folder.blobs()
+    name, blobs = _settings(folder).run.run, folder.blobs()
     try:
         snapshot = read_snapshot(blobs, snapshot_name(number))
         if snapshot is None:
             raise NotPublishedError(
                 f"run {name!r} has no snapshot {number}: `atoll export {folder.root} "
-                "--list` shows them"
+                "--list` shows the available ones"
             )
         layout = Layout.from_dict(snapshot.layout)
         if len(snapshot.versions) < layout.num_fragments:
-            text = f"snapshot {number} of run {name!r} is from before the model was complete"
+            text = f"snapshot {number} of run {name!r} was taken before the model was complete"
             raise NotPublishedError(text)
         versions = [snapshot.versions[fragment] for fragment in range(layout.num_fragments)]
         parts = [read_full(blobs, layout, *each).published for each in enumerate(versions)]
     except StoreError as error:
         text = f"can't read snapshot {number} of run {name!r}: {error}"
         raise NotPublishedError(text) from error
-    return _together(name, layout, parts, "snapshot", kept_model_files(folder.blobs()))
-
-
-def _kept_in(folder: RunFolder, name: str) -> tuple[Kept, ...]:
-    try:
-        _, run = read_run_in(folder.place, name)
-    except StoreError as error:
-        raise NotPublishedError(f"can't read run {name!r} in {folder.root}: {error}") from error
-    return () if run.snapshot is None else run.snapshot.kept
+    return _assemble(name, layout, parts, "snapshot", kept_model_files(blobs))
 
 
 def _settings(folder: RunFolder) -> SyncerSettings:
     if not folder.run_file.exists():
         raise NotPublishedError(
-            f"{folder.root} has no run that has started: start its syncer, or use another folder"
+            f"no run has started in {folder.root}: start its syncer, or use another folder"
         )
     invite_at(folder.root)  # raises if another version of Atoll made this run
     return read_run_file(folder.run_file).syncer
 
 
-def _together(
+def _assemble(
     run: str, layout: Layout, parts: list[Published], source: Source, files: ModelFiles
 ) -> Parameters:
     tensors = {spec.name: torch.empty(spec.shape) for spec in layout.tensors}

@@ -6,12 +6,13 @@ size of the encoded model and the duration of a round: how full each link is, ho
 has to merge and write, and what the traffic costs. An example: 12 billion parameters in int8 are
 12 GB. 24 steps of 3 s take 72 s. That requires 1.3 Gbit/s.
 
-`choose` starts with the settings that train best. If they are too much for a link, the syncer or
-the budget, it tries fewer bits, then smaller fragments, then longer rounds.
+`choose` starts with the settings that train best. If they overload a link or the syncer, or the
+traffic costs too much, it tries fewer bits, then smaller fragments, then longer rounds.
 """
 
 from __future__ import annotations
 
+import math
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -28,11 +29,11 @@ from atoll.tensors.sizes import encoded_bytes
 from atoll.wire.protocol import KEPT_INCREMENTS
 
 TOKENS_PER_PARAM = 20
-"""Tokens to train without `tokens` and `budget_money`: about the compute-optimal number."""
+"""The run's length if no budget is set. This is about the compute-optimal number."""
 MEGABIT_BYTES = 1e6 / 8
 HOUR_S = 3600.0
 
-# ---------------------------------------------------------------- the question
+# ---------------------------------------------------------------- the input
 
 Amount = Annotated[float, Meta(ge=0, le=1e15)]
 """0 means free, unlimited or never."""
@@ -79,12 +80,12 @@ class SyncerPlace:
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """A bucket, for a run without a server. The default prices of requests are Amazon's. Others
-    cost the same or less.
+    """A bucket, for a run without a server. The default request prices are Amazon's; other
+    providers charge the same or less.
     """
 
     egress_per_gb: Amount = 0.0
-    """The price of a GB of downloads: learners get versions, the syncer gets contributions."""
+    """The price per GB downloaded from the bucket, by the learners or by the syncer."""
     per_million_writes: Amount = 5.0
     per_million_reads: Amount = 0.4
     latency_ms: Amount = 700.0
@@ -92,7 +93,7 @@ class Bucket:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class Setup:
     """The run to plan. Set `tokens` or `budget_money`, or neither for 20 tokens per parameter."""
 
     params: Count
@@ -114,34 +115,34 @@ class Ask:
             raise SettingsError("budget_money needs prices: set price_per_hour for each site")
 
 
-def read_ask(path: Path) -> Ask:
+def read_setup(path: Path) -> Setup:
     """Read a TOML file with `params`, a [[site]] table for each site, [syncer], and a budget."""
     try:
-        return ask_from(tomllib.loads(path.read_text(encoding="utf-8")))
+        return setup_from(tomllib.loads(path.read_text(encoding="utf-8")))
     except SettingsError as error:
         raise SettingsError(f"{path}: {error}") from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise SettingsError(
-            f"can't read the sites in {path} ({error}): examples/plan has an example"
+            f"can't read the sites in {path} ({error}): see examples/plan for an example"
         ) from error
 
 
-def ask_from(plain: Mapping[str, Any]) -> Ask:
-    """Make an `Ask` from the tables of such a file. Raises SettingsError for unknown keys."""
+def setup_from(plain: Mapping[str, Any]) -> Setup:
+    """Make a `Setup` from the tables of such a file. Raises SettingsError for unknown keys."""
     tables = {"sites" if key == "site" else key: value for key, value in plain.items()}
-    return from_table(Ask, tables, strict=False)
+    return from_table(Setup, tables, strict=False)
 
 
-# ---------------------------------------------------------------- the answer
+# ---------------------------------------------------------------- the estimates
 
 MERGE_PARAMS_S = 60e6
 """How many parameters a core merges per second with `rule = "mean"`, including the outer step,
 publishing and the digest. 10^9 of them took 16 s on an AVX2 processor, and 24 to 30 s on a busy one
 with AVX-512. This and the next figure come from `benchmarks/merge_speed.py`."""
 ISOTROPIC_S = 1.8e-11
-"""The extra CPU time with `rule = "isotropic"`: for each value of a matrix, times the length of its
-shorter side. For 10^9 values that was 18 s in matrices of 768 x 3072, 64 s in those of
-4096 x 11008, and 90 s in those of 4096 x 4096.
+"""The extra CPU seconds that `rule = "isotropic"` needs for a matrix are this constant, times its
+number of values, times its shorter side. Measured for 10^9 values: 18 s in matrices of 768 x 3072,
+64 s in 4096 x 11008, and 90 s in 4096 x 4096.
 """
 BUSY: Final = 0.7
 """Links, cores and disks may be busy for this share of the time. The rest is for catching up, for
@@ -153,24 +154,24 @@ SNAPSHOT_BYTES = 4
 SNAPSHOT_EVERY_S, SNAPSHOT_EVERY_MERGES = 600.0, 200
 """The syncer writes a snapshot after this time or this many merges, whichever comes first."""
 SNAPSHOTS = 3
-"""How many snapshots need space, each with the log after it: two are kept, one is being written."""
+"""Snapshots on disk at once, each with the log after it: two are kept, one is being written."""
 EGRESS_SHARE: Final = 0.2
-"""If traffic costs more than this share of the machines, settings with less traffic are chosen."""
+"""The most that traffic may cost, as a share of what the machines cost."""
 LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
-"""The minimum time between a learner's letters, and between checks for new ones."""
+"""In a bucket: the minimum time between a learner's messages, and between polls for new ones."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     """Settings for a run, and everything that follows from them."""
 
-    ask: Ask
+    setup: Setup
     P: int
     H: int
     uplink: Codec
     downlink: Codec
     instead_of: str = ""
-    """The settings one step up, and why they aren't feasible."""
+    """The next better settings, and why they were rejected."""
     left_out: tuple[str, ...] = ()
     """Sites whose link is too slow for any settings."""
 
@@ -179,87 +180,91 @@ class Plan:
     @property
     def step_s(self) -> float:
         """The step time of the fastest site, which sets the pace of the rounds."""
-        return min(each.step_s for each in self.ask.sites)
+        return min(each.step_s for each in self.setup.sites)
 
     @property
     def round_s(self) -> float:
-        """How long a round takes, in which every fragment is merged once."""
+        """How long it takes to merge every fragment once."""
         return self.H * self.step_s
 
     @property
+    def fragment_params(self) -> int:
+        """The number of parameters in a fragment."""
+        return math.ceil(self.setup.params / self.P)
+
+    @property
     def up_bytes_s(self) -> float:
-        """What a learner sends per second."""
-        return encoded_bytes(self.uplink, self.ask.params) / self.round_s
+        """Bytes that a learner sends per second."""
+        return encoded_bytes(self.uplink, self.setup.params) / self.round_s
 
     @property
     def down_bytes_s(self) -> float:
-        """What a learner receives per second."""
-        return encoded_bytes(self.downlink, self.ask.params) / self.round_s
+        """Bytes that a learner receives per second."""
+        return encoded_bytes(self.downlink, self.setup.params) / self.round_s
 
     def fullness(self, site: Site) -> float:
-        """How much of a site's link is used, in the busier direction. Above 1 it is too slow."""
+        """The share of a site's link in use, in the busier direction. Above 1, it can't keep up."""
         return max(
             _share(self.up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s)
         )
 
-    def way_s(self, site: Site) -> float:
+    def round_trip_s(self, site: Site) -> float:
         """A message's round-trip time to the syncer."""
-        bucket_ms = 0.0 if self.ask.bucket is None else self.ask.bucket.latency_ms
+        bucket_ms = 0.0 if self.setup.bucket is None else self.setup.bucket.latency_ms
         return 2 * (site.latency_ms + bucket_ms) / 1000
 
-    def back_s(self, site: Site) -> float:
+    def turnaround_s(self, site: Site) -> float:
         """How long it takes from a fragment's call until its new version has arrived."""
         busy_s = self.round_s / self.P * _share(self.up_bytes_s, site.up_mbit_s)
         busy_s += self.round_s / self.P * _share(self.down_bytes_s, site.down_mbit_s)
-        return busy_s + self.merge_s + self.way_s(site)
+        return busy_s + self.merge_s + self.round_trip_s(site)
 
     def join_s(self, site: Site) -> float:
-        """How long a new learner needs to download all parameters. They come in fp32."""
-        return _share(4 * self.ask.params, site.down_mbit_s) + self.way_s(site)
+        """How long a new learner needs to download all parameters, which are sent in fp32."""
+        return _share(4 * self.setup.params, site.down_mbit_s) + self.round_trip_s(site)
 
     @property
     def tau(self) -> int:
-        """What `tau = "auto"` will find: `back_s` of the slowest site in steps, plus one."""
-        slowest_s = max(map(self.back_s, self.ask.sites))
-        return max(1, -int(-slowest_s // self.step_s)) + 1
+        """The value that `tau = "auto"` will pick: the longest turnaround in steps, plus one."""
+        slowest_s = max(map(self.turnaround_s, self.setup.sites))
+        return max(1, math.ceil(slowest_s / self.step_s)) + 1
 
     # ------------------------------------------------------------ the syncer
 
     def _core_s(self, numel: float) -> tuple[float, float]:
-        """The time to merge this many values: on a single core, and in core seconds that all cores
-        can share. Assumes that the matrices have the usual width for a model of this size.
+        """The CPU time to merge `numel` values, in two parts: one that runs on a single core, and
+        one that is spread over all cores. Assumes the usual matrix width for a model of this size.
         """
-        width = (self.ask.params * 128 / 12) ** (1 / 3)
+        width = (self.setup.params * 128 / 12) ** (1 / 3)
         return numel / MERGE_PARAMS_S, ISOTROPIC_S * width * numel
 
     @property
     def merge_s(self) -> float:
         """How long it takes to merge a fragment."""
-        alone_s, shared_s = self._core_s(self.ask.params / self.P)
-        return alone_s + shared_s / max(1.0, BUSY * self.ask.syncer.cores)
+        alone_s, shared_s = self._core_s(self.setup.params / self.P)
+        return alone_s + shared_s / max(1.0, BUSY * self.setup.syncer.cores)
 
     @property
     def merge_threads(self) -> int:
         """How many fragments have to be merged at the same time."""
-        return max(1, -int(-self.merge_s * self.P // (BUSY * self.round_s)))
+        return max(1, math.ceil(self.merge_s * self.P / (BUSY * self.round_s)))
 
     @property
     def cores(self) -> int:
         """How many cores the syncer needs for merging."""
-        return max(1, -int(-sum(self._core_s(self.ask.params)) // (BUSY * self.round_s)))
+        return max(1, math.ceil(sum(self._core_s(self.setup.params)) / (BUSY * self.round_s)))
 
     @property
     def waiting_bytes(self) -> int:
         """The syncer's memory for contributions, if all learners send at once."""
-        at_once = 1 + -(-self.tau * self.P // self.H)
-        fragment = -(-self.ask.params // self.P)
-        return len(self.ask.sites) * at_once * encoded_bytes(self.uplink, fragment)
+        at_once = 1 + math.ceil(self.tau * self.P / self.H)
+        return len(self.setup.sites) * at_once * encoded_bytes(self.uplink, self.fragment_params)
 
     @property
     def memory_bytes(self) -> int:
         """The syncer's memory: its state, the last increments, merges, and contributions."""
-        params = self.ask.params
-        merging = self.merge_threads * (STATE_BYTES + 8) * -(-params // self.P)
+        params = self.setup.params
+        merging = self.merge_threads * (STATE_BYTES + 8) * self.fragment_params
         increments = KEPT_INCREMENTS * encoded_bytes(self.downlink, params)
         return STATE_BYTES * params + increments + merging + self.waiting_bytes
 
@@ -270,22 +275,22 @@ class Plan:
 
     @property
     def disk_bytes_s(self) -> float:
-        """What the syncer writes per second: snapshots, and the change of every version."""
-        params = self.ask.params
+        """Bytes that the syncer writes per second: snapshots, and the change of every version."""
+        params = self.setup.params
         changes = encoded_bytes(self.downlink, params) / self.round_s
         return changes + SNAPSHOT_BYTES * params / self.snapshot_s
 
     @property
     def disk_bytes(self) -> float:
         """The disk space that the run needs, including the tapes and the snapshots for rollback."""
-        for_rollback = ServiceSettings().keep_snapshots * SNAPSHOT_BYTES * self.ask.params
+        for_rollback = ServiceSettings().keep_snapshots * SNAPSHOT_BYTES * self.setup.params
         return SNAPSHOTS * self.snapshot_s * self.disk_bytes_s + for_rollback + KEPT_BYTES
 
     @property
     def learner_bytes(self) -> int:
         """A learner's host memory: a copy of the model in fp32, and two fragments in transit."""
-        fragment = -(-self.ask.params // self.P)
-        return 4 * self.ask.params + 2 * (8 * fragment + encoded_bytes(self.uplink, fragment))
+        fragment = self.fragment_params
+        return 4 * self.setup.params + 2 * (8 * fragment + encoded_bytes(self.uplink, fragment))
 
     # ------------------------------------------------------------ the whole run
 
@@ -299,44 +304,49 @@ class Plan:
     @property
     def tokens_s(self) -> float:
         """Tokens per second of all sites together, with interruptions."""
-        return sum(each.tokens_s * self.goodput_of(each) for each in self.ask.sites)
+        return sum(each.tokens_s * self.goodput_of(each) for each in self.setup.sites)
 
     @property
     def goodput(self) -> float:
-        """The progress compared to the same sites without interruptions."""
-        return self.tokens_s / sum(each.tokens_s for each in self.ask.sites)
+        """Throughput, relative to the same sites without interruptions."""
+        return self.tokens_s / sum(each.tokens_s for each in self.setup.sites)
 
     @property
     def hours(self) -> float:
         """How long the run takes."""
-        if self.ask.budget_money:
-            return self.ask.budget_money / sum(self.hourly().values())
-        tokens = self.ask.tokens or TOKENS_PER_PARAM * self.ask.params
+        if self.setup.budget_money:
+            return self.setup.budget_money / sum(self.hourly().values())
+        tokens = self.setup.tokens or TOKENS_PER_PARAM * self.setup.params
         return tokens / self.tokens_s / HOUR_S
 
     def hourly(self) -> dict[str, float]:
         """The cost of an hour, by category."""
-        ask, sites = self.ask, self.ask.sites
+        setup, sites = self.setup, self.setup.sites
         up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
         egress = sum(up_gb * each.egress_per_gb for each in sites)
         requests = 0.0
-        if ask.bucket is None:
-            egress += len(sites) * down_gb * ask.syncer.egress_per_gb
+        if setup.bucket is None:
+            egress += len(sites) * down_gb * setup.syncer.egress_per_gb
         else:  # the syncer writes each version to the bucket once
-            egress += down_gb * ask.syncer.egress_per_gb
-            egress += len(sites) * (up_gb + down_gb) * ask.bucket.egress_per_gb
-            requests = self._requests(ask.bucket)
+            egress += down_gb * setup.syncer.egress_per_gb
+            egress += len(sites) * (up_gb + down_gb) * setup.bucket.egress_per_gb
+            requests = self._requests(setup.bucket)
         return {
             "computing": sum(each.price_per_hour for each in sites),
-            "syncer": ask.syncer.price_per_hour,
+            "syncer": setup.syncer.price_per_hour,
             "egress": egress,
             "requests": requests,
         }
 
+    @property
+    def cost(self) -> dict[str, float]:
+        """The cost of the whole run, by category."""
+        return {name: self.hours * price for name, price in self.hourly().items()}
+
     def _requests(self, bucket: Bucket) -> float:
         """The cost of the requests in an hour. Listings cost as much as writes."""
-        num, merges = len(self.ask.sites), HOUR_S * self.P / self.round_s
-        letters = sum(HOUR_S / max(LETTER_S, each.step_s) for each in self.ask.sites)
+        num, merges = len(self.setup.sites), HOUR_S * self.P / self.round_s
+        letters = sum(HOUR_S / max(LETTER_S, each.step_s) for each in self.setup.sites)
         looks = HOUR_S / BUCKET_LOOK_S
         # For each merge, a learner gets a call and a version, and sends a cut in two parts.
         writes = letters + 4 * merges * num + max(HOUR_S, merges) + merges + looks
@@ -349,9 +359,9 @@ class Plan:
         gradients in a ring after every step. The backward pass, two thirds of a step, hides some of
         that time.
         """
-        sites, num = self.ask.sites, len(self.ask.sites)
+        sites, num = self.setup.sites, len(self.setup.sites)
         step_s = max(each.step_s for each in sites)
-        ring_bytes = 2 * (num - 1) / num * 2 * self.ask.params
+        ring_bytes = 2 * (num - 1) / num * 2 * self.setup.params
         slowest_s = max(
             _share(ring_bytes, rate) for s in sites for rate in (s.up_mbit_s, s.down_mbit_s)
         )
@@ -361,21 +371,21 @@ class Plan:
     @property
     def times_data_parallel(self) -> float:
         """How many times faster this run is than data-parallel training."""
-        tokens = sum(each.step_tokens for each in self.ask.sites)
+        tokens = sum(each.step_tokens for each in self.setup.sites)
         return self.tokens_s * self.data_parallel_step_s / tokens
 
-    # ------------------------------------------------------------ whether it is possible
+    # ------------------------------------------------------------ feasibility
 
     @property
     def trouble(self) -> str:
-        """Why these settings aren't possible, as a sentence. Empty if they are."""
-        syncer, num = self.ask.syncer, len(self.ask.sites)
-        for site in self.ask.sites:
+        """The reason these settings won't work, or empty if they will."""
+        syncer, num = self.setup.syncer, len(self.setup.sites)
+        for site in self.setup.sites:
             if (share := self.fullness(site)) > BUSY:
                 return f"the link of {site.name} would be {share:.0%} full"
         first_H = ProtocolSettings(P=self.P, H=self.H).shortest_H
         if self.tau > (limit := max(2, min(self.H // 4, first_H // 2))):
-            return f"a merge would take {self.tau} steps, and {limit} is the limit"
+            return f"a merge would take {self.tau} steps (the limit is {limit})"
         for bytes_s, mbit_s in (
             (self.up_bytes_s, syncer.down_mbit_s),
             (self.down_bytes_s, syncer.up_mbit_s),
@@ -383,7 +393,7 @@ class Plan:
             if (share := _share(num * bytes_s, mbit_s)) > BUSY:
                 return f"the syncer's link would be {share:.0%} full"
         if self.cores > syncer.cores:
-            return f"merging takes {self.cores} cores, but the syncer has {syncer.cores}"
+            return f"merging would need {self.cores} cores, but the syncer has {syncer.cores}"
         if (share := self.disk_bytes_s / 1e6 / syncer.disk_mb_s) > BUSY:
             return f"the syncer's disk would be {share:.0%} busy"
         hour = self.hourly()
@@ -394,8 +404,8 @@ class Plan:
 
 
 def _share(num_bytes: float, mbit_s: float) -> float:
-    """How many seconds a link needs for these bytes. For bytes per second, this is the share of the
-    link that they use. 0 if the link has no limit.
+    """How many seconds a link needs for these bytes. Given bytes per second, the result is the
+    share of the link they use. 0 if the link has no limit.
     """
     return num_bytes / (mbit_s * MEGABIT_BYTES) if mbit_s else 0.0
 
@@ -407,30 +417,29 @@ PRECISIONS: Final[tuple[tuple[Codec, Codec], ...]] = (
     ("int4", "int4"),
 )
 ROUNDS: Final = (12, 24, 48, 96, 192)
-FEW: Final = ProtocolSettings().P
-"""The usual number of fragments. If these take too long to merge, there is one for each of the H
-steps."""
+USUAL_P: Final = ProtocolSettings().P
+"""The default number of fragments. If merging one takes too long, `choose` tries P = H."""
 MOST_FRAGMENTS: Final = 96
 SMALLEST_FRAGMENT: Final = 5_000
-"""With smaller fragments, most of the traffic would be messages."""
+"""In parameters. Below this, control messages would make up most of the traffic."""
 
 
-def choose(ask: Ask) -> Plan:
-    """The best settings that are possible. If a site's link is too slow for any, the site is left
-    out. If there are still none, the plan's `trouble` says why.
+def choose(setup: Setup) -> Plan:
+    """Find the best settings that work. A site whose link is too slow for all of them is left out.
+    If nothing works even then, the plan's `trouble` says why.
     """
-    most = max(1, min(MOST_FRAGMENTS, ask.params // SMALLEST_FRAGMENT))
-    rounds = [H for H in ROUNDS if usual_H(len(ask.sites)) <= H]
+    most = max(1, min(MOST_FRAGMENTS, setup.params // SMALLEST_FRAGMENT))
+    rounds = [H for H in ROUNDS if usual_H(len(setup.sites)) <= H]
     instead_of = ""
     for H in rounds:
-        for P in (FEW, H):
+        for P in (USUAL_P, H):
             for up, down in PRECISIONS:
-                plan = Plan(ask, min(P, most), H, up, down, instead_of)
+                plan = Plan(setup, min(P, most), H, up, down, instead_of)
                 if not (trouble := plan.trouble):
                     return plan
                 instead_of = f"{up} up, {down} down, P = {plan.P} and H = {H}, but {trouble}"
-    too_slow = tuple(each.name for each in ask.sites if plan.fullness(each) > BUSY)
-    if not 0 < len(too_slow) < len(ask.sites):
+    too_slow = tuple(each.name for each in setup.sites if plan.fullness(each) > BUSY)
+    if not 0 < len(too_slow) < len(setup.sites):
         return plan
-    rest = choose(replace(ask, sites=tuple(s for s in ask.sites if s.name not in too_slow)))
+    rest = choose(replace(setup, sites=tuple(s for s in setup.sites if s.name not in too_slow)))
     return replace(rest, left_out=(*too_slow, *rest.left_out))

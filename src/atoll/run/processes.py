@@ -3,14 +3,15 @@
 `LocalRun` starts the processes, restarts those that have died, and stops all of them at the end. A
 restarted learner joins again under its old name. `Progress.incidents` lists what happened.
 
-`Session` has everything from the start to the report. It also measures the held-out loss of the
-merged model, and can kill learners on purpose.
+`Session` wraps a `LocalRun`. It measures the held-out loss of the merged model, can kill learners
+on purpose, and writes the final report.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import math
 import sys
 import time
 from collections.abc import Callable, Generator
@@ -19,6 +20,7 @@ from multiprocessing.connection import wait
 from typing import TYPE_CHECKING, Any
 
 from atoll.access.invite import read_invite
+from atoll.links import LinkError
 from atoll.run.child import Child
 from atoll.run.report import KILL, Fault, Report, build_report, heal
 from atoll.run.run_file import RunFile
@@ -29,13 +31,16 @@ from atoll.syncer.health import DEGRADED, HEALTHY, STOPPED
 from atoll.syncer.standby import OVER, WAIT, OwnerWatch
 from atoll.tape.read import read_tapes
 
+if TYPE_CHECKING:
+    from atoll.run.held_out_loss import PublishedLoss
+
 START_S = 60.0
 """How long a starting syncer may go without a sign of life."""
 STOP_S = 20.0
 FENCED = 3
 """The exit status of a syncer if another one has taken over the run."""
-TOLD = ("healed", HEALTHY, DEGRADED, STOPPED)
-"""Which of the syncer's events are shown. Process events aren't: we observe those directly."""
+SHOWN_EVENTS = ("healed", HEALTHY, DEGRADED, STOPPED)
+"""The syncer's events that become incidents. Deaths aren't included: we see those ourselves."""
 
 log = logging.getLogger("atoll.run")
 
@@ -58,10 +63,10 @@ class Progress:
     """The state of a run, for a display."""
 
     doing: str = ""
-    """What is being started, until the syncer answers."""
+    """The current startup stage. It is shown until the syncer answers."""
     status: dict[str, Any] = field(default_factory=dict)
     running: int = 0
-    loss: float = float("nan")
+    loss: float = math.nan
     """The held-out loss of the merged model, when last measured."""
     incidents: list[Incident] = field(default_factory=list)
 
@@ -88,16 +93,16 @@ class Progress:
 
 
 class LocalRun:
-    """Call `start`, then `poll` until `is_over`, and always `stop`."""
+    """The processes of a run. Call `start`, then `poll` until `is_over`, and always `stop`."""
 
     def __init__(self, folder: RunFolder, run_file: RunFile):
         self.folder = folder
         self.run_file = run_file
         self.began_s = 0.0
-        self.progress = Progress()
+        self.progress = Progress(doing="starting the syncer and the learners")
         command = [sys.executable, "-m", "atoll", "syncer", str(folder.run_file)]
         self.syncer = Child("syncer", [*command, "--watch-stdin", "--json"], folder.log("syncer"))
-        self._told_at = time.time()
+        self._last_event_at = time.time()
         threads = run_file.local.threads
         names = [f"island-{number}" for number in range(run_file.local.learners)]
         self.learners = {
@@ -129,40 +134,35 @@ class LocalRun:
         self.syncer.start(has_stdout=True)
         process = self.syncer.process
         assert process is not None and process.stdout is not None
+        # Reading a large run takes a while. Keep waiting as long as the syncer writes to the log.
         while not (ready := wait([process.stdout.fileno()], START_S)):
             turn = watch.look()
             if turn.do != WAIT or not turn.entry:
                 break
-            self._say_slow_start()
+            seconds = time.monotonic() - self.began_s
+            what = f"is still reading the run {seconds:.0f} s after starting; waiting for it"
+            self.say("syncer", what)
+            log.warning("the syncer %s", what)  # incidents appear only once the syncer listens
         answer = json.loads(process.stdout.readline() or b"{}") if ready else {}
         if answer.get("event") != "ready":
             process.kill()
             process.wait()
-            why = answer.get("error", {}).get("message") or self.syncer.last_words()
+            why = answer.get("error", {}).get("message") or self.syncer.last_error()
             raise LaunchError(f"the syncer didn't start: {why} (see {self.syncer.log})")
 
     def _owner_watch(self) -> OwnerWatch:
         return OwnerWatch(blobs_of(self.folder.state, self.run_file.name))
 
-    def _say_slow_start(self) -> None:
-        """Log it, too: the display shows incidents only once the syncer listens."""
-        seconds = time.monotonic() - self.began_s
-        what = f"is still reading the run {seconds:.0f} s after starting: waiting for it"
-        self.say("syncer", what)
-        log.warning("the syncer %s", what)
-
     # ------------------------------------------------------------ watch and restart
 
     def poll(self) -> Progress:
         """Restart processes that have died, and read the syncer's status."""
-        self._restart_if_dead(self.syncer)
-        for child in self.learners.values():
+        for child in (self.syncer, *self.learners.values()):
             self._restart_if_dead(child)
-        status = self._status()
-        if status:
+        if status := self._status():
             self.progress.status = status
-            self._say_news()
-        self.progress.running = len([1 for c in self.learners.values() if c.is_running])
+            self._say_new_events()
+        self.progress.running = sum(child.is_running for child in self.learners.values())
         return self.progress
 
     @property
@@ -177,7 +177,7 @@ class LocalRun:
     def _restart_if_dead(self, child: Child) -> None:
         status = child.died()
         if status == 0:
-            # Otherwise it was told to stop, for example by hand.
+            # A clean exit before the run's end means that someone stopped it, so we restart it.
             child.ended_well = self._has_ended()
         if status is not None and not child.ended_well:
             self._say_death(child, status)
@@ -188,11 +188,11 @@ class LocalRun:
         self.say(child.name, "was restarted")
 
     def _say_death(self, child: Child, status: int) -> None:
-        """Add an incident for a process that has died. Raises LaunchError if it isn't restarted."""
+        """Add an incident for a process that has died. Raises LaunchError if we give up on it."""
         how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
         hopeless = child.why_give_up(self.run_file.local.restarts)
         if child is self.syncer and status == FENCED:
-            hopeless = f"another process has taken over this run: {child.last_words()}"
+            hopeless = f"another process has taken over this run: {child.last_error()}"
         if hopeless:
             self.say(child.name, how)
             raise LaunchError(hopeless)
@@ -200,12 +200,12 @@ class LocalRun:
         when = f" in {pause_s:.1f} s" if pause_s > 0.1 else ""
         self.say(child.name, f"{how}; restarting it{when}")
 
-    def _say_news(self) -> None:
+    def _say_new_events(self) -> None:
         """Add the syncer's new events: changes of the run's health, and learners that recovered."""
         for at, kind, who, what in self.progress.status["events"]:
-            if at > self._told_at and kind in TOLD:
+            if at > self._last_event_at and kind in SHOWN_EVENTS:
                 self.say(who or "run", what)
-            self._told_at = max(self._told_at, at)
+            self._last_event_at = max(self._last_event_at, at)
 
     def _has_ended(self) -> bool:
         """Whether the run has ended, according to the syncer or, once it has exited, the log."""
@@ -220,18 +220,10 @@ class LocalRun:
         folder = self.folder
         command = [sys.executable, "-m", "atoll", "learner", "--watch-stdin"]
         command += ["--invite", str(folder.invite_for(name)), "--name", name]
-        command += [
-            "--leave-s",
-            str(STOP_S - 2.0),
-            "--metrics",
-            str(folder.metrics(name)),
-            "--checkpoint",
-            str(folder.optimizer(name)),
-            "--tapes",
-            str(folder.tapes),
-        ]
+        command += ["--leave-s", str(STOP_S - 2.0), "--checkpoint", str(folder.optimizer(name))]
+        command += ["--metrics", str(folder.metrics(name)), "--tapes", str(folder.tapes)]
         data = self.run_file.train.data
-        if data.kind != "stdlib":  # learners don't trust paths in a run file, but this one is ours
+        if data.kind != "stdlib":  # learners ignore the run file's path, so pass it explicitly
             command += ["--data", data.path]
         return command
 
@@ -239,11 +231,9 @@ class LocalRun:
 # ---------------------------------------------------------------- from start to report
 
 
-if TYPE_CHECKING:
-    from atoll.run.held_out_loss import PublishedLoss
-
 POLL_S = 0.25
-GOODBYE_S = 60.0
+EXIT_S = 60.0
+"""How long the learners get to exit after the run has ended."""
 
 
 @dataclass(slots=True)
@@ -263,11 +253,11 @@ class Session:
 
     def run(self) -> Generator[Progress, None, None]:
         """Start everything, and yield the progress until all learners have exited."""
-        yield self._at("importing torch")
+        yield Progress(doing="importing torch")
         from atoll.run.held_out_loss import PublishedLoss
 
         self.published = PublishedLoss(self.folder, self.run_file)
-        yield self._at("starting the syncer and the learners")
+        yield self.local.progress
         try:
             self.local.start()
             yield from self._watch()
@@ -276,10 +266,6 @@ class Session:
                 self.local.stop()
             finally:
                 self.published.close()
-
-    def _at(self, doing: str) -> Progress:
-        self.local.progress.doing = doing
-        return self.local.progress
 
     def kill(self, learner: str) -> None:
         """Kill a learner, as if its machine had failed."""
@@ -299,13 +285,13 @@ class Session:
     # ------------------------------------------------------------ inside
 
     def _watch(self) -> Generator[Progress, None, None]:
-        over_by_s = float("inf")
+        over_by_s = math.inf
         look_at_s = time.monotonic() + self.run_file.local.evaluate_every_s
         while not self.local.is_over and time.monotonic() < over_by_s:
             progress = self.local.poll()
             now_s = time.monotonic()
-            if progress.phase == "ended" and over_by_s == float("inf"):
-                over_by_s = now_s + GOODBYE_S
+            if progress.phase == "ended" and over_by_s == math.inf:
+                over_by_s = now_s + EXIT_S
                 self.look(progress)
             elif progress.trained and now_s >= look_at_s:
                 look_at_s = now_s + self.run_file.local.evaluate_every_s
@@ -317,9 +303,11 @@ class Session:
     def look(self, progress: Progress) -> None:
         """Measure the loss of the merged model, and show it on the run's page."""
         seconds = time.monotonic() - self.local.began_s
-        loss = self.published.measure(progress.trained, seconds)
-        if loss == loss:
+        try:
+            loss = self.published.measure(progress.trained, seconds)
+        except LinkError as error:
+            self.local.say("follower", f"can't download the model to measure its loss: {error}")
+            return
+        if not math.isnan(loss):
             progress.loss = loss
             tell_evaluation(read_invite(self.folder.invite), loss)
-        else:
-            self.local.say("follower", self.published.trouble)

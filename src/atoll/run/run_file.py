@@ -5,18 +5,17 @@
                                                  learners bring their own model
     [local]                                      for `atoll train`: how many learners to start here
 
-Each setting is in one place only. If M isn't set, it is the number of learners in [local].
+Each setting has exactly one place. M defaults to the number of learners in [local].
 """
 
 from __future__ import annotations
 
 import json
-import math
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -36,8 +35,6 @@ from atoll.syncer.settings import ServiceSettings, SyncerSettings, from_table, s
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.train.settings import Count, ModelSettings, Positive, TrainSettings
 
-T = TypeVar("T")
-
 SYNCER_TABLES: Mapping[str, type[Any]] = {
     "run": RunSettings,
     "protocol": ProtocolSettings,
@@ -45,8 +42,8 @@ SYNCER_TABLES: Mapping[str, type[Any]] = {
     "outer": OuterSettings,
     "service": ServiceSettings,
 }
-SINGLES = ("uplink", "strategy", "seed")
-SYNCER_KEYS = (*SYNCER_TABLES, *SINGLES)
+TOP_LEVEL_KEYS = ("uplink", "strategy", "seed")
+SYNCER_KEYS = (*SYNCER_TABLES, *TOP_LEVEL_KEYS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +76,11 @@ class RunFile:
     def name(self) -> str:
         """The run's name."""
         return self.syncer.run.run
+
+    def with_syncer(self, table: str, **changes: object) -> RunFile:
+        """A copy with new values in one of the syncer's tables, such as "service"."""
+        changed = replace(getattr(self.syncer, table), **changes)
+        return replace(self, syncer=replace(self.syncer, **{table: changed}))
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -114,7 +116,7 @@ def parse(plain: Mapping[str, Any]) -> RunFile:
     for key, value in plain.items():
         if key not in known:
             raise SettingsError(unknown_key(key, known))
-        if key not in SINGLES and not isinstance(value, Mapping):
+        if key not in TOP_LEVEL_KEYS and not isinstance(value, Mapping):
             raise SettingsError(f"{key} = {value!r}: this has to be a table of settings")
     local = from_table(LocalSettings, plain.get("local", {}), "local")
     tables = {key: value for key, value in plain.items() if key in SYNCER_KEYS}
@@ -154,7 +156,7 @@ def tokens_of(run: RunSettings, train: TrainSettings) -> int:
 def to_plain(run_file: RunFile) -> dict[str, Any]:
     """The tables that `parse` reads, with every default spelled out."""
     syncer, train = run_file.syncer, _table_of(run_file.train)
-    merge = syncer.numbers()["merge"]  # has "auto" for everything that version 0 decides
+    merge = syncer.numbers()["merge"]  # "auto" where the initial weights decide
     outer = merge.pop("outer")
     del train["budget_tokens"], train["seed"]
     if not run_file.names_model:
@@ -185,8 +187,8 @@ def _table_of(settings: Any) -> dict[str, Any]:
 def write_resolved(path: Path, run_file: RunFile) -> None:
     """Write a run file with all settings, including the defaults."""
     head = (
-        "# Written by Atoll: all settings of this run, with the defaults. To change one, edit the\n"
-        "# file that the run was started with.\n\n"
+        "# Written by Atoll: all settings of this run, including defaults. Don't edit this file.\n"
+        "# To change a setting, edit the run file that you started the run with.\n\n"
     )
     write_whole(path, head + dump(to_plain(run_file)))
 
@@ -196,27 +198,21 @@ def write_resolved(path: Path, run_file: RunFile) -> None:
 
 def dump(table: Mapping[str, Any], prefix: str = "") -> str:
     """A table as TOML: first its single values, then a section for each table in it."""
-    lines = [f"{key} = {_value(value)}" for key, value in table.items() if not _is_table(value)]
+    values, sections = [], []
     for key, value in table.items():
-        if _is_table(value):
-            name = f"{prefix}{key}"
-            lines += ["", f"[{name}]", dump(value, f"{name}.").rstrip()]
-    return "\n".join(lines).strip() + "\n"
-
-
-def _is_table(value: object) -> bool:
-    return isinstance(value, Mapping)
+        if isinstance(value, Mapping):
+            sections += ["", f"[{prefix}{key}]", dump(value, f"{prefix}{key}.").rstrip()]
+        else:
+            values.append(f"{key} = {_value(value)}")
+    return "\n".join(values + sections).strip() + "\n"
 
 
 def _value(value: object) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, str):
-        return json.dumps(value)
+    if isinstance(value, bool | int | str):
+        # TOML rejects the surrogate pairs in JSON's ASCII form, and an unescaped DEL.
+        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     if isinstance(value, float):
-        return repr(value) if math.isfinite(value) else str(value)
-    if isinstance(value, int):
-        return str(value)
+        return repr(value)  # also "inf" and "nan", which JSON spells differently
     if isinstance(value, list | tuple):
         return "[" + ", ".join(_value(each) for each in value) + "]"
     raise TypeError(f"TOML can't represent a {type(value).__name__}")
@@ -240,13 +236,13 @@ class Change:
 def differences(old: RunFile, new: RunFile, tables: Sequence[str]) -> list[Change]:
     """The settings in these tables that differ, in the order of the file."""
     before, after = to_plain(old), to_plain(new)
-    return [each for table in tables for each in _within(before[table], after[table], table)]
+    return [each for table in tables for each in _changes_in(before[table], after[table], table)]
 
 
-def what_stays(
+def ignored_changes(
     run: RunFile, asked: RunFile, tables: Sequence[str] = ("train", "local")
 ) -> Iterator[str]:
-    """Messages about changes in the run file that have no effect, because the run has started."""
+    """A message for each change in the run file that is ignored because the run has started."""
     for change in differences(run, asked, tables):
         yield (
             f"{change.key} keeps its original value, {change.old!r}, instead of "
@@ -258,10 +254,10 @@ def _shown(value: object) -> str:
     return f"{value:,}" if type(value) is int else repr(value)
 
 
-def _within(old: Any, new: Any, key: str) -> Iterator[Change]:
+def _changes_in(old: Any, new: Any, key: str) -> Iterator[Change]:
     if isinstance(old, Mapping) and isinstance(new, Mapping):
         for name in [*old, *(each for each in new if each not in old)]:
-            yield from _within(old.get(name), new.get(name), f"{key}.{name}")
+            yield from _changes_in(old.get(name), new.get(name), f"{key}.{name}")
     elif old != new:
         yield Change(key, old, new)
 
@@ -271,14 +267,15 @@ def _within(old: Any, new: Any, key: str) -> Iterator[Change]:
 
 STEPS_PER_LEASE = 64
 """The usual size of a lease."""
-PIECES_PER_LEARNER = 8
+LEASES_PER_LEARNER = 8
 """With little data, leases are smaller, so that each learner gets at least this many per pass."""
 
 
 def with_leases(run_file: RunFile) -> RunFile:
-    """The same run, but its learners share passes over the data. This counts the data's items.
+    """Count the items in the data, and set up leases so that the learners share each pass over it.
 
-    Nothing changes if the run file sets this itself, wants no leases, or has no built-in model.
+    The run is returned unchanged if it already sets up leases, turns them off, or has no built-in
+    model.
     """
     run, train = run_file.syncer.run, run_file.train
     wants_leases = train.data.leases and not (run.dataset_items or run.num_streams)
@@ -288,22 +285,21 @@ def with_leases(run_file: RunFile) -> RunFile:
 
     sources = load_sources(train.data, train.model.context)
     num_items = len(sources.train)
-    fair = num_items // (PIECES_PER_LEARNER * run_file.syncer.protocol.M)
+    fair = num_items // (LEASES_PER_LEARNER * run_file.syncer.protocol.M)
     steps = max(1, min(STEPS_PER_LEASE, fair // train.batch_size))
     lease_items = run.lease_items or steps * train.batch_size
-    run = replace(run, dataset_items=num_items, lease_items=lease_items)
-    return replace(run_file, syncer=replace(run_file.syncer, run=run))
+    return run_file.with_syncer("run", dataset_items=num_items, lease_items=lease_items)
 
 
 def with_leases_or_why(run_file: RunFile) -> tuple[RunFile, str]:
-    """Like `with_leases`, for a machine that may not have the data. Then the second value says why
-    there are no leases.
+    """Like `with_leases`, for a machine that may not have the data. If it can't read the data, this
+    returns the run unchanged, along with a message for the user.
     """
     try:
         return with_leases(run_file), ""
     except (OSError, ValueError, ImportError) as error:
         return run_file, (
             "each learner reads all of the data in its own order, because this machine "
-            f"can't count the items ({error}). To share the data, start the run with their "
-            "number in [run] dataset_items"
+            f"can't count the items ({error}). To split the data among the learners, set "
+            "[run] dataset_items before you start a run"
         )
