@@ -21,7 +21,8 @@ from torch import Tensor
 
 from atoll.chaos.orders import DiskOnOrders, jump_on_orders, lie_order
 from atoll.learner.learner import Learner
-from atoll.learner.transfers import KeptCut, Transfers
+from atoll.learner.model_access import TakenCut
+from atoll.learner.transfers import Transfers
 from atoll.tensors.codecs import decode, encode
 
 CLAIMS = 60
@@ -52,11 +53,11 @@ def lie_on_orders(orders: Path, name: str) -> None:
         except OSError:
             return ""  # no order
 
-    def encoded(self: Transfers, kept: KeptCut) -> Tensor:
+    def encoded(self: Transfers, kept: TakenCut) -> Tensor:
         payload, kind = honest(self, kept), lie()
         if kind not in LIES:
             return payload
-        codec, whole = self.terms.codecs.uplink, self.model.layout.fragments[kept.fragment]
+        codec, whole = self.terms.codecs.uplink, self.model.layout.fragments[kept.job.fragment]
         work = decode(codec, payload, whole.numel, num_exact=whole.num_exact)
         return encode(codec, LIES[kind](work), whole.num_exact)
 

@@ -25,11 +25,12 @@ they no longer reflect this learner's training.
 
 from __future__ import annotations
 
+import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import itemgetter
 
 import torch
@@ -89,13 +90,21 @@ class InstallJob:
 Job = CutJob | InstallJob
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, slots=True)
 class TakenCut:
-    """A copy, and the version that was installed at that time."""
+    """A copy of a fragment. The loop makes it, and the driver keeps it until its fate is known."""
 
     job: CutJob
-    staging: Staging
+    staging: Staging | None
+    """The copied values. None once they are encoded or no longer needed."""
     base: Published
+    """The version that was installed when the copy was made."""
+    payload: Tensor | None = None
+    """The encoded bytes."""
+    wanted: bool = True
+    tried: bool = False
+    """An upload was started before, so the syncer may already have some of the parts."""
+    lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +189,7 @@ class ModelAccess(DriversModel):
         self._scratch = torch.full((self._largest,), 0.0, dtype=torch.float32, device=self.device)
         for _ in range(CUTS_AT_ONCE):
             staging = Staging(self._largest, self.device)
-            staging.touch()
+            staging.host.fill_(0.0)
             self.give_back(staging)
         if self.device.type == "cuda":
             self._side = torch.cuda.Stream(self.device)  # type: ignore[no-untyped-call]
@@ -305,10 +314,6 @@ class Staging:
         self._there = torch.empty_like(self.host, device=device) if is_cuda else self.host
         self._done = new_event() if is_cuda else None
         self._numel = 0
-
-    def touch(self) -> None:
-        """Write to the memory, so that the system allocates it now."""
-        self.host.fill_(0.0)
 
     def copy(
         self,

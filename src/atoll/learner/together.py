@@ -423,7 +423,7 @@ class Courier:
         self._givers = givers(whole, boxes)
         self._parts = [local_layout(whole, each).fragments for each in boxes]
         self._room = threading.Semaphore(JOBS_AHEAD)
-        self._copied: queue.SimpleQueue[tuple[TakenCut, GatheredCut | None] | None]
+        self._copied: queue.SimpleQueue[tuple[int, Staging, GatheredCut | None] | None]
         self._copied = queue.SimpleQueue()
         self._stopped = False
         works = (self._take_jobs, self._send_cuts)
@@ -470,10 +470,11 @@ class Courier:
 
     def gather(self, cut: TakenCut) -> GatheredCut | None:
         """Hand over this process's part of a cut. The first process returns the whole."""
-        gathered = None
+        assert cut.staging is not None, "the copy was just made"
+        fragment, gathered = cut.job.fragment, None
         if self._mailbox is not None:
-            gathered = GatheredCut(self._whole.fragments[cut.job.fragment].numel)
-        self._copied.put((cut, gathered))
+            gathered = GatheredCut(self._whole.fragments[fragment].numel)
+        self._copied.put((fragment, cut.staging, gathered))
         return gathered
 
     # ------------------------------------------------------------ jobs
@@ -551,20 +552,19 @@ class Courier:
     def _send_cuts(self) -> None:
         """In the other processes: send this one's part of each copy, if it is needed."""
         while (item := self._copied.get()) is not None:
-            cut, _ = item
-            if self._ranks.rank in self._givers[cut.job.fragment]:
-                self._ranks.send(cut.staging.values(), 0, self._ranks.cuts)
-            self._model.give_back(cut.staging)
+            fragment, staging, _ = item
+            if self._ranks.rank in self._givers[fragment]:
+                self._ranks.send(staging.values(), 0, self._ranks.cuts)
+            self._model.give_back(staging)
 
     def _gather_cuts(self) -> None:
         """In the first process: put the parts together."""
         while (item := self._copied.get()) is not None:
-            cut, gathered = item
+            fragment, staging, gathered = item
             assert gathered is not None, "gather made it"
-            fragment = cut.job.fragment
             try:
                 for rank in self._givers[fragment]:
-                    share = cut.staging.values()
+                    share = staging.values()
                     if rank != 0:
                         empty = torch.empty(self._parts[rank][fragment].numel)
                         share = self._ranks.receive(empty, rank, self._ranks.cuts)
@@ -572,5 +572,5 @@ class Courier:
             except Exception as error:
                 gathered.complete(f"a process of this learner has died: {error}")
                 raise
-            self._model.give_back(cut.staging)
+            self._model.give_back(staging)
             gathered.complete()

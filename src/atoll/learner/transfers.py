@@ -10,7 +10,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -19,42 +19,21 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import Cut
 from atoll.core.learner_state import NON_FINITE
-from atoll.learner.model_access import DriversModel, Staging
+from atoll.learner.model_access import DriversModel, TakenCut
 from atoll.learner.run_terms import RunTerms
 from atoll.links import GivenUpError, LinkError, RefusedError
 from atoll.links.bulk_connection import RateLimit, Uplink
 from atoll.links.over_network import BadCopyError, is_final, parcel_of
 from atoll.links.over_store import Way
 from atoll.links.transfer_threads import Connection, TransferThreads
-from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.published import Published, digest_of
-from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
 
 NUM_CONNECTIONS = 6
 INITIAL_PAUSE_S = 1.0
 
 log = logging.getLogger("atoll.learner")
-
-
-@dataclass(eq=False, slots=True)
-class KeptCut:
-    """A cut, until its fate is known. `payload` has its bytes once it is encoded."""
-
-    fragment: int
-    base: Published
-    staging: Staging | None
-    payload: Tensor | None = None
-    wanted: bool = True
-    tried: bool = False
-    lock: threading.Lock = field(default_factory=threading.Lock)
-
-    def accepted(self, codec: Codec, whole: FragmentLayout, scale: float) -> Tensor:
-        """The cut's work as others decode it, multiplied by the scale of the `InstallOrder`."""
-        assert self.payload is not None, "a merged cut was encoded"
-        decoded = decode(codec, self.payload, whole.numel, num_exact=whole.num_exact)
-        return decoded if scale == 1.0 else decoded.mul_(scale)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,23 +72,23 @@ class Transfers:
 
     # ------------------------------------------------------------ cuts
 
-    def upload(self, cut: Cut, kept: KeptCut) -> None:
+    def upload(self, cut: Cut, taken: TakenCut) -> None:
         """Encode a cut and send it."""
-        self.workers.submit(lambda own: self._tell(self._upload(own, cut, kept)))
+        self.workers.submit(lambda own: self._tell(self._upload(own, cut, taken)))
 
-    def _upload(self, own: Connection, cut: Cut, kept: KeptCut) -> ev.Uploaded | ev.UploadFailed:
+    def _upload(self, own: Connection, cut: Cut, taken: TakenCut) -> ev.Uploaded | ev.UploadFailed:
         try:
-            with kept.lock:
-                if not kept.wanted:
+            with taken.lock:
+                if not taken.wanted:
                     raise GivenUpError("this cut isn't needed any more")
                 try:
-                    payload = self.encoded(kept)
+                    payload = self.encoded(taken)
                 except ValueError as error:
                     return ev.UploadFailed(cut.id, f"not sent: {error}", True, NON_FINITE)
-                again, kept.tried = kept.tried, True
+                again, taken.tried = taken.tried, True
             parcel = parcel_of(cut.fragment, self.terms.codecs.uplink, payload, cut)
             began_s = time.monotonic()
-            self._up.send(own, parcel, lambda: kept.wanted, again)
+            self._up.send(own, parcel, lambda: taken.wanted, again)
             self._uplink.sent(parcel.body.nbytes, began_s, time.monotonic())
         except ValueError as error:  # a garbled answer, not a broken model
             return ev.UploadFailed(cut.id, f"not sent: {error}", False)
@@ -120,28 +99,37 @@ class Transfers:
         return ev.Uploaded(cut.id)
 
     @torch.no_grad()
-    def encoded(self, kept: KeptCut) -> Tensor:
+    def encoded(self, taken: TakenCut) -> Tensor:
         """The bytes of a cut, encoded only once. Call it with the lock held."""
-        if kept.payload is None:
-            assert kept.staging is not None, "a cut that is not encoded has its copy"
-            copied, base = kept.staging.values(), kept.base.values
-            handed_in = self.model.to_hand_in(kept.fragment, copied, base)
+        if taken.payload is None:
+            assert taken.staging is not None, "a cut that is not encoded has its copy"
+            fragment = taken.job.fragment
+            handed_in = self.model.to_hand_in(fragment, taken.staging.values(), taken.base.values)
             try:
-                num_exact = self.model.layout.fragments[kept.fragment].num_exact
-                kept.payload = encode(self.terms.codecs.uplink, handed_in, num_exact)
+                num_exact = self.model.layout.fragments[fragment].num_exact
+                taken.payload = encode(self.terms.codecs.uplink, handed_in, num_exact)
             finally:
-                staging, kept.staging = kept.staging, None
-                self.model.give_back(staging)
-        return kept.payload
+                self._free(taken)
+        return taken.payload
 
-    def forget(self, kept: KeptCut) -> None:
+    def decoded(self, taken: TakenCut, scale: float) -> Tensor:
+        """A merged cut's work as the syncer decoded it, times the scale of the `InstallOrder`."""
+        assert taken.payload is not None, "a merged cut was encoded"
+        codec, whole = self.terms.codecs.uplink, self.model.layout.fragments[taken.job.fragment]
+        work = decode(codec, taken.payload, whole.numel, num_exact=whole.num_exact)
+        return work if scale == 1.0 else work.mul_(scale)
+
+    def forget(self, taken: TakenCut) -> None:
         """Free a cut's memory. If it is being sent, the upload stops at the next part."""
-        kept.wanted = False
-        if kept.lock.acquire(blocking=False):  # otherwise it is being encoded, which frees it
-            if kept.staging is not None:
-                self.model.give_back(kept.staging)
-                kept.staging = None
-            kept.lock.release()
+        taken.wanted = False
+        if taken.lock.acquire(blocking=False):  # otherwise it is being encoded, which frees it
+            self._free(taken)
+            taken.lock.release()
+
+    def _free(self, taken: TakenCut) -> None:
+        if taken.staging is not None:
+            self.model.give_back(taken.staging)
+            taken.staging = None
 
     def why_late(self, pace_s: float) -> str:
         """A hint if the link is too slow to upload every fragment once in H steps."""
