@@ -18,8 +18,8 @@ from torch import nn
 import atoll
 from atoll.access.addresses import Address
 from atoll.access.invite import invite_to
+from atoll.integrations.trainers import draw_own_order
 from atoll.learner import JoinError
-from atoll.learner.data import draw_own_order
 from atoll.learner.model_files import files_of
 from atoll.run.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of

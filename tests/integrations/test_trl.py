@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.learner.data import draw_own_order
+from atoll.integrations.trainers import draw_own_order
 from atoll.run.run_folder import RunFolder
 from cli.served import atoll, command, served
 from examples.test_examples import run_file, wait_until

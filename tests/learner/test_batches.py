@@ -21,8 +21,8 @@ import atoll
 import words
 from atoll.core.lease_reader import LeaseReader
 from atoll.core.settings import ProtocolSettings
-from atoll.learner import DataError, Learner, batches, data
-from atoll.learner.batches import DataGroup, Loop
+from atoll.learner import DataError, Learner, batches
+from atoll.learner.batches import Batches, DataGroup, Loop
 from atoll.learner.driver import Mailbox
 from atoll.learner.join import IslandOptions
 from atoll.learner.run_terms import DataTerms
@@ -148,7 +148,7 @@ def pull(learner: Learner, syncer: LendingSyncer, reader: Iterator[Any], num: in
         before = len(syncer.told)
         learner.step(tokens=8)
         wait(lambda before=before: len(syncer.told) > before)  # type: ignore[misc]
-        wait(lambda: learner._data.reader.has(len(batch)))  # type: ignore[union-attr]  # noqa: B023
+        wait(lambda: learner._reader.has(len(batch)))  # type: ignore[union-attr]  # noqa: B023
     return items
 
 
@@ -273,7 +273,7 @@ def test_training_continues_without_new_leases(
     learner = join()
     reader = learner.batches(Numbers(), 4)
     pull(learner, syncer, reader, 1)
-    wait(lambda: len(learner._mailbox.leases) + len(learner._data.reader._reader.held) > 2)  # type: ignore[union-attr]
+    wait(lambda: len(learner._mailbox.leases) + len(learner._reader._reader.held) > 2)  # type: ignore[union-attr]
     syncer.lends = False
     syncer.cut_all()
     caplog.set_level(logging.INFO, "atoll.learner")
@@ -499,9 +499,9 @@ def test_remaining_learner_takes_over_the_leases_of_the_other(
 
 def test_workers_get_new_random_seeds_after_a_restart() -> None:
     def first(own_seed: int) -> int:
-        own = data.Data(
+        own = Batches(
             Loop(Mailbox(), DataTerms(), DataGroup(), lambda: True, lambda _there, _limit_s: None)
         )
-        return int(next(own.batches(Noise(), 1, {"num_workers": 1}, (0, own_seed))))
+        return int(next(own.open(Noise(), 1, {"num_workers": 1}, 0, own_seed)))
 
     assert first(1) == first(1) != first(2)

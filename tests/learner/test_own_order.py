@@ -15,7 +15,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from atoll.learner.data import draw_own_order
+from atoll.integrations.trainers import draw_own_order
 
 ITEMS = range(60)
 

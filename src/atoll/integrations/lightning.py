@@ -15,9 +15,9 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.utils.data import DataLoader
 
 from atoll.access.invite import Invite
+from atoll.integrations.trainers import checked, draw_own_order, keep_in
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
-from atoll.learner.attach import checked, keep_in, num_tokens
-from atoll.learner.data import draw_own_order
+from atoll.learner.attach import num_tokens
 
 
 class AtollCallback(Callback):

@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from atoll.access.invite import Invite
+from atoll.integrations.trainers import checked, draw_own_order, keep_in
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
-from atoll.learner.attach import Forwards, checked, keep_in
-from atoll.learner.data import draw_own_order
+from atoll.learner.attach import Forwards
 
 log = logging.getLogger("atoll.learner")
 

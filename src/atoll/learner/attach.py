@@ -11,16 +11,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from atoll.access.invite import Invite, read_invite
+from atoll.access.invite import Invite
 from atoll.learner.errors import TrainingOver, shortly
-from atoll.learner.join import IslandOptions, host_name, join, several
+from atoll.learner.join import IslandOptions, join, several
 from atoll.learner.learner import Learner
 
 LAST_LINE = (
@@ -70,26 +69,6 @@ def attach(
 
     learner.hooks.append(several(optimizer)[-1].register_step_post_hook(stepped))
     return learner
-
-
-def checked(invite: str | Path | Invite) -> str | Path | Invite:
-    """Check an invite early, because a Trainer joins only after it has loaded the model and the
-    data. A missing file isn't an error yet: with several processes, only one needs it.
-    """
-    if not isinstance(invite, Invite) and Path(invite).exists():
-        read_invite(Path(invite))
-    return invite
-
-
-def keep_in(folder: str, name: str, options: IslandOptions) -> IslandOptions:
-    """By default, save the optimizer's state in the library's own checkpoint folder.
-
-    A Trainer doesn't upload names that begin with _ to the hub.
-    """
-    if options.checkpoint is not None or "://" in folder:  # such as s3://, not a local disk
-        return options
-    path = Path(folder) / "_atoll" / f"{name or host_name()}.optimizer"
-    return replace(options, checkpoint=path)
 
 
 class Forwards:

@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -70,7 +70,7 @@ class Drawn:
 
 
 class Batches:
-    """Draws batches. `read` gives them to the loop, and each step calls `acknowledge`."""
+    """Draws batches. `open` gives them to the loop, and each step calls `acknowledge`."""
 
     def __init__(self, loop: Loop):
         self._loop = loop
@@ -92,30 +92,41 @@ class Batches:
         """Whether the run shares this data set."""
         return self._loop.terms.dataset_items == self._run_order.size
 
-    def begin(self, run_order: EpochOrder, own_order: EpochOrder) -> Self:
-        """Prepare to read."""
-        if self._reading:
-            raise DataError("another loop is already reading this learner's batches: end it first")
-        self._run_order, self._own_order = run_order, own_order
+    def open(
+        self, data: Any, batch_size: int, options: Mapping[str, Any], run_seed: int, own_seed: int
+    ) -> Iterator[Any]:
+        """See `Learner.batches`. The seeds are for the run's order and for this learner's own."""
+        terms = self._loop.terms
+        if terms.num_streams:
+            raise DataError(
+                f"this run shares {terms.num_streams} streams, not the items of a data set: use "
+                "learner.shards, or set num_streams = 0 and dataset_items in [run]"
+            )
+        loader, num_items = _loader_for(data, self, batch_size, options, own_seed)
+        self._refuse_if_reading()
+        self._run_order = EpochOrder(num_items, run_seed)
+        self._own_order = EpochOrder(num_items, own_seed)
         if not self.has_leases:
-            leased, num_items = self._loop.terms.dataset_items, own_order.size
             log.log(
-                logging.WARNING if leased else logging.INFO,
+                logging.WARNING if terms.dataset_items else logging.INFO,
                 "the run shares %d items, but this data set has %d: this learner trains on all of "
                 "them, in its own order. To share one pass between the learners, start a run with "
                 "dataset_items = %d in [run]",
-                leased,
+                terms.dataset_items,
                 num_items,
                 num_items,
             )
-        return self
+        return self._read(loader)
+
+    def _refuse_if_reading(self) -> None:
+        if self._reading:
+            raise DataError("another loop is already reading this learner's batches: end it first")
 
     # ------------------------------------------------------------ the loop's side
 
-    def read(self, loader: DataLoader[Any]) -> Iterator[Any]:
+    def _read(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield batches until the run is over, restarting the loader as needed."""
-        if self._reading:
-            raise DataError("another loop is already reading this learner's batches: end it first")
+        self._refuse_if_reading()
         self._reading = True
         try:
             if self.has_leases:
@@ -215,7 +226,7 @@ class _Sampler:
         return self._reader.indices(self._batch_size)
 
 
-def loader_for(
+def _loader_for(
     data: Any, reader: Batches, batch_size: int, options: Mapping[str, Any], seed: int
 ) -> tuple[DataLoader[Any], int]:
     """A loader that gets its batches from `reader`, and the size of its data set.

@@ -16,7 +16,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, Self
+from typing import Any
 
 from atoll.core import events as ev
 from atoll.core.messages import Granted
@@ -73,11 +73,8 @@ class Shard:
         self._state = getattr(stream, "state_dict", None)
         if self._state is None:
             raise DataError(f"{type(stream).__name__} has no state_dict: use shard.acknowledge")
-        items = iter(stream)
-        while (
-            len(turn := list(islice(items, self._data_group.num_groups)))
-            == self._data_group.num_groups
-        ):
+        items, num_groups = iter(stream), self._data_group.num_groups
+        while len(turn := list(islice(items, num_groups))) == num_groups:
             self._is_used = True
             yield turn[self._data_group.group]
             if self.is_over():
@@ -141,18 +138,7 @@ class Shards:
         self._loop = loop
         self._shard: Shard | None = None
         self._ended: deque[Shard] = deque()
-        self._granted: deque[tuple[int, Granted]] = deque()
         self._reading = False
-
-    def begin(self, num_streams: int) -> Self:
-        """Check the settings before reading."""
-        leased = self._loop.terms.num_streams
-        if num_streams != leased or not leased:
-            raise DataError(
-                f"shards({num_streams}) doesn't match the run, which shares {leased} streams: set "
-                "num_streams in [run] to the same number"
-            )
-        return self
 
     def read(self) -> Iterator[Shard]:
         """Yield streams until the run is over. One that the loop leaves early is yielded again."""
@@ -170,7 +156,7 @@ class Shards:
         told = []
         while self._ended:
             shard = self._ended.popleft()
-            if shard.incarnation == self._loop.mailbox.incarnation:
+            if not self._is_void(shard):
                 told += shard.stepped()
         if self._shard is not None and not self._is_void(self._shard):
             told += self._shard.stepped()
@@ -202,7 +188,7 @@ class Shards:
                     f"many streams as learners, and this one has {self._loop.terms.num_streams}"
                 )
         if self._has_lease():
-            _, granted = self._granted.popleft()
+            _, granted = self._loop.mailbox.leases.popleft()
             return self._hold(granted, False, granted.position)
         assert last is not None, "the first stream was waited for"
         log.warning("no stream is free right now: repeating stream %d", last.index)
@@ -225,9 +211,8 @@ class Shards:
         return shard.finished or self._is_void(shard) or (shard.is_repeat and self._has_lease())
 
     def _has_lease(self) -> bool:
+        """Whether a new stream is waiting. Drops the leases of an earlier life."""
         mailbox = self._loop.mailbox
-        while mailbox.leases:
-            self._granted.append(mailbox.leases.popleft())
-        while self._granted and self._granted[0][0] != mailbox.incarnation:
-            self._granted.popleft()
-        return bool(self._granted)
+        while mailbox.leases and mailbox.leases[0][0] != mailbox.incarnation:
+            mailbox.leases.popleft()
+        return bool(mailbox.leases)
