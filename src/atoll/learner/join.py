@@ -34,12 +34,11 @@ from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
 from atoll.learner.errors import JoinError, shortly
-from atoll.learner.learner import Learner, Membership, Processes
+from atoll.learner.learner import Learner, Membership, OneProcess
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import refuse_elsewhere
 from atoll.learner.model_access import DriversModel, ModelAccess
 from atoll.learner.model_files import files_of
-from atoll.learner.one_process import OneProcess
 from atoll.learner.optimizers import CopySearch, places_of, refuse_fp16, refuse_strangers
 from atoll.learner.ranks import Alone, Ranks
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
@@ -413,7 +412,7 @@ def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
 
 def _processes(
     ranks: Ranks | Alone, ours: _Ours, run: _Run, who: tuple[str, IslandOptions]
-) -> tuple[Processes, ModelAccess]:
+) -> tuple[OneProcess | Together, ModelAccess]:
     """This process's side of the learner, and its part of the model."""
     name, options = who
     tensors = {key: local_part(tensor) for key, tensor in ours.tensors().items()}

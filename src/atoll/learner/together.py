@@ -202,8 +202,7 @@ class Together:
     def take_last(self, report: StepReport) -> None:
         """Install the final model in every process."""
         if self.driver is not None:
-            for fragment, published in self.driver.newest.items():
-                job = InstallJob(fragment, published, Received("set", published.values))
+            for job in self.driver.final_installs():
                 self.driver.mailbox.order(job)
         self.cross_until(report, lambda: self.is_idle, is_closing=False)
 
