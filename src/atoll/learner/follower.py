@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from abc import abstractmethod
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing
 
 from torch import Tensor
 
@@ -140,11 +140,8 @@ def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Foll
         except StoreError as error:
             raise LinkError(f"run {invite.run!r} in {invite.store}: {error}") from error
     endpoint = endpoint_of(invite.looking(), proxy)
-    first_contact = FirstContact(endpoint, time.monotonic() + timeout_s)
-    try:
-        terms, layout = first_contact.terms(), first_contact.layout()
-    finally:
-        first_contact.close()
+    with closing(FirstContact(endpoint, time.monotonic() + timeout_s)) as syncer:
+        terms, layout = syncer.terms(), syncer.layout()
     if layout is None:
         raise LinkError(
             f"run {endpoint.run!r} at {endpoint} has no model yet: a learner has to join first"

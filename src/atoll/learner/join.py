@@ -20,11 +20,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import msgspec
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from atoll.access import AccessError
@@ -52,9 +53,6 @@ from atoll.tensors.start import is_norm
 
 LONGEST_PROCESS = 200
 """In characters; the protocol has this limit."""
-if TYPE_CHECKING:
-    from torch.distributed import ProcessGroup
-
 OTHER_WEIGHTS = (
     "%s: this model's pretrained weights were replaced, because the run began with different ones. "
     "To fine-tune this model, load it at every site, and start a new run"
@@ -87,7 +85,7 @@ class IslandOptions:
     """
     max_alone_s: float = 0.0
     """After this long without the syncer, `step()` returns False. 0: keep training."""
-    same_data: ProcessGroup | None = None
+    same_data: dist.ProcessGroup | None = None
     """With several processes: those that train on the same batches, as in tensor parallelism. Pass
     `mesh["tp"].get_group()`. None: each process has its own batches."""
     tapes: Path | None = None
@@ -136,9 +134,8 @@ def join(
     run = _meet(ranks, ours, endpoint, until_s)
     its_own = {(run.run_id, name), *places_of(ours.merged().values())} - {0}  # an empty shard
     _replace_earlier(its_own)
-    processes, access = _processes(ranks, ours, run, (name, options))
-    mailbox = processes.mailbox
-    data_group = _data_group(ranks, options.same_data) if ranks.size > 1 else DataGroup()
+    processes, access = _processes(ranks, ours, run, name, options)
+    data_group = _data_group(ranks, options.same_data)
     who = Membership(name, run.name, run.terms, options.leave_s, data_group)
     checkpoint = None
     if options.checkpoint is not None:
@@ -160,6 +157,7 @@ def join(
     own_norms = _trained_norms(access)
     why = learner.enter_run(options.join_s)
     if why:
+        mailbox = processes.mailbox
         is_late = mailbox.over is None and mailbox.cause is None
         late = f" (gave up after {options.join_s:g} s)" if is_late else ""
         raise _cannot_join(run.name, run.endpoint, f"{why}{late}", is_late) from mailbox.cause
@@ -197,12 +195,8 @@ def join(
 
 def fetch_run_file(invite: str | Path | Invite, options: IslandOptions = IslandOptions()) -> str:
     """The run file, from the syncer. Raises JoinError."""
-    endpoint = endpoint_to(invite, options)
-    try:
-        with closing(FirstContact(endpoint, time.monotonic() + options.join_s)) as first_contact:
-            return first_contact.run_file()
-    except LinkError as error:
-        raise _cannot_join(endpoint.run, endpoint, error) from None
+    with _contact(endpoint_to(invite, options), time.monotonic() + options.join_s) as syncer:
+        return syncer.run_file()
 
 
 def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str = "") -> Endpoint:
@@ -330,12 +324,12 @@ def _meet(ranks: Ranks | Alone, ours: _Ours, endpoint: Endpoint | None, until_s:
     def ask() -> object:
         if endpoint is None:
             return None
-        with _telling_why(endpoint), closing(FirstContact(endpoint, until_s)) as first_contact:
+        with _contact(endpoint, until_s) as syncer:
             # Plain tensors don't say which of them are embeddings, but the run's layout does.
-            theirs = None if ours.params is None else first_contact.layout()
+            theirs = None if ours.params is None else syncer.layout()
             specs = () if theirs is None else theirs.tensors
             embeddings = [each.name for each in specs if each.kind == "embedding"]
-            return msgspec.to_builtins((first_contact.terms(), embeddings))
+            return msgspec.to_builtins((endpoint.run, endpoint.run_id, syncer.terms(), embeddings))
 
     def lay_out() -> Layout:
         for name, tensor in ours.tensors().items():
@@ -349,22 +343,18 @@ def _meet(ranks: Ranks | Alone, ours: _Ours, endpoint: Endpoint | None, until_s:
     def bring() -> dict[str, str]:
         if endpoint is None:
             return {}
-        with _telling_why(endpoint), closing(FirstContact(endpoint, until_s)) as first_contact:
-            theirs = first_contact.agree(layout)
+        with _contact(endpoint, until_s) as syncer:
+            theirs = syncer.agree(layout)
             files = files_of(ours.model, ours.tensors(), ours.tokenizer)
             wrong = terms.conventions and files.misfit(terms.conventions)
             if terms.conventions is None or wrong:
-                first_contact.bring_model_files(files)
+                syncer.bring_model_files(files)
             if wrong:  # the syncer may not have read them
                 raise LinkError(wrong)
         return dict(theirs.frozen_digests)
 
-    said = {
-        "run": endpoint and (endpoint.run, endpoint.run_id),
-        "terms": ranks.agreed(ask),
-    }
-    first = ranks.exchange(said)[0]
-    terms, embeddings = msgspec.convert(first["terms"], tuple[RunTerms, list[str]])
+    answer = ranks.exchange(ranks.agreed(ask))[0]
+    name, run_id, terms, embeddings = msgspec.convert(answer, tuple[str, str, RunTerms, list[str]])
     layout = ranks.agreed(lay_out)
     dtypes = {name: str(tensor.dtype) for name, tensor in ours.tensors().items()}
     described = ranks.exchange([layout.fingerprint(), dtypes])
@@ -372,14 +362,15 @@ def _meet(ranks: Ranks | Alone, ours: _Ours, endpoint: Endpoint | None, until_s:
         first_one = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
         ranks.agreed(lambda: _refuse_another(layout, dtypes, first_one, described[0][1]))
     frozen = ranks.exchange(ranks.agreed(bring))[0]
-    name, run_id = first["run"]
     return _Run(name, run_id, endpoint, terms, replace(layout, frozen_digests=frozen))
 
 
 @contextmanager
-def _telling_why(endpoint: Endpoint) -> Iterator[None]:
+def _contact(endpoint: Endpoint, until_s: float) -> Iterator[FirstContact]:
+    """A connection to the syncer. Errors inside the block become a JoinError."""
     try:
-        yield
+        with closing(FirstContact(endpoint, until_s)) as syncer:
+            yield syncer
     except (LinkError, ValueError) as error:
         raise _cannot_join(endpoint.run, endpoint, error) from None
 
@@ -411,10 +402,9 @@ def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
 
 
 def _processes(
-    ranks: Ranks | Alone, ours: _Ours, run: _Run, who: tuple[str, IslandOptions]
+    ranks: Ranks | Alone, ours: _Ours, run: _Run, name: str, options: IslandOptions
 ) -> tuple[OneProcess | Together, ModelAccess]:
     """This process's side of the learner, and its part of the model."""
-    name, options = who
     tensors = {key: local_part(tensor) for key, tensor in ours.tensors().items()}
     mailbox = Mailbox()
 
@@ -455,11 +445,9 @@ def _replace_earlier(its_own: set[object]) -> None:
                 earlier.close(why="this process is rejoining")
 
 
-def _data_group(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> DataGroup:
+def _data_group(ranks: Ranks | Alone, same_data: dist.ProcessGroup | None) -> DataGroup:
     """Which part of the data this process trains on. Only one process per part counts it."""
-    peers = (
-        [ranks.rank] if same_data is None else torch.distributed.get_process_group_ranks(same_data)
-    )
+    peers = [ranks.rank] if same_data is None else dist.get_process_group_ranks(same_data)
     groups = sorted(set(ranks.exchange(min(peers))))
     return DataGroup(groups.index(min(peers)), len(groups), min(peers) == ranks.rank)
 
@@ -487,8 +475,7 @@ def _process_name(device: torch.device, num_devices: int) -> str:
 
 def _num_processes() -> int:
     """How many processes this learner has."""
-    distributed = torch.distributed
-    if not (distributed.is_available() and distributed.is_initialized()):
+    if not (dist.is_available() and dist.is_initialized()):
         if os.environ.get("WORLD_SIZE", "1") != "1":
             log.warning(
                 "this is one of %s processes, but torch.distributed isn't initialised, so each is "
@@ -496,7 +483,7 @@ def _num_processes() -> int:
                 os.environ["WORLD_SIZE"],
             )
         return 1
-    return distributed.get_world_size()
+    return dist.get_world_size()
 
 
 def _show_log() -> None:

@@ -108,16 +108,19 @@ class Ranks:
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public way to it
         self._store = PrefixStore("atoll", store)
         self._store.set(f"{self._turn}/{self.rank}", "")
+        warning = threading.Timer(WARN_S, lambda: log.warning("%s", self._is_missing()))
+        warning.daemon = True
+        warning.start()
         try:
-            with _say_if_slow(self._is_missing):
-                first = dist.new_group(backend="gloo", timeout=timedelta(seconds=join_s))
-                dist.barrier(first)
+            dist.barrier(dist.new_group(backend="gloo", timeout=timedelta(seconds=join_s)))
         except RuntimeError as error:
             why = str(error).partition("\n")[0]
             raise JoinError(
                 f"the processes of this learner didn't find each other: {why}. "
                 f"{self._is_missing()}. If torchrun restarted them, set {OWN_STORE}=1 for it"
             ) from error
+        finally:
+            warning.cancel()
         self.steps, self.shares, self.cuts = (
             dist.new_group(backend="gloo", timeout=FOREVER) for _ in range(3)
         )
@@ -248,17 +251,3 @@ def _saying_who_is_gone() -> Iterator[None]:
     except RuntimeError as error:
         why = str(error).partition(". ")[0]
         raise LinkError(f"another process of this learner has died: {why}") from error
-
-
-class _say_if_slow:  # noqa: N801  # reads as a clause of `with`
-    """Log a message if the block takes a long time."""
-
-    def __init__(self, sentence: Callable[[], str]):
-        self._timer = threading.Timer(WARN_S, lambda: log.warning("%s", sentence()))
-        self._timer.daemon = True
-
-    def __enter__(self) -> None:
-        self._timer.start()
-
-    def __exit__(self, *_: object) -> None:
-        self._timer.cancel()

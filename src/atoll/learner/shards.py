@@ -188,7 +188,7 @@ class Shards:
                     f"many streams as learners, and this one has {self._loop.terms.num_streams}"
                 )
         if self._has_lease():
-            _, granted = self._loop.mailbox.leases.popleft()
+            granted = self._loop.mailbox.leases.popleft().granted
             return self._hold(granted, False, granted.position)
         assert last is not None, "the first stream was waited for"
         log.warning("no stream is free right now: repeating stream %d", last.index)
@@ -213,6 +213,6 @@ class Shards:
     def _has_lease(self) -> bool:
         """Whether a new stream is waiting. Drops the leases of an earlier life."""
         mailbox = self._loop.mailbox
-        while mailbox.leases and mailbox.leases[0][0] != mailbox.incarnation:
+        while mailbox.leases and mailbox.leases[0].incarnation != mailbox.incarnation:
             mailbox.leases.popleft()
         return bool(mailbox.leases)

@@ -30,9 +30,8 @@ from torch.optim import Optimizer
 
 from atoll.core import events as ev
 from atoll.core.ids import CutId
-from atoll.core.messages import Granted
 from atoll.core.reasons import Reason
-from atoll.learner.driver import Crossed, LearnerDriver, Mailbox, RunProgress, StepReport
+from atoll.learner.driver import Crossed, LearnerDriver, Mailbox, NewLease, RunProgress, StepReport
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.model_access import (
     CarriedOut,
@@ -100,8 +99,7 @@ class Together:
         self.held = dict.fromkeys(fragments, NOTHING)
         """In the first process: the installed version of each fragment."""
         theirs = None if driver is None else driver.mailbox
-        self.courier = Courier(ranks, whole, boxes, model, theirs)
-        self.courier.died = (theirs or self.mailbox).die
+        self.courier = Courier(ranks, whole, boxes, model, theirs, (theirs or self.mailbox).die)
         self._num_done = 0
         self._num_trained = 0
         self._apart, self._apart_until = "", 0
@@ -149,11 +147,11 @@ class Together:
         self.ranks.tell(self._row(report, is_closing, enough))
 
     def cross_until(
-        self, report: StepReport, is_enough: Callable[[], bool], *, is_closing: bool
+        self, report: StepReport, is_enough: Callable[[LearnerDriver], bool], *, is_closing: bool
     ) -> None:
         """Cross boundaries without steps, until the first process says to stop."""
         while True:
-            enough = self.driver is not None and is_enough()
+            enough = self.driver is not None and is_enough(self.driver)
             self.cross(report, is_closing=is_closing, enough=enough)
             if self._rows and self._rows[0].enough and self._rows[0].is_closing == is_closing:
                 return
@@ -170,11 +168,10 @@ class Together:
     def joined(self, limit_s: float) -> str:
         """See `OneProcess`."""
 
-        def is_enough() -> bool:
-            assert self.driver is not None, "only the first process calls this"
-            theirs = self.driver.mailbox
+        def is_enough(driver: LearnerDriver) -> bool:
+            theirs = driver.mailbox
             has_ended = theirs.cause is not None or theirs.over is not None
-            is_late = time.monotonic() > self.driver.moved_s() + limit_s
+            is_late = time.monotonic() > driver.moved_s() + limit_s
             return theirs.joined or has_ended or is_late
 
         self.cross_until(StepReport(), is_enough, is_closing=False)
@@ -184,15 +181,14 @@ class Together:
         """Send the remaining work, when the loops of all processes have ended."""
         until_s, limit_s = math.inf, leave.limit_s
 
-        def is_enough() -> bool:
+        def is_enough(driver: LearnerDriver) -> bool:
             nonlocal until_s
-            assert self.driver is not None, "only the first process calls this"
-            mailbox = self.driver.mailbox
+            mailbox = driver.mailbox
             if math.isinf(until_s) and self._rows and all(row.is_closing for row in self._rows):
                 left_s = min(limit_s, self.leaves_within_s)
                 until_s = time.monotonic() + left_s
-                self.driver.tell(replace(leave, limit_s=left_s))
-            is_over = mailbox.over is not None and self.is_idle
+                driver.tell(replace(leave, limit_s=left_s))
+            is_over = mailbox.over is not None and self._is_idle(driver)
             return is_over or mailbox.cause is not None or time.monotonic() > until_s
 
         self.ranks.patience_s = max(limit_s, LEAST_PATIENCE_S)
@@ -204,7 +200,7 @@ class Together:
         if self.driver is not None:
             for job in self.driver.final_installs():
                 self.driver.mailbox.order(job)
-        self.cross_until(report, lambda: self.is_idle, is_closing=False)
+        self.cross_until(report, self._is_idle, is_closing=False)
 
     def versions(self) -> dict[int, Tensor]:
         """This process's part of the installed versions. All processes have to call this between
@@ -224,11 +220,9 @@ class Together:
             self.driver.join(limit_s)
         self.courier.stop(limit_s if is_in_order else 0.1)
 
-    @property
-    def is_idle(self) -> bool:
-        """In the first process: there are no jobs left."""
-        assert self.driver is not None, "only the first process calls this"
-        return not self.driver.mailbox.jobs and not self.courier.ready
+    def _is_idle(self, driver: LearnerDriver) -> bool:
+        """Whether all of the driver's jobs are done."""
+        return not driver.mailbox.jobs and not self.courier.ready
 
     def _learn(self, rows: Sequence[Row]) -> None:
         mailbox, first = self.mailbox, rows[0]
@@ -289,8 +283,8 @@ class Together:
         """Do this process's part of the jobs. The first one returns what to tell the driver."""
         ordered = {}
         for job in jobs:
-            if isinstance(job.mine, LeaseJob):
-                self.mailbox.leases.append((job.mine.incarnation, job.mine.granted))
+            if isinstance(job.mine, NewLease):
+                self.mailbox.leases.append(job.mine)
             else:
                 ordered[job.mine] = job.ordered
         done = self._model.carry_out(list(ordered))
@@ -371,19 +365,11 @@ class GatheredModel(DriversModel):
 # ---------------------------------------------------------------- jobs
 
 
-@dataclass(eq=False, slots=True)
-class LeaseJob:
-    """A lease on data. All processes start to use it at the same step."""
-
-    incarnation: int
-    granted: Granted
-
-
 class Ready(NamedTuple):
     """This process's part of a job. The first process also has the driver's job."""
 
-    mine: Job | LeaseJob
-    ordered: Job | LeaseJob | None = None
+    mine: Job | NewLease
+    ordered: Job | NewLease | None = None
 
     def is_there(self) -> bool:
         """Whether the job could be done now."""
@@ -399,7 +385,7 @@ class Told:
     """For an install; empty for a cut."""
     has: tuple[bool, ...] = ()
     """Which of an install's tensors follow."""
-    lease: tuple[int, Granted] | None = None
+    lease: NewLease | None = None
 
 
 class Courier:
@@ -412,13 +398,12 @@ class Courier:
         boxes: Sequence[Boxes],
         model: ModelAccess,
         mailbox: Mailbox | None,
+        on_crash: Callable[[Exception], None],
     ):
         self.ready: deque[Ready] = deque()
         """The next jobs, in the same order in every process."""
-        self.died: Callable[[Exception], None] = lambda _: None
-        """Called when a thread fails."""
         self._ranks, self._whole, self._boxes, self._model = ranks, whole, boxes, model
-        self._mailbox = mailbox
+        self._mailbox, self._on_crash = mailbox, on_crash
         self._givers = givers(whole, boxes)
         self._parts = [local_layout(whole, each).fragments for each in boxes]
         self._room = threading.Semaphore(JOBS_AHEAD)
@@ -456,7 +441,7 @@ class Courier:
             if not self._stopped and is_at_work:
                 trace = None if isinstance(error, LinkError) else error
                 log.error("the processes of this learner lost contact: %s", error, exc_info=trace)
-                self.died(error)
+                self._on_crash(error)
 
     # ------------------------------------------------------------ in the training thread
 
@@ -486,7 +471,7 @@ class Courier:
             mailbox.wake.wait(NAP_S)
             mailbox.wake.clear()
             while mailbox.leases:
-                self._hand_out(LeaseJob(*mailbox.leases.popleft()))
+                self._hand_out(mailbox.leases.popleft())
             while mailbox.jobs:
                 if not mailbox.jobs[0].withdrawn:
                     self._hand_out(mailbox.jobs[0])
@@ -494,13 +479,13 @@ class Courier:
         for rank in range(1, self._ranks.size):
             self._ranks.send_plain(None, rank, self._ranks.shares)
 
-    def _hand_out(self, job: Job | LeaseJob) -> None:
+    def _hand_out(self, job: Job | NewLease) -> None:
         while not self._room.acquire(timeout=NAP_S):
             if self._stopped:
                 return
         tensors: tuple[Tensor | None, ...] = ()
-        if isinstance(job, LeaseJob):
-            told = Told(lease=(job.incarnation, job.granted))
+        if isinstance(job, NewLease):
+            told = Told(lease=job)
         elif isinstance(job, InstallJob):
             received = job.received
             tensors = (received.published, received.base, received.accepted)
@@ -535,10 +520,10 @@ class Courier:
             ]
             self.ready.append(Ready(self._job(told, shares)))
 
-    def _job(self, told: Told, shares: Sequence[Tensor | None]) -> Job | LeaseJob:
+    def _job(self, told: Told, shares: Sequence[Tensor | None]) -> Job | NewLease:
         """This process's part of a job."""
         if told.lease is not None:
-            return LeaseJob(*told.lease)
+            return told.lease
         if not shares:
             return CutJob(told.fragment, _NO_CUT)
         published, base, accepted = shares
