@@ -53,11 +53,11 @@ def lie_on_orders(orders: Path, name: str) -> None:
         except OSError:
             return ""  # no order
 
-    def encoded(self: Transfers, kept: TakenCut) -> Tensor:
-        payload, kind = honest(self, kept), lie()
+    def encoded(self: Transfers, taken: TakenCut) -> Tensor:
+        payload, kind = honest(self, taken), lie()
         if kind not in LIES:
             return payload
-        codec, whole = self.terms.codecs.uplink, self.model.layout.fragments[kept.job.fragment]
+        codec, whole = self.terms.codecs.uplink, self.model.layout.fragments[taken.job.fragment]
         work = decode(codec, payload, whole.numel, num_exact=whole.num_exact)
         return encode(codec, LIES[kind](work), whole.num_exact)
 
