@@ -153,6 +153,9 @@ def test_damaged_or_foreign_checkpoint_is_ignored(tmp_path: Path) -> None:
     assert "not finite" in why(whole[:-4] + b"\xff\xff\xff\xff")
     for harm in (whole[:-1], whole + b"x", whole[:9], b"", b"x" * 100):
         assert "can't read" in why(harm)
+    for part, damaged in ((b'"plain": "[', b'"plain": "{'), (b'"0/0/step"', b'"0/0.step"')):
+        assert part in whole
+        assert "can't read" in why(whole.replace(part, damaged))
 
 
 def keep_until_it_says(

@@ -77,7 +77,7 @@ class _State:
     parameters: dict[int, dict[str, Any]] = field(default_factory=dict)
 
 
-class _Unfit(ValueError):
+class _Unfit(Exception):
     """This state can't be saved, or this file can't be used."""
 
 
@@ -196,7 +196,7 @@ class Checkpoint:
                     state[key] = value.item() if name in plain else value
         except FileNotFoundError as error:
             raise _Unfit(f"{self.path} doesn't exist yet") from error
-        except (OSError, SafetensorError, LookupError) as error:
+        except (OSError, SafetensorError, LookupError, ValueError) as error:
             raise _Unfit(f"can't read {self.path}: {error}") from error
         return states
 
