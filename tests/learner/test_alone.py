@@ -95,8 +95,8 @@ def test_joining_without_a_syncer_waits_without_spinning(
     syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turns: list[object] = []
-    take = LearnerDriver._take
-    monkeypatch.setattr(LearnerDriver, "_take", lambda *given: (turns.append(0), take(*given)))
+    take = LearnerDriver._dispatch
+    monkeypatch.setattr(LearnerDriver, "_dispatch", lambda *given: (turns.append(0), take(*given)))
     syncer.on_message = lambda syncer, _message: syncer.cut_all()
     options = IslandOptions(join_s=2.0, max_alone_s=0.01)
     with pytest.raises(JoinError):

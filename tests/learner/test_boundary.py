@@ -122,7 +122,7 @@ def test_buffers_are_replaced_on_install_and_sent_as_measured(
     norm.running_var.fill_(0.01)
     norm.running_var[0] = 0.99  # as far as this island can hold it: nothing was measured
     (taken,) = made.carry_out([CutJob(0, CutId("ann", 1, 1))]).cuts
-    handed_in = made.to_hand_in(0, taken.staging.values(), held.values)[-4:]
+    handed_in = made.to_upload(0, taken.staging.values(), held.values)[-4:]
     assert torch.equal(handed_in[0], held.values[0])
     assert torch.equal(handed_in[1:], norm.running_var[1:].float())
     published = torch.full((layout.numel,), 0.02)

@@ -629,7 +629,7 @@ def test_joining_in_the_last_rounds_gives_the_final_model(
 def test_leaving_does_not_wait_long_for_a_syncer_that_is_gone(
     syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("atoll.learner.learner.APART_S", 0.2)
+    monkeypatch.setattr("atoll.learner.learner.UNREACHABLE_S", 0.2)
     model = tiny()
     learner = atoll.join(model, invite=syncer.invite, name="ann", options=replace(SOON, leave_s=60))
     train(model)

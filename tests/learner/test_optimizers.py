@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.errors import OptimizerError
-from atoll.learner.optimizers import LOOK_AFTER, CopySearch, refuse_fp16, refuse_strangers
+from atoll.learner.optimizers import LOOK_AFTER, CopySearch, refuse_fp16, refuse_unrelated
 
 Make = Callable[[Iterable[Tensor]], torch.optim.Optimizer]
 
@@ -75,7 +75,7 @@ HONEST: dict[str, Make] = {
 def test_normal_optimizer_is_accepted_and_soon_no_longer_checked(make: Make) -> None:
     model = model_of()
     optimizer = make(model.parameters())
-    refuse_strangers([optimizer], model.parameters())
+    refuse_unrelated([optimizer], model.parameters())
     assert not train(model, optimizer, LOOK_AFTER[-1]).is_on
     CopySearch([optimizer]).look_and_wait()
 
@@ -114,9 +114,9 @@ def test_existing_copies_are_found_at_once() -> None:
 def test_optimizer_of_another_model_is_refused() -> None:
     model, other = model_of(), model_of()
     tied = HONEST["adamw"]([nn.Parameter(model[0].weight.detach())])  # type: ignore[index]
-    refuse_strangers([tied], model.parameters())
+    refuse_unrelated([tied], model.parameters())
     with pytest.raises(OptimizerError, match="AdamW trains none of the model's tensors"):
-        refuse_strangers([tied, HONEST["adamw"](other.parameters())], model.parameters())
+        refuse_unrelated([tied, HONEST["adamw"](other.parameters())], model.parameters())
 
 
 def test_parameters_outside_the_model_cause_a_warning(
@@ -124,7 +124,7 @@ def test_parameters_outside_the_model_cause_a_warning(
 ) -> None:
     model, loss, frozen = model_of(), nn.Linear(3, 2), nn.Linear(5, 5).requires_grad_(False)
     together = nn.ModuleList([model, loss, frozen])
-    refuse_strangers([HONEST["adamw"](together.parameters())], model.parameters())
+    refuse_unrelated([HONEST["adamw"](together.parameters())], model.parameters())
     assert "with shapes (2, 3), (2,)" in caplog.text
 
 

@@ -15,7 +15,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.utils.data import DataLoader
 
 from atoll.access.invite import Invite
-from atoll.integrations.trainers import checked, draw_own_order, keep_in
+from atoll.integrations.trainers import check_invite, draw_own_order, with_default_checkpoint
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
 from atoll.learner.attach import num_tokens
 
@@ -31,8 +31,10 @@ class AtollCallback(Callback):
     def __init__(
         self, invite: str | Path | Invite, name: str = "", options: IslandOptions | None = None
     ):
-        self._options = partial(keep_in, name=name, options=options or IslandOptions())
-        self._join = partial(join, invite=checked(invite), name=name)
+        self._options = partial(
+            with_default_checkpoint, name=name, options=options or IslandOptions()
+        )
+        self._join = partial(join, invite=check_invite(invite), name=name)
         self._pause = ExitStack()
         self._tokens = 0
         self._loss: Any = None

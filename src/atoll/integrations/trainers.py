@@ -16,7 +16,7 @@ from atoll.learner.join import IslandOptions, host_name
 log = logging.getLogger("atoll.learner")
 
 
-def checked(invite: str | Path | Invite) -> str | Path | Invite:
+def check_invite(invite: str | Path | Invite) -> str | Path | Invite:
     """Check an invite early, because a Trainer joins only after it has loaded the model and the
     data. A missing file isn't an error yet: with several processes, only one needs it.
     """
@@ -25,7 +25,7 @@ def checked(invite: str | Path | Invite) -> str | Path | Invite:
     return invite
 
 
-def keep_in(folder: str, name: str, options: IslandOptions) -> IslandOptions:
+def with_default_checkpoint(folder: str, name: str, options: IslandOptions) -> IslandOptions:
     """By default, save the optimizer's state in the library's own checkpoint folder.
 
     A Trainer doesn't upload names that begin with _ to the hub.

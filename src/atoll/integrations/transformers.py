@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from atoll.access.invite import Invite
-from atoll.integrations.trainers import checked, draw_own_order, keep_in
+from atoll.integrations.trainers import check_invite, draw_own_order, with_default_checkpoint
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
 from atoll.learner.attach import Forwards
 
@@ -39,8 +39,10 @@ class AtollCallback(TrainerCallback):
     def __init__(
         self, invite: str | Path | Invite, name: str = "", options: IslandOptions | None = None
     ):
-        self._options = partial(keep_in, name=name, options=options or IslandOptions())
-        self._join = partial(join, invite=checked(invite), name=name)
+        self._options = partial(
+            with_default_checkpoint, name=name, options=options or IslandOptions()
+        )
+        self._join = partial(join, invite=check_invite(invite), name=name)
         self._merged = ExitStack()
         """Holds the merged model in place, from the end of a step to the start of the next."""
 
@@ -110,7 +112,7 @@ class AtollCallback(TrainerCallback):
         if hasattr(self, "learner"):  # not if the Trainer evaluates before it trains
             # There is only room for a few, so the most important ones come first.
             names = sorted(logs, key=lambda name: not name.startswith(("loss", "eval", "reward")))
-            figures = {name: logs[name] for name in names if is_of_training(name, logs[name])}
+            figures = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
             self.learner.show(**figures)
             logs["run_progress"] = round(self.learner.progress, 4)
 
@@ -136,7 +138,7 @@ class AtollCallback(TrainerCallback):
             log.info(text, self.learner.name, best)
 
 
-def is_of_training(name: str, value: object) -> bool:
+def is_quality_metric(name: str, value: object) -> bool:
     """Whether a figure is about quality. Times and counts are on the run's page already."""
     is_count = name in ("epoch", "total_flos", "num_tokens")
     is_time = name.endswith(("_runtime", "_per_second", "_time"))

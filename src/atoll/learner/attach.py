@@ -18,8 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from atoll.access.invite import Invite
-from atoll.learner.errors import TrainingOver, shortly
-from atoll.learner.join import IslandOptions, join, several
+from atoll.learner.errors import TrainingOver, short_traceback
+from atoll.learner.join import IslandOptions, join, unwrap_optimizers
 from atoll.learner.learner import Learner
 
 LAST_LINE = (
@@ -29,7 +29,7 @@ LAST_LINE = (
 log = logging.getLogger("atoll.learner")
 
 
-@shortly
+@short_traceback
 def attach(
     model: nn.Module,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
@@ -67,7 +67,7 @@ def attach(
             raise TrainingOver
         forwards.tokens = 0
 
-    learner.hooks.append(several(optimizer)[-1].register_step_post_hook(stepped))
+    learner.hooks.append(unwrap_optimizers(optimizer)[-1].register_step_post_hook(stepped))
     return learner
 
 

@@ -29,8 +29,16 @@ from atoll.learner.run_terms import DataTerms
 
 FIRST_LEASE_S = 10.0
 """How long to wait for the first lease."""
-_OURS = ("batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "in_order", "generator")
-_OF_A_LOADER = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
+_ORDER_OPTIONS = (
+    "batch_size",
+    "shuffle",
+    "sampler",
+    "batch_sampler",
+    "drop_last",
+    "in_order",
+    "generator",
+)
+_KEPT_OPTIONS = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
 
 log = logging.getLogger("atoll.learner")
 
@@ -54,7 +62,7 @@ class Loop:
     mailbox: Mailbox
     terms: DataTerms
     data_group: DataGroup
-    is_on: Callable[[], bool]
+    should_continue: Callable[[], bool]
     """Whether the loop should continue."""
     wait: Callable[[Callable[[], bool], float], None]
     """Waits between two steps for something from the driver."""
@@ -79,7 +87,7 @@ class Batches:
         """The run's item order, which leases refer to, and this learner's own."""
         self._drawn: deque[Drawn] = deque()
         self._own_drawn = self._own_given = 0
-        self._reading = self._short = False
+        self._reading = self._is_repeating = False
         self.repeats = 0
 
     @property
@@ -132,11 +140,11 @@ class Batches:
             if self.has_leases:
                 self.ask()
                 self._loop.wait(lambda: self.has(1), FIRST_LEASE_S)
-            while self._loop.is_on():
+            while self._loop.should_continue():
                 for batch in loader:
                     self._give()
                     yield batch
-                    if not self._loop.is_on():
+                    if not self._loop.should_continue():
                         return
         finally:
             self._reading = False
@@ -147,7 +155,7 @@ class Batches:
 
     def acknowledge(self) -> list[ev.DataTaken]:
         """A step has used everything so far. Returns what to report."""
-        self._look()
+        self._take_new_leases()
         return self._reader.acknowledge()
 
     def ask(self) -> None:
@@ -170,11 +178,11 @@ class Batches:
 
     def has(self, num_items: int) -> bool:
         """Whether there are this many leased items."""
-        self._look()
+        self._take_new_leases()
         return self._reader.num_items >= num_items
 
     def _draw(self, num_items: int) -> list[int]:
-        self._look()
+        self._take_new_leases()
         spans = self._reader.draw(num_items) if self.has_leases else ()
         run, own = self._run_order, self._own_order
         items = [
@@ -188,7 +196,7 @@ class Batches:
         self._drawn.append(Drawn(spans, num_own, self._own_drawn))
         return items[self._loop.data_group.group :: self._loop.data_group.num_groups]
 
-    def _look(self) -> None:
+    def _take_new_leases(self) -> None:
         """Take new leases, and forget those of an earlier life."""
         self._reader.begin_life(self._loop.mailbox.incarnation)
         leases = self._loop.mailbox.leases
@@ -200,19 +208,19 @@ class Batches:
     def _give(self) -> None:
         """Hand the oldest batch to the loop."""
         drawn = self._drawn.popleft()
-        self._look()
+        self._take_new_leases()
         self._reader.give(drawn.spans)
         self._own_given = drawn.own_stop
         if not self.has_leases:
             return
         num_own = drawn.num_own
         self.repeats += num_own
-        if num_own and not self._short:
+        if num_own and not self._is_repeating:
             why = self._loop.mailbox.trouble or "the syncer has none left"
             log.warning("no shared data left for now (%s): repeating some items", why)
-        elif self._short and not num_own:
+        elif self._is_repeating and not num_own:
             log.info("got new shared data; %d items repeated so far", self.repeats)
-        self._short = num_own > 0
+        self._is_repeating = num_own > 0
 
 
 class _Sampler:
@@ -235,13 +243,13 @@ def _loader_for(
     for its workers.
     """
     chosen = {key: value for key, value in options.items() if value is not None}
-    for key in _OURS:
+    for key in _ORDER_OPTIONS:
         if key in chosen:
             raise DataError(
                 f"you can't set {key} here, because the run decides the order of the items"
             )
     if isinstance(data, DataLoader):
-        kept = {key: getattr(data, key) for key in _OF_A_LOADER} | {"collate_fn": data.collate_fn}
+        kept = {key: getattr(data, key) for key in _KEPT_OPTIONS} | {"collate_fn": data.collate_fn}
         num_workers = chosen.pop("num_workers", 0) or data.num_workers
         if num_workers:
             kept["prefetch_factor"] = data.prefetch_factor

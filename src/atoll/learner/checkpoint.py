@@ -77,7 +77,7 @@ class _State:
     parameters: dict[int, dict[str, Any]] = field(default_factory=dict)
 
 
-class _Unfit(Exception):
+class _Unusable(Exception):
     """This state can't be saved, or this file can't be used."""
 
 
@@ -102,7 +102,7 @@ def restore(
     if checkpoint is not None:
         try:
             why, found = "", checkpoint.read()
-        except _Unfit as error:
+        except _Unusable as error:
             why = str(error)
     why = agreed(why)
     if why or checkpoint is None:
@@ -155,7 +155,7 @@ class Checkpoint:
         kinds = [type(each).__name__ for each in optimizers]
         sizes = [sum(len(group["params"]) for group in o.param_groups) for o in optimizers]
         self._about = {**about, "optimizers": json.dumps([kinds, sizes])}
-        self._given = [
+        self._initial_numbers = [
             [_numbers(o.defaults if o.state else group) for group in o.param_groups]
             for o in optimizers
         ]
@@ -184,20 +184,20 @@ class Checkpoint:
                 for name, wanted in self._about.items():
                     if said.get(name) != wanted:
                         found = str(said.get(name))[:40]
-                        raise _Unfit(f"{self.path} is for {name} {found!r}, not {wanted[:40]!r}")
+                        raise _Unusable(f"{self.path} is for {name} {found!r}, not {wanted[:40]!r}")
                 plain = json.loads(said["plain"])
                 states = [_State(numbers) for numbers in json.loads(said["numbers"])]
                 for name in file.keys():  # noqa: SIM118  # it isn't a mapping
                     value = file.get_tensor(name)
                     if not bool(torch.isfinite(value).all()):
-                        raise _Unfit(f"{self.path} is damaged: {name} is not finite")
+                        raise _Unusable(f"{self.path} is damaged: {name} is not finite")
                     number, index, key = name.split("/", 2)
                     state = states[int(number)].parameters.setdefault(int(index), {})
                     state[key] = value.item() if name in plain else value
         except FileNotFoundError as error:
-            raise _Unfit(f"{self.path} doesn't exist yet") from error
+            raise _Unusable(f"{self.path} doesn't exist yet") from error
         except (OSError, SafetensorError, LookupError, ValueError) as error:
-            raise _Unfit(f"can't read {self.path}: {error}") from error
+            raise _Unusable(f"can't read {self.path}: {error}") from error
         return states
 
     def install(self, states: Sequence[_State]) -> None:
@@ -206,7 +206,7 @@ class Checkpoint:
             parameters = [each for group in optimizer.param_groups for each in group["params"]]
             for index, values in state.parameters.items():
                 for key, value in values.items():
-                    values[key] = _like(parameters[index], value)
+                    values[key] = _shard_like(parameters[index], value)
             for group, numbers in zip(optimizer.param_groups, state.numbers, strict=False):
                 group.update(numbers)
             optimizer.load_state_dict({**optimizer.state_dict(), "state": state.parameters})
@@ -228,7 +228,7 @@ class Checkpoint:
                 new.replace(self.path)
                 pause_s = max(pause_s, self.path.stat().st_size / WRITTEN_PER_S)
                 self._tell(ev.Trouble(DISK, is_there=False))
-            except _Unfit as error:
+            except _Unusable as error:
                 log.warning("can't save the optimizer's state: %s", error)
                 return
             except (OSError, RuntimeError) as error:
@@ -274,10 +274,10 @@ class Checkpoint:
                 kept = optimizer.state_dict()["state"]
             except LookupError as error:  # a library's custom optimizer
                 kind = type(optimizer).__name__
-                raise _Unfit(f"{kind}.state_dict() isn't in torch's format: {error}") from error
+                raise _Unusable(f"{kind}.state_dict() isn't in torch's format: {error}") from error
             for index, state in kept.items():
                 if not isinstance(state, dict):
-                    raise _Unfit(f"{type(optimizer).__name__} has no parameter for {index!r}")
+                    raise _Unusable(f"{type(optimizer).__name__} has no parameter for {index!r}")
                 for key, value in state.items():
                     name = f"{number}/{index}/{key}"
                     if isinstance(value, int | float):
@@ -285,14 +285,14 @@ class Checkpoint:
                         value = torch.tensor(value)
                     if not isinstance(value, Tensor) or value.dtype not in DTYPES:
                         kind = getattr(value, "dtype", type(value).__name__)
-                        raise _Unfit(f"{type(optimizer).__name__} stores {key!r} as {kind}")
+                        raise _Unusable(f"{type(optimizer).__name__} stores {key!r} as {kind}")
                     found[name] = local_part(value).detach()
         numbers = [
             [
                 dict(_numbers(group).items() - was.items())
                 for group, was in zip(o.param_groups, given, strict=False)
             ]
-            for o, given in zip(self._optimizers, self._given, strict=True)
+            for o, given in zip(self._optimizers, self._initial_numbers, strict=True)
         ]
         return found, plain, numbers
 
@@ -304,7 +304,7 @@ def _numbers(group: Mapping[str, Any]) -> dict[str, float]:
     return {k: v for k, v in group.items() if isinstance(v, int | float) and "lr" not in k}
 
 
-def _like(parameter: Tensor, value: Any) -> Any:
+def _shard_like(parameter: Tensor, value: Any) -> Any:
     """Shard the state like its parameter if it has the same shape."""
     if not is_sharded(parameter) or getattr(value, "shape", None) != local_part(parameter).shape:
         return value

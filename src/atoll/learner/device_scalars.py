@@ -74,7 +74,7 @@ def one_number(value: object) -> Scalar | None:
         return None
 
 
-def finite_here(value: Scalar) -> float | None:
+def finite_on_host(value: Scalar) -> float | None:
     """The value if it is finite and in host memory. Doesn't wait for a device."""
     if isinstance(value, Tensor) and (value.device.type != "cpu" or value.numel() != 1):
         return None

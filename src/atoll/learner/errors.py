@@ -26,7 +26,7 @@ class JoinError(LinkError):
     """This process can't join the run. The message gives the address and the reason."""
 
 
-def shortly(function: Callable[P, T]) -> Callable[P, T]:
+def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
     """Raise JoinError without Atoll's own stack frames: the message is all that users need."""
 
     @wraps(function)
@@ -39,7 +39,7 @@ def shortly(function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-def end_at_caller(error: BaseException) -> None:
+def trim_traceback(error: BaseException) -> None:
     """Cut the calls inside torch and Atoll off the end of a traceback."""
     last = each = error.__traceback__
     while each is not None:

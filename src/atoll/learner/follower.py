@@ -81,7 +81,7 @@ class Follower(AbstractContextManager["Follower"]):
         self.close()
 
 
-class _OfSyncer(Follower):
+class _SyncerFollower(Follower):
     """Downloads from the syncer."""
 
     def __init__(self, endpoint: Endpoint, terms: RunTerms, layout: Layout):
@@ -113,7 +113,7 @@ class _OfSyncer(Follower):
         self._own.close()
 
 
-class _OfLog(Follower):
+class _LogFollower(Follower):
     """Reads the run's log in a bucket. A read-only key is enough."""
 
     def __init__(self, store: str):
@@ -136,7 +136,7 @@ def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Foll
     """A follower for the run in this invite. Raises LinkError with the address and reason."""
     if invite.store:
         try:
-            return _OfLog(invite.store)
+            return _LogFollower(invite.store)
         except StoreError as error:
             raise LinkError(f"run {invite.run!r} in {invite.store}: {error}") from error
     endpoint = endpoint_of(invite.looking(), proxy)
@@ -146,4 +146,4 @@ def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Foll
         raise LinkError(
             f"run {endpoint.run!r} at {endpoint} has no model yet: a learner has to join first"
         )
-    return _OfSyncer(endpoint, terms, layout)
+    return _SyncerFollower(endpoint, terms, layout)

@@ -34,13 +34,13 @@ from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
-from atoll.learner.errors import JoinError, shortly
+from atoll.learner.errors import JoinError, short_traceback
 from atoll.learner.learner import Learner, Membership, OneProcess
 from atoll.learner.learning_rate import set_current
-from atoll.learner.leave_signal import refuse_elsewhere
+from atoll.learner.leave_signal import require_main_thread
 from atoll.learner.model_access import DriversModel, ModelAccess
 from atoll.learner.model_files import files_of
-from atoll.learner.optimizers import CopySearch, places_of, refuse_fp16, refuse_strangers
+from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.ranks import Alone, Ranks
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
 from atoll.learner.together import GatheredModel, Together, reshard
@@ -92,7 +92,7 @@ class IslandOptions:
     """A folder for a recording of this learner's decisions. None: no recording."""
 
 
-@shortly
+@short_traceback
 def join(
     model: nn.Module | None,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None = None,
@@ -120,21 +120,21 @@ def join(
     """
     _show_log()
     until_s = time.monotonic() + options.join_s
-    refuse_elsewhere(options.leave_on)
-    ours = _Ours(model, several(optimizer), params, tokenizer)
-    copies = CopySearch(ours.optimizers)
+    require_main_thread(options.leave_on)
+    local = _LocalModel(model, unwrap_optimizers(optimizer), params, tokenizer)
+    copies = CopySearch(local.optimizers)
     ranks = Ranks(options.join_s) if _num_processes() > 1 else Alone()
-    name = ranks.agreed(lambda: _checked(ours, copies, name, ranks.size))
+    name = ranks.agreed(lambda: _check_setup(local, copies, name, ranks.size))
     if len(names := set(ranks.exchange(name))) > 1:
         said = ", ".join(sorted(names))
         raise JoinError(f"the processes of one learner need the same name, not {said}")
     if ranks.size > 1:
         reshard(model)
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
-    run = _meet(ranks, ours, endpoint, until_s)
-    its_own = {(run.run_id, name), *places_of(ours.merged().values())} - {0}  # an empty shard
-    _replace_earlier(its_own)
-    processes, access = _processes(ranks, ours, run, name, options)
+    run = _agree_on_run(ranks, local, endpoint, until_s)
+    claims = {(run.run_id, name), *addresses_of(local.merged().values())} - {0}  # an empty shard
+    _close_earlier_learners(claims)
+    processes, access = _make_processes(ranks, local, run, name, options)
     data_group = _data_group(ranks, options.same_data)
     who = Membership(name, run.name, run.terms, options.leave_s, data_group)
     checkpoint = None
@@ -149,9 +149,9 @@ def join(
         path = options.checkpoint
         if ranks.size > 1:
             path = path.with_name(f"{path.name}.{ranks.rank}")
-        checkpoint = Checkpoint(path, ours.optimizers, about)
+        checkpoint = Checkpoint(path, local.optimizers, about)
     learner = Learner(access, processes, who, copies, checkpoint)
-    _joined[learner] = its_own
+    _joined[learner] = claims
     if model is not None and params is None:
         learner.frozen = describe(model).frozen
     own_norms = _trained_norms(access)
@@ -168,7 +168,7 @@ def join(
         newest = [] if processes.driver is None else list(processes.driver.newest.values())
         is_under_way = ranks.exchange(any(each.version > 0 for each in newest))[0]
         restored = restore(
-            ours.optimizers,
+            local.optimizers,
             checkpoint,
             is_under_way,
             agreed=lambda text: next(filter(None, ranks.exchange(text)), ""),
@@ -212,7 +212,7 @@ def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str =
 
 
 @dataclass(frozen=True, slots=True)
-class _Ours:
+class _LocalModel:
     """What this process trains."""
 
     model: nn.Module | None
@@ -244,7 +244,7 @@ class _Ours:
         return Layout.from_module(self.model, terms.protocol.P, terms.strategy)
 
 
-def several(
+def unwrap_optimizers(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None,
 ) -> Sequence[torch.optim.Optimizer]:
     """The optimizers as a sequence, without library wrappers."""
@@ -257,17 +257,17 @@ def several(
     return found
 
 
-def _checked(ours: _Ours, copies: CopySearch, name: str, num_processes: int) -> str:
+def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processes: int) -> str:
     """The learner's name. Raises JoinError for anything that can't work, before connecting."""
-    merged = ours.merged()
-    modules = () if ours.model is None else ours.model.modules()
+    merged = local.merged()
+    modules = () if local.model is None else local.model.modules()
     if any(type(each).__name__ == "FullyShardedDataParallel" for each in modules):
         raise JoinError(
             "FullyShardedDataParallel hides the model's parameters: shard the model with "
             "torch.distributed.fsdp.fully_shard, or use DistributedDataParallel"
         )
-    refuse_strangers(ours.optimizers, merged.values())
-    refuse_fp16(ours.optimizers)
+    refuse_unrelated(local.optimizers, merged.values())
+    refuse_fp16(local.optimizers)
     copies.look_and_wait()
     if not name and num_processes > 1:
         raise JoinError(
@@ -287,13 +287,13 @@ def host_name() -> str:
     return re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())[:LONGEST_NAME] or "learner"
 
 
-def _refuse_another(
-    layout: Layout, dtypes: Mapping[str, str], first_one: Layout, its_dtypes: Mapping[str, str]
+def _refuse_different_model(
+    layout: Layout, dtypes: Mapping[str, str], first_layout: Layout, first_dtypes: Mapping[str, str]
 ) -> None:
     """Raise JoinError if this process has a different model than the first one."""
-    difference = first_difference(layout, first_one, ("this process", "rank 0"))
+    difference = first_difference(layout, first_layout, ("this process", "rank 0"))
     for name in dtypes if difference is None else ():
-        if dtypes[name] != its_dtypes[name]:
+        if dtypes[name] != first_dtypes[name]:
             difference = (
                 f"{name} is {dtypes[name]} in this process and {its_dtypes[name]} in rank 0"
             )
@@ -318,50 +318,52 @@ class _Run:
     layout: Layout
 
 
-def _meet(ranks: Ranks | Alone, ours: _Ours, endpoint: Endpoint | None, until_s: float) -> _Run:
+def _agree_on_run(
+    ranks: Ranks | Alone, local: _LocalModel, endpoint: Endpoint | None, until_s: float
+) -> _Run:
     """Get the run's settings, and make sure that every process has the run's layout."""
 
-    def ask() -> object:
+    def ask_for_terms() -> object:
         if endpoint is None:
             return None
         with _contact(endpoint, until_s) as syncer:
             # Plain tensors don't say which of them are embeddings, but the run's layout does.
-            theirs = None if ours.params is None else syncer.layout()
+            theirs = None if local.params is None else syncer.layout()
             specs = () if theirs is None else theirs.tensors
             embeddings = [each.name for each in specs if each.kind == "embedding"]
             return msgspec.to_builtins((endpoint.run, endpoint.run_id, syncer.terms(), embeddings))
 
     def lay_out() -> Layout:
-        for name, tensor in ours.tensors().items():
+        for name, tensor in local.tensors().items():
             if tensor.is_meta:
                 raise JoinError(
                     f"{name} is on the meta device and has no values: call "
                     "model.to_empty(device=...) and initialise or load the weights first"
                 )
-        return ours.layout(terms, embeddings)
+        return local.layout(terms, embeddings)
 
-    def bring() -> dict[str, str]:
+    def send_layout() -> dict[str, str]:
         if endpoint is None:
             return {}
         with _contact(endpoint, until_s) as syncer:
             theirs = syncer.agree(layout)
-            files = files_of(ours.model, ours.tensors(), ours.tokenizer)
+            files = files_of(local.model, local.tensors(), local.tokenizer)
             wrong = terms.conventions and files.misfit(terms.conventions)
             if terms.conventions is None or wrong:
-                syncer.bring_model_files(files)
+                syncer.send_model_files(files)
             if wrong:  # the syncer may not have read them
                 raise LinkError(wrong)
         return dict(theirs.frozen_digests)
 
-    answer = ranks.exchange(ranks.agreed(ask))[0]
+    answer = ranks.exchange(ranks.agreed(ask_for_terms))[0]
     name, run_id, terms, embeddings = msgspec.convert(answer, tuple[str, str, RunTerms, list[str]])
     layout = ranks.agreed(lay_out)
-    dtypes = {name: str(tensor.dtype) for name, tensor in ours.tensors().items()}
+    dtypes = {name: str(tensor.dtype) for name, tensor in local.tensors().items()}
     described = ranks.exchange([layout.fingerprint(), dtypes])
     if any(each != described[0] for each in described):
-        first_one = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
-        ranks.agreed(lambda: _refuse_another(layout, dtypes, first_one, described[0][1]))
-    frozen = ranks.exchange(ranks.agreed(bring))[0]
+        first_layout = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
+        ranks.agreed(lambda: _refuse_different_model(layout, dtypes, first_layout, described[0][1]))
+    frozen = ranks.exchange(ranks.agreed(send_layout))[0]
     return _Run(name, run_id, endpoint, terms, replace(layout, frozen_digests=frozen))
 
 
@@ -401,45 +403,45 @@ def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
     return {name: norm.detach().clone() for name, norm in norms.items() if (norm != norm[:1]).any()}
 
 
-def _processes(
-    ranks: Ranks | Alone, ours: _Ours, run: _Run, name: str, options: IslandOptions
+def _make_processes(
+    ranks: Ranks | Alone, local: _LocalModel, run: _Run, name: str, options: IslandOptions
 ) -> tuple[OneProcess | Together, ModelAccess]:
     """This process's side of the learner, and its part of the model."""
-    tensors = {key: local_part(tensor) for key, tensor in ours.tensors().items()}
+    tensors = {key: local_part(tensor) for key, tensor in local.tensors().items()}
     mailbox = Mailbox()
 
-    def drive(seen: DriversModel) -> LearnerDriver:
+    def make_driver(seen: DriversModel) -> LearnerDriver:
         assert run.endpoint is not None, "the first process talks to the syncer"
         process = _process_name(next(iter(tensors.values())).device, ranks.size)
         up, tapes, alone_s = options.max_up_mbit_s, options.tapes, options.max_alone_s
-        carried = DriverOptions(name, process, run.endpoint, run.terms, up, tapes, alone_s)
-        return LearnerDriver(carried, seen, mailbox)
+        driver_options = DriverOptions(name, process, run.endpoint, run.terms, up, tapes, alone_s)
+        return LearnerDriver(driver_options, seen, mailbox)
 
     if isinstance(ranks, Alone):
         access = ModelAccess(run.layout, tensors)
         access.prepare()
-        return OneProcess(name, access, drive(access)), access
-    boxes = ranks.boxes(ours.tensors())
+        return OneProcess(name, access, make_driver(access)), access
+    boxes = ranks.boxes(local.tensors())
     access = ModelAccess(local_layout(run.layout, boxes[ranks.rank]), tensors)
     access.prepare()
     whole = GatheredModel(run.layout, access.dtypes, mailbox)
-    driver = drive(whole) if ranks.is_first else None
+    driver = make_driver(whole) if ranks.is_first else None
     together = ranks.agreed(lambda: Together(ranks, run.layout, boxes, access, driver))
-    access.after_write = lambda: reshard(ours.model)
-    if ours.optimizers:
-        together.count_steps_of(ours.optimizers[-1])
+    access.after_write = lambda: reshard(local.model)
+    if local.optimizers:
+        together.count_steps_of(local.optimizers[-1])
     together.courier.start()
     return together, access
 
 
-def _replace_earlier(its_own: set[object]) -> None:
+def _close_earlier_learners(claims: set[object]) -> None:
     """Close an earlier learner of this process with the same name or the same model.
 
     That happens when a notebook's cell is run again. Two learners would overwrite each other's
     parameters, or kick each other out of the run.
     """
     for earlier, theirs in list(_joined.items()):
-        if not earlier.is_closed and not its_own.isdisjoint(theirs):
+        if not earlier.is_closed and not claims.isdisjoint(theirs):
             log.info("%s is rejoining in this process: closing the earlier learner", earlier.name)
             with suppress(LinkError):  # it is closed either way
                 earlier.close(why="this process is rejoining")

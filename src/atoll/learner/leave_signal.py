@@ -22,7 +22,7 @@ to shut down.
 """
 
 
-def refuse_elsewhere(signals: Sequence[signal.Signals]) -> None:
+def require_main_thread(signals: Sequence[signal.Signals]) -> None:
     """Raise early if this isn't the main thread, the only one that can handle signals."""
     if signals and threading.current_thread() is not threading.main_thread():
         raise JoinError("leave_on only works in the main thread: join there, or leave it empty")

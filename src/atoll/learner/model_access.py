@@ -138,7 +138,7 @@ class DriversModel(ABC):
         return held
 
     @torch.no_grad()
-    def to_hand_in(self, fragment: int, copied: Tensor, base: Tensor) -> Tensor:
+    def to_upload(self, fragment: int, copied: Tensor, base: Tensor) -> Tensor:
         """Turn a copy into what a cut sends: the difference from `base`, and the values of buffers.
 
         If a buffer didn't change, the published value is sent, because a bf16 model has only a

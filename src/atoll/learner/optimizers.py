@@ -34,9 +34,9 @@ NUM_TENSORS, VALUES_PER_TENSOR = 8, 64
 log = logging.getLogger("atoll.learner")
 
 
-def refuse_strangers(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) -> None:
+def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) -> None:
     """Raise if an optimizer trains none of the merged tensors. Warn if it also trains others."""
-    places = places_of(merged)
+    places = addresses_of(merged)
     for optimizer in optimizers:
         if not any(local_part(each).data_ptr() in places for each in _parameters(optimizer)):
             raise OptimizerError(
@@ -59,7 +59,7 @@ def refuse_strangers(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
             )
 
 
-def places_of(tensors: Iterable[Tensor]) -> set[int]:
+def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
     """Their addresses in memory, which are equal for tied tensors and views."""
     return {local_part(each).data_ptr() for each in tensors}
 
@@ -99,24 +99,24 @@ class CopySearch:
         """Call this after each step. Raises when copies are found."""
         self._step += 1
         if self._step in LOOK_AFTER:
-            self._look()
+            self._measure()
         if self._distances:
-            self._judge(self._distances.take())
+            self._raise_if_close(self._distances.take())
         self.is_on = self._step < LOOK_AFTER[-1] or bool(self._distances)
 
     def look_and_wait(self) -> None:
         """Raise if there are copies now."""
-        self._look()
-        self._judge(self._distances.wait_and_take())
+        self._measure()
+        self._raise_if_close(self._distances.wait_and_take())
 
-    def _look(self) -> None:
+    def _measure(self) -> None:
         for optimizer in self._optimizers:
             what = f"{type(optimizer).__name__} keeps copies of the parameters"
             found = {f"{what} ({k!r})": each for k, each in _distances(optimizer).items()}
             if found:
                 self._distances.give(found)
 
-    def _judge(self, found: Iterable[dict[str, float]]) -> None:
+    def _raise_if_close(self, found: Iterable[dict[str, float]]) -> None:
         for what, distance in ((key, each) for group in found for key, each in group.items()):
             if distance < NEAR:
                 raise OptimizerError(
@@ -134,14 +134,14 @@ def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
     trained = (each for each in _parameters(optimizer) if optimizer.state.get(each))
     for parameter in islice(trained, NUM_TENSORS):
         mine = local_part(parameter)
-        here = _few(mine)
+        here = _sample(mine)
         for key, state in optimizer.state[parameter].items():
             value = local_part(state) if isinstance(state, Tensor) else state
             # some libraries have their own quantized tensors, which can't be sliced
             if type(value) is Tensor and value.is_floating_point() and value.dim():
                 is_alike = value.shape == mine.shape
                 # if the state is on another device, the optimizer itself waits at every step
-                there = _few(value).to(here.device) if is_alike else torch.zeros_like(here)
+                there = _sample(value).to(here.device) if is_alike else torch.zeros_like(here)
                 pairs.setdefault(key, []).append((here, there))
     found = {}
     for key, each in pairs.items():
@@ -151,7 +151,7 @@ def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
     return found
 
 
-def _few(tensor: Tensor) -> Tensor:
+def _sample(tensor: Tensor) -> Tensor:
     return tensor.detach().reshape(-1)[:VALUES_PER_TENSOR].float()
 
 

@@ -32,7 +32,7 @@ from atoll.tensors.shares import Box, box_of
 FOREVER = timedelta(days=300)
 WARN_S = 10.0
 """Log it when waiting for other processes takes longer than this."""
-MISSED_S = 600.0
+PATIENCE_S = 600.0
 """How long one process may save or evaluate while the others wait."""
 EVERY_PROCESS = (
     "every process of a learner has to call join(), call step() once after each optimizer step, "
@@ -56,7 +56,7 @@ class Row(NamedTuple):
     leaves_within_s: float = math.inf
     """Finite if it has been told to leave, or its loop has ended."""
     is_closing: bool = False
-    enough: bool = False
+    stop: bool = False
     """No more boundaries without steps are needed."""
     joined: bool = False
     now_s: float = 0.0
@@ -102,13 +102,13 @@ class Ranks:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self.is_first = self.rank == 0
         """This process has the driver."""
-        self.patience_s = MISSED_S
+        self.patience_s = PATIENCE_S
         """How long to wait for the others at a boundary."""
         self._turn = 0
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public way to it
         self._store = PrefixStore("atoll", store)
         self._store.set(f"{self._turn}/{self.rank}", "")
-        warning = threading.Timer(WARN_S, lambda: log.warning("%s", self._is_missing()))
+        warning = threading.Timer(WARN_S, lambda: log.warning("%s", self._who_is_late()))
         warning.daemon = True
         warning.start()
         try:
@@ -117,7 +117,7 @@ class Ranks:
             why = str(error).partition("\n")[0]
             raise JoinError(
                 f"the processes of this learner didn't find each other: {why}. "
-                f"{self._is_missing()}. If torchrun restarted them, set {OWN_STORE}=1 for it"
+                f"{self._who_is_late()}. If torchrun restarted them, set {OWN_STORE}=1 for it"
             ) from error
         finally:
             warning.cancel()
@@ -131,14 +131,14 @@ class Ranks:
 
     # ------------------------------------------------------------ at boundaries
 
-    def tell(self, row: Row) -> None:
+    def start_gather(self, row: Row) -> None:
         """Start gathering the rows of all processes, without waiting."""
         self._turn += 1
         row.pack(self._views[0])
         # `dist.all_gather` would take twice as long.
         self._work = self.steps.allgather([self._rows], [self._mine])
 
-    def told(self) -> list[Row]:
+    def finish_gather(self) -> list[Row]:
         """The rows of the last boundary; none at the first. Waits for slower processes."""
         work, self._work = self._work, None
         if work is None:
@@ -155,21 +155,21 @@ class Ranks:
                 work.wait(timedelta(seconds=limit_s))
             except RuntimeError:
                 if work.is_completed():
-                    with _saying_who_is_gone():
+                    with _explain_lost_connection():
                         raise
                 if limit_s < self.patience_s:
                     self._store.set(f"{self._turn}/{self.rank}", "")
                     time.sleep(1.0)  # let the others report that they are waiting too
-                    log.warning("%s", self._is_missing())
+                    log.warning("%s", self._who_is_late())
             else:
                 return
-        raise LinkError(f"{self._is_missing()}; gave up after {self.patience_s:g} s")
+        raise LinkError(f"{self._who_is_late()}; gave up after {self.patience_s:g} s")
 
-    def take_from_first(self, tensor: Tensor) -> None:
+    def broadcast(self, tensor: Tensor) -> None:
         """Fill the tensor with the first process's values. Waits for the others."""
         self._wait(dist.broadcast(tensor, 0, group=self.steps, async_op=True))
 
-    def _is_missing(self) -> str:
+    def _who_is_late(self) -> str:
         """Which processes are late. Those that are waiting have recorded that in the store."""
         try:
             there = [self._store.check([f"{self._turn}/{rank}"]) for rank in range(self.size)]
@@ -232,19 +232,19 @@ class Ranks:
     def send(self, tensor: Tensor, to: int, group: dist.ProcessGroup) -> None:
         """Send a tensor. Waits until it is received."""
         if tensor.numel():
-            with _saying_who_is_gone():
+            with _explain_lost_connection():
                 dist.send(tensor, to, group=group)
 
     def receive(self, tensor: Tensor, source: int, group: dist.ProcessGroup) -> Tensor:
         """Receive a tensor into this memory. Waits as long as necessary."""
         if tensor.numel():
-            with _saying_who_is_gone():
+            with _explain_lost_connection():
                 dist.recv(tensor, source, group=group)
         return tensor
 
 
 @contextmanager
-def _saying_who_is_gone() -> Iterator[None]:
+def _explain_lost_connection() -> Iterator[None]:
     """Replace gloo's error for a lost connection, which only names its own source files."""
     try:
         yield

@@ -98,7 +98,7 @@ class FirstContact:
             )
         return theirs
 
-    def bring_model_files(self, files: ModelFiles) -> None:
+    def send_model_files(self, files: ModelFiles) -> None:
         """Send the model's files, for its export. The syncer keeps the first ones.
 
         They are sent even if they don't match the run, for the same reason as the layout.

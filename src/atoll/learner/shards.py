@@ -57,7 +57,7 @@ class Shard:
         self.is_over: Callable[[], bool] = lambda: self.finished
         self._state: Callable[[], Any] | None = None
         self._data_group = data_group
-        self._told = (self.position, False)
+        self._reported = (self.position, False)
         self._is_used = False
 
     def read(self, stream: Iterable[Any]) -> Iterator[Any]:
@@ -103,9 +103,9 @@ class Shard:
             except TypeError as error:
                 raise DataError(f"can't save the stream's state_dict as JSON: {error}") from error
         now = (self.position, self.finished)
-        if self.is_repeat or now == self._told:
+        if self.is_repeat or now == self._reported:
             return []
-        self._told = now
+        self._reported = now
         return [ev.DataTaken(self.granted.lease, *now)]
 
     @property
@@ -146,21 +146,21 @@ class Shards:
             raise DataError("another loop is already reading this learner's shards: end it first")
         self._reading = True
         try:
-            while self._loop.is_on():
+            while self._loop.should_continue():
                 yield self._next()
         finally:
             self._reading = False
 
     def acknowledge(self) -> list[ev.DataTaken]:
         """A step has used everything so far. Returns what to report."""
-        told = []
+        positions = []
         while self._ended:
             shard = self._ended.popleft()
-            if not self._is_void(shard):
-                told += shard.stepped()
-        if self._shard is not None and not self._is_void(self._shard):
-            told += self._shard.stepped()
-        return told
+            if not self._is_from_earlier_life(shard):
+                positions += shard.stepped()
+        if self._shard is not None and not self._is_from_earlier_life(self._shard):
+            positions += self._shard.stepped()
+        return positions
 
     def ask(self) -> None:
         """Ask for a stream if there is none."""
@@ -197,18 +197,22 @@ class Shards:
     def _hold(self, granted: Granted, is_repeat: bool, position: str) -> Shard:
         shard = Shard(granted, self._loop.mailbox.incarnation, is_repeat, self._loop.data_group)
         shard.position = position
-        shard.is_over = lambda: self._is_over(shard) or not self._loop.is_on()
+        shard.is_over = lambda: self._is_over(shard) or not self._loop.should_continue()
         self._shard = shard
         if not is_repeat:
             self.ask()
         return shard
 
-    def _is_void(self, shard: Shard) -> bool:
+    def _is_from_earlier_life(self, shard: Shard) -> bool:
         return shard.incarnation != self._loop.mailbox.incarnation
 
     def _is_over(self, shard: Shard) -> bool:
         """Whether it has ended, is from an earlier life, or is a repeat and a new one is here."""
-        return shard.finished or self._is_void(shard) or (shard.is_repeat and self._has_lease())
+        return (
+            shard.finished
+            or self._is_from_earlier_life(shard)
+            or (shard.is_repeat and self._has_lease())
+        )
 
     def _has_lease(self) -> bool:
         """Whether a new stream is waiting. Drops the leases of an earlier life."""

@@ -60,7 +60,7 @@ JOBS_AHEAD = 4
 """How many jobs may be ready at a time. Their tensors take memory."""
 NAP_S = 0.5
 _NO_CUT = CutId("", 0, 0)
-NOTHING = Published(-1, torch.empty(0), "")
+NO_VERSION = Published(-1, torch.empty(0), "")
 
 
 log = logging.getLogger("atoll.learner")
@@ -95,15 +95,15 @@ class Together:
         self._model = model
         self._whole, self._box = whole, boxes[ranks.rank]
         fragments = range(whole.num_fragments)
-        model.held = dict.fromkeys(fragments, NOTHING)
-        self.held = dict.fromkeys(fragments, NOTHING)
+        model.held = dict.fromkeys(fragments, NO_VERSION)
+        self.held = dict.fromkeys(fragments, NO_VERSION)
         """In the first process: the installed version of each fragment."""
         theirs = None if driver is None else driver.mailbox
         self.courier = Courier(ranks, whole, boxes, model, theirs, (theirs or self.mailbox).die)
         self._num_done = 0
         self._num_trained = 0
-        self._apart, self._apart_until = "", 0
-        self._told: list[object] = []
+        self._out_of_step, self._raise_at_step = "", 0
+        self._delayed: list[object] = []
         self._rows: list[Row] = []
 
     def count_steps_of(self, optimizer: Optimizer) -> None:
@@ -124,36 +124,36 @@ class Together:
         """Only the rows count, so that all loops end after the same step."""
         return self.leaves_within_s < math.inf
 
-    def cross(self, report: StepReport, *, is_closing: bool = False, enough: bool = False) -> None:
+    def cross(self, report: StepReport, *, is_closing: bool = False, stop: bool = False) -> None:
         """Do the jobs that all processes had at the last boundary, and send this one's row.
 
         This only waits for processes that haven't reached the last boundary.
         """
-        self._refuse_if_apart()
-        rows = self._rows = self.ranks.told()
+        self._raise_if_out_of_step()
+        rows = self._rows = self.ranks.finish_gather()
         done = CarriedOut()
         if rows:
-            self._learn(rows)
+            self._apply_rows(rows)
             num_done = min(row.ready for row in rows)
             if num_done > self._num_done:
-                done = self._do(self.courier.take(num_done - self._num_done))
+                done = self._carry_out(self.courier.take(num_done - self._num_done))
                 self._num_done = num_done
         if self.driver is not None:
             tell = self.driver.tell
-            for item in self._told:  # from the last step, because its tokens are known now
+            for item in self._delayed:  # from the last step, because its tokens are known now
                 tell(item)
             tell(Crossed(report._replace(tokens=self.tokens), done))
-        self._told = [self.mailbox.inbox.get() for _ in range(self.mailbox.inbox.qsize())]
-        self.ranks.tell(self._row(report, is_closing, enough))
+        self._delayed = [self.mailbox.inbox.get() for _ in range(self.mailbox.inbox.qsize())]
+        self.ranks.start_gather(self._row(report, is_closing, stop))
 
     def cross_until(
-        self, report: StepReport, is_enough: Callable[[LearnerDriver], bool], *, is_closing: bool
+        self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
     ) -> None:
         """Cross boundaries without steps, until the first process says to stop."""
         while True:
-            enough = self.driver is not None and is_enough(self.driver)
-            self.cross(report, is_closing=is_closing, enough=enough)
-            if self._rows and self._rows[0].enough and self._rows[0].is_closing == is_closing:
+            stop = self.driver is not None and should_stop(self.driver)
+            self.cross(report, is_closing=is_closing, stop=stop)
+            if self._rows and self._rows[0].stop and self._rows[0].is_closing == is_closing:
                 return
             time.sleep(PAUSE_S)
 
@@ -165,23 +165,23 @@ class Together:
             time.sleep(PAUSE_S)
             self.cross(report)
 
-    def joined(self, limit_s: float) -> str:
+    def wait_until_joined(self, limit_s: float) -> str:
         """See `OneProcess`."""
 
-        def is_enough(driver: LearnerDriver) -> bool:
+        def should_stop(driver: LearnerDriver) -> bool:
             theirs = driver.mailbox
             has_ended = theirs.cause is not None or theirs.over is not None
             is_late = time.monotonic() > driver.moved_s() + limit_s
             return theirs.joined or has_ended or is_late
 
-        self.cross_until(StepReport(), is_enough, is_closing=False)
+        self.cross_until(StepReport(), should_stop, is_closing=False)
         return self.mailbox.why_not_joined()
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the remaining work, when the loops of all processes have ended."""
         until_s, limit_s = math.inf, leave.limit_s
 
-        def is_enough(driver: LearnerDriver) -> bool:
+        def should_stop(driver: LearnerDriver) -> bool:
             nonlocal until_s
             mailbox = driver.mailbox
             if math.isinf(until_s) and self._rows and all(row.is_closing for row in self._rows):
@@ -193,9 +193,9 @@ class Together:
 
         self.ranks.patience_s = max(limit_s, LEAST_PATIENCE_S)
         report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
-        self.cross_until(report, is_enough, is_closing=True)
+        self.cross_until(report, should_stop, is_closing=True)
 
-    def take_last(self, report: StepReport) -> None:
+    def install_final(self, report: StepReport) -> None:
         """Install the final model in every process."""
         if self.driver is not None:
             for job in self.driver.final_installs():
@@ -210,7 +210,7 @@ class Together:
         for fragment, held in self.held.items():
             numel = self._whole.fragments[fragment].numel
             values = torch.empty(numel) if self.driver is None else held.values
-            self.ranks.take_from_first(values)
+            self.ranks.broadcast(values)
             found[fragment] = share_of(self._whole, fragment, self._box, values).contiguous()
         return found
 
@@ -224,22 +224,22 @@ class Together:
         """Whether all of the driver's jobs are done."""
         return not driver.mailbox.jobs and not self.courier.ready
 
-    def _learn(self, rows: Sequence[Row]) -> None:
+    def _apply_rows(self, rows: Sequence[Row]) -> None:
         mailbox, first = self.mailbox, rows[0]
         # All processes have to be at the same step. Otherwise their parameters differ.
         trained = [row.trained for row in rows if not row.is_closing]
-        if len(set(trained)) > 1 and not self._apart:
-            self._apart = (
+        if len(set(trained)) > 1 and not self._out_of_step:
+            self._out_of_step = (
                 f"the processes of this learner are out of step, after {trained} steps of their "
                 f"optimizers: {EVERY_PROCESS}"
             )
-            self._apart_until = max(trained) + 1
-        self._refuse_if_apart()
+            self._raise_at_step = max(trained) + 1
+        self._raise_if_out_of_step()
         self.tokens = sum(row.tokens for row in rows)
         self.leaves_within_s = min(row.leaves_within_s for row in rows)
         self.now_s = first.now_s
         mailbox.joined, mailbox.incarnation = first.joined, first.incarnation
-        mailbox.figures = RunProgress(first.merged, first.budget, first.settled, first.in_steps)
+        mailbox.progress = RunProgress(first.merged, first.budget, first.settled, first.in_steps)
         code, _, sentence = first.text.partition(" ")
         if first.end == GOES_ON:
             mailbox.trouble = sentence
@@ -248,38 +248,38 @@ class Together:
         else:
             mailbox.over, mailbox.failed = Reason(code, sentence), first.end == HAS_FAILED
 
-    def _refuse_if_apart(self) -> None:
+    def _raise_if_out_of_step(self) -> None:
         """Raise, in all processes after the same step, so that none waits for another forever."""
-        if self._apart and self._num_trained >= self._apart_until:
-            raise LearnerOverError(self._apart)
+        if self._out_of_step and self._num_trained >= self._raise_at_step:
+            raise LearnerOverError(self._out_of_step)
 
-    def _row(self, report: StepReport, is_closing: bool, enough: bool) -> Row:
+    def _row(self, report: StepReport, is_closing: bool, stop: bool) -> Row:
         num_ready = sum(1 for _ in takewhile(Ready.is_there, list(self.courier.ready)))
         able = self._num_done + num_ready
         row = Row(able, self._num_trained, report.tokens, report.leaves_within_s, is_closing)
         if self.driver is None:
             return row
         mailbox = self.driver.mailbox
-        figures, end, text = mailbox.figures, GOES_ON, f"trouble {mailbox.trouble}"
+        progress, end, text = mailbox.progress, GOES_ON, f"trouble {mailbox.trouble}"
         if mailbox.cause is not None:
             end, text = HAS_DIED, f"died {type(mailbox.cause).__name__}: {mailbox.cause}"
         elif mailbox.over is not None:
             end = HAS_FAILED if mailbox.failed else IS_OVER
             text = f"{mailbox.over.code} {mailbox.over.sentence}"
         return row._replace(
-            enough=enough,
+            stop=stop,
             now_s=time.monotonic(),
             joined=mailbox.joined,
             incarnation=mailbox.incarnation,
-            merged=figures.merged,
-            budget=figures.budget,
-            settled=figures.settled,
-            in_steps=figures.in_steps,
+            merged=progress.merged,
+            budget=progress.budget,
+            settled=progress.settled,
+            in_steps=progress.in_steps,
             end=end,
             text=text,
         )
 
-    def _do(self, jobs: Sequence[Ready]) -> CarriedOut:
+    def _carry_out(self, jobs: Sequence[Ready]) -> CarriedOut:
         """Do this process's part of the jobs. The first one returns what to tell the driver."""
         ordered = {}
         for job in jobs:
@@ -377,7 +377,7 @@ class Ready(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class JobHeader:
     """What the other processes get for a job. Their parts of the tensors follow."""
 
     fragment: int = -1
@@ -414,7 +414,7 @@ class Courier:
         if mailbox is not None:
             works = (self._hand_out_jobs, self._gather_cuts)
         self._threads = [
-            threading.Thread(target=self._safely, args=(work,), name=name, daemon=True)
+            threading.Thread(target=self._run, args=(work,), name=name, daemon=True)
             for work, name in zip(works, ("atoll-jobs", "atoll-cuts"), strict=True)
         ]
 
@@ -433,7 +433,7 @@ class Courier:
             if thread.is_alive():
                 thread.join(limit_s)
 
-    def _safely(self, work: Callable[[], None]) -> None:
+    def _run(self, work: Callable[[], None]) -> None:
         try:
             work()
         except Exception as error:  # top of the thread: the training thread re-raises it
@@ -485,19 +485,21 @@ class Courier:
                 return
         tensors: tuple[Tensor | None, ...] = ()
         if isinstance(job, NewLease):
-            told = Told(lease=job)
+            header = JobHeader(lease=job)
         elif isinstance(job, InstallJob):
             received = job.received
             tensors = (received.published, received.base, received.accepted)
-            told = Told(job.fragment, received.rule, tuple(each is not None for each in tensors))
+            header = JobHeader(
+                job.fragment, received.rule, tuple(each is not None for each in tensors)
+            )
         else:
-            told = Told(job.fragment)
+            header = JobHeader(job.fragment)
         for rank in range(1, self._ranks.size):
-            self._ranks.send_plain(told, rank, self._ranks.shares)
-            for share in self._shares(told.fragment, tensors, rank):
+            self._ranks.send_plain(header, rank, self._ranks.shares)
+            for share in self._shares(header.fragment, tensors, rank):
                 if share is not None:
                     self._ranks.send(share, rank, self._ranks.shares)
-        self.ready.append(Ready(self._job(told, self._shares(told.fragment, tensors, 0)), job))
+        self.ready.append(Ready(self._job(header, self._shares(header.fragment, tensors, 0)), job))
 
     def _shares(
         self, fragment: int, tensors: Sequence[Tensor | None], rank: int
@@ -512,24 +514,24 @@ class Courier:
     def _take_jobs(self) -> None:
         """In the other processes: receive these jobs."""
         ranks = self._ranks
-        while (told := ranks.receive_plain(Told | None, 0, ranks.shares)) is not None:
-            numel = self._model.layout.fragments[told.fragment].numel if told.has else 0
+        while (header := ranks.receive_plain(JobHeader | None, 0, ranks.shares)) is not None:
+            numel = self._model.layout.fragments[header.fragment].numel if header.has else 0
             shares = [
                 ranks.receive(torch.empty(numel), 0, ranks.shares) if is_there else None
-                for is_there in told.has
+                for is_there in header.has
             ]
-            self.ready.append(Ready(self._job(told, shares)))
+            self.ready.append(Ready(self._job(header, shares)))
 
-    def _job(self, told: Told, shares: Sequence[Tensor | None]) -> Job | NewLease:
+    def _job(self, header: JobHeader, shares: Sequence[Tensor | None]) -> Job | NewLease:
         """This process's part of a job."""
-        if told.lease is not None:
-            return told.lease
+        if header.lease is not None:
+            return header.lease
         if not shares:
-            return CutJob(told.fragment, _NO_CUT)
+            return CutJob(header.fragment, _NO_CUT)
         published, base, accepted = shares
         assert published is not None, "an install has a version"
-        received = Received(told.rule, published, base, accepted)
-        return InstallJob(told.fragment, NOTHING, *self._model.bring(received))
+        received = Received(header.rule, published, base, accepted)
+        return InstallJob(header.fragment, NO_VERSION, *self._model.bring(received))
 
     # ------------------------------------------------------------ cuts
 

@@ -104,10 +104,10 @@ class Transfers:
         if taken.payload is None:
             assert taken.staging is not None, "a cut that is not encoded has its copy"
             fragment = taken.job.fragment
-            handed_in = self.model.to_hand_in(fragment, taken.staging.values(), taken.base.values)
+            work = self.model.to_upload(fragment, taken.staging.values(), taken.base.values)
             try:
                 num_exact = self.model.layout.fragments[fragment].num_exact
-                taken.payload = encode(self.terms.codecs.uplink, handed_in, num_exact)
+                taken.payload = encode(self.terms.codecs.uplink, work, num_exact)
             finally:
                 self._free(taken)
         return taken.payload
