@@ -1,9 +1,11 @@
 """`join` for JAX training loops, whose parameters are a pytree with new arrays after each step.
 
-The learner works on a copy in host memory. If a fragment is copied or installed at a step, its
-tensors move between the device and that copy, and the step waits for the device. No other step
-waits. JAX and PyTorch learners can train the same model, if `to_run` returns the names and shapes
-of the PyTorch model.
+The learner works on a copy in host memory. When a step copies or installs a fragment, the
+fragment's tensors move between the device and that copy, so the step waits for the device. Other
+steps don't wait.
+
+JAX and PyTorch learners can train the same model, if `to_run` returns the names and shapes of the
+PyTorch model.
 """
 
 from __future__ import annotations
@@ -91,7 +93,7 @@ class JaxLearner:
             loss = float(loss) if loss.is_ready() else self._loss
         self._loss, self._params, self._touched = loss, params, ()
         is_on = self.learner.step(tokens=tokens, loss=loss)
-        # Kept, because `close` reads the remaining work from them.
+        # Keep the parameters, because `close` reads the remaining work from them.
         self._params = self.with_copies(params, self._touched)
         return self._params, is_on
 
@@ -129,7 +131,7 @@ class JaxLearner:
 def _from_run(
     to_run: Callable[[Params], dict[str, jax.Array]], params: Params, arrays: dict[str, jax.Array]
 ) -> Params:
-    """The reverse of `to_run`: its transpose, because it only rearranges values."""
+    """The inverse of `to_run`. It only rearranges values, so its transpose is its inverse."""
     _, transpose = jax.vjp(to_run, params)
     return transpose(arrays)[0]
 

@@ -65,17 +65,15 @@ class AtollCallback(Callback):
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """End an evaluation or a save, if there was one."""
+        """End the pause for an evaluation or a save, if any, and count the batch's tokens."""
         self._pause.close()
         self._tokens += num_tokens(batch)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: object
     ) -> None:
-        """Show the loss and what the module logs on the run's page. With manual optimization there
-        may be no loss.
-        """
-        self._loss = (outputs or {}).get("loss")
+        """Show the loss and the module's logged metrics on the run's page."""
+        self._loss = (outputs or {}).get("loss")  # manual optimization may return none
         self.learner.show(**trainer.callback_metrics)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

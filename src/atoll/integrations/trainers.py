@@ -17,8 +17,9 @@ log = logging.getLogger("atoll.learner")
 
 
 def check_invite(invite: str | Path | Invite) -> str | Path | Invite:
-    """Check an invite early, because a Trainer joins only after it has loaded the model and the
-    data. A missing file isn't an error yet: with several processes, only one needs it.
+    """Check an invite early, because a Trainer joins only after loading the model and the data.
+
+    A missing file isn't an error yet: with several processes, only the first one needs it.
     """
     if not isinstance(invite, Invite) and Path(invite).exists():
         read_invite(Path(invite))
@@ -28,7 +29,7 @@ def check_invite(invite: str | Path | Invite) -> str | Path | Invite:
 def with_default_checkpoint(folder: str, name: str, options: IslandOptions) -> IslandOptions:
     """By default, save the optimizer's state in the library's own checkpoint folder.
 
-    A Trainer doesn't upload names that begin with _ to the hub.
+    The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push it to the hub.
     """
     if options.checkpoint is not None or "://" in folder:  # such as s3://, not a local disk
         return options
@@ -39,9 +40,9 @@ def with_default_checkpoint(folder: str, name: str, options: IslandOptions) -> I
 def draw_own_order(loader: DataLoader[Any], seed: int) -> None:
     """Give a loader a different order at each learner, or warn if that is impossible.
 
-    Most samplers use torch's global random numbers, which `join` has seeded. But those of
-    accelerate and TRL, and those that split data between processes, have their own seed or
-    generator, which the script sets identically everywhere. Samplers may also wrap each other.
+    Most samplers use torch's global random numbers, which `join` has seeded. But some have their
+    own seed or generator, the same at every site: those of accelerate and TRL, and those that
+    split data between processes. Samplers may also wrap each other.
     """
     if isinstance(loader.dataset, IterableDataset):
         log.warning(

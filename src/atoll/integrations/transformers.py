@@ -110,7 +110,7 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Show the Trainer's figures on the run's page, and the run's progress in its log."""
         if hasattr(self, "learner"):  # not if the Trainer evaluates before it trains
-            # There is only room for a few, so the most important ones come first.
+            # The page only has room for a few figures, so the most important ones come first.
             names = sorted(logs, key=lambda name: not name.startswith(("loss", "eval", "reward")))
             figures = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
             self.learner.show(**figures)
@@ -122,14 +122,14 @@ class AtollCallback(TrainerCallback):
         """Send the remaining work, and leave."""
         if not self.learner.why_over:
             text = "%s: the Trainer stopped after %d steps, but the run is only at %.0f %%"
-            if state.global_step >= state.max_steps:  # otherwise somebody wanted it to stop earlier
+            if state.global_step >= state.max_steps:  # otherwise it was stopped on purpose
                 text += (
                     ". To train until its end, raise num_train_epochs or max_steps and start again"
                 )
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
-        # The Trainer has loaded its best model, but the remaining work is read from this learner's
-        # own model, so the best one is put back afterwards.
+        # The Trainer has loaded its best model, but `close` has to send this learner's own work.
+        # `merged()` sets the best model aside, and restores it when the block ends.
         with self.learner.merged() if best else nullcontext():
             self._merged.close()
             self.learner.close()

@@ -88,7 +88,7 @@ class Forwards:
         self._learner.hooks.append(model.register_forward_hook(self, with_kwargs=True))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copied or saved model gets a function that does nothing instead."""
+        """When the model is copied or pickled, replace this hook with one that does nothing."""
         return getattr, (nullcontext(), "__exit__")
 
     # Otherwise torch.compile would recompile the model for every new count.
@@ -109,7 +109,7 @@ class Forwards:
 
 
 def num_tokens(batch: object) -> int:
-    """The size of the largest integer tensor, or else the number of items."""
+    """A batch's tokens: the size of its largest integer tensor, or else its number of items."""
     tensors = [each for each in _tensors(batch) if each.dim()]
     whole = [each.numel() for each in tensors if not each.is_floating_point()]
     return max(whole or [len(each) for each in tensors], default=0)

@@ -1,11 +1,11 @@
 """Batches from a shared data set: which items come next, and which ones a step has used.
 
-A DataLoader's workers may prefetch. Even so, only batches that the loop received before a step
-count as used, because the batch sampler runs in the training process.
+A DataLoader's workers may prefetch. The batch sampler runs in the training process, so Atoll can
+still tell which batches the loop received before a step. Only those count as used.
 
 The loop waits only for the first lease, up to a deadline. After that, if it has no lease, it
-repeats items in its own order: that is better than an idle GPU. Repetitions are counted, and the
-log says when they begin and end.
+repeats items in its own order: that is better than an idle GPU. Atoll counts the repeated items,
+and logs when repeating begins and ends.
 """
 
 from __future__ import annotations
@@ -45,8 +45,10 @@ log = logging.getLogger("atoll.learner")
 
 @dataclass(frozen=True, slots=True)
 class DataGroup:
-    """Which of the learner's items this process reads. All processes draw the same items, and each
-    takes its part. Processes in one group, such as tensor-parallel peers, train on the same items.
+    """Which of the learner's items this process reads.
+
+    All processes draw the same items, and each group takes its part. Processes in one group, such
+    as tensor-parallel peers, train on the same items.
     """
 
     group: int = 0
@@ -70,11 +72,14 @@ class Loop:
 
 @dataclass(frozen=True, slots=True)
 class Drawn:
-    """A batch on its way to the loop: its leased items, and the count of own-order items."""
+    """A batch that was drawn, but that the loop hasn't received yet."""
 
     spans: tuple[Span, ...]
+    """Its leased items."""
     num_own: int
+    """How many of its items come from this learner's own order instead."""
     own_stop: int
+    """The position in that order after this batch."""
 
 
 class Batches:
@@ -154,7 +159,7 @@ class Batches:
             self._own_drawn = self._own_given
 
     def acknowledge(self) -> list[ev.DataTaken]:
-        """A step has used everything so far. Returns what to report."""
+        """Record that a step has used everything read so far. Returns the positions to report."""
         self._take_new_leases()
         return self._reader.acknowledge()
 
@@ -166,10 +171,10 @@ class Batches:
     # ------------------------------------------------------------ the sampler's side
 
     def indices(self, batch_size: int) -> Iterator[list[int]]:
-        """Batches of indices, as many as the leased items fill, but at least one.
+        """Batches of indices, until the leased items run out. There is always at least one.
 
-        The next round starts when all prefetched batches are used. So if leases are smaller than
-        what is prefetched, prefetching pauses, instead of repeating items.
+        `_read` restarts the loader only when the loop has used all prefetched batches. So if the
+        loader wants more than is leased, prefetching pauses, and no items are repeated.
         """
         num_items = batch_size * self._loop.data_group.num_groups
         yield self._draw(num_items)
@@ -177,7 +182,7 @@ class Batches:
             yield self._draw(num_items)
 
     def has(self, num_items: int) -> bool:
-        """Whether there are this many leased items."""
+        """Whether at least this many leased items are left."""
         self._take_new_leases()
         return self._reader.num_items >= num_items
 

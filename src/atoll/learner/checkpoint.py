@@ -7,8 +7,9 @@ A learner's optimizer starts in one of these ways:
     first       fresh, because nothing has been merged in this run yet
     fresh       fresh, with a warm-up of the learning rate over `REWARM_STEPS` steps
 
-A thread writes the file while the loop trains, so its values come from different steps, which is
-fine for averages over many steps. If the disk fails, training continues, and the log says so.
+A thread writes the file while the loop trains, so the values come from different steps. That does
+no harm, because most of the state is averages over many steps. If the disk fails, training
+continues with a warning.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ from atoll.tensors.raw_bytes import byte_view
 REWARM_STEPS = 20
 """Steps of the warm-up after a fresh start."""
 FIRST_S, EVERY_S = 10.0, 60.0
-"""Time until the first copy, and between later ones. The interval doubles from one to the other."""
+"""The first save comes after `FIRST_S`. The interval then doubles until it reaches `EVERY_S`."""
 WRITTEN_PER_S = 32 << 20
 """Average limit in bytes per second, to spare the disk: a large state is written less often."""
 LEFT_FREE_BYTES = 256 << 20
-"""Leave this much space on the disk, perhaps for the syncer's log."""
+"""Leave this much disk space free, because the syncer's log may be on the same disk."""
 DTYPES = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -89,8 +90,8 @@ def restore(
 ) -> Restored:
     """Give the optimizers the best available state.
 
-    `agreed` exchanges strings between the processes of a learner, so that they all start in the
-    same way.
+    `is_under_way`: the run has already merged something. `agreed` takes this process's reason and
+    returns the first non-empty one of all processes, so that they all start in the same way.
     """
     states = [state for each in optimizers for state in each.state.values()]
     has_state = any(not isinstance(s, dict) or float(s.get("step", 1)) > 0 for s in states)
@@ -142,7 +143,7 @@ def warm_up(optimizer: torch.optim.Optimizer) -> None:
 
 
 class Checkpoint:
-    """Saves the state of optimizers to a file. `about` says whose it is."""
+    """Saves the state of optimizers to a file. `about` identifies the run and the learner."""
 
     def __init__(
         self,
@@ -174,10 +175,10 @@ class Checkpoint:
         if self._thread.is_alive():
             self._thread.join(limit_s)
 
-    # ------------------------------------------------------------ reading it
+    # ------------------------------------------------------------ reading
 
     def read(self) -> list[_State]:
-        """Read the file. Raises _Unfit."""
+        """Read the file. Raises `_Unusable` if that fails."""
         try:
             with safe_open(self.path, "pt") as file:
                 said = file.metadata() or {}
@@ -211,7 +212,7 @@ class Checkpoint:
                 group.update(numbers)
             optimizer.load_state_dict({**optimizer.state_dict(), "state": state.parameters})
 
-    # ------------------------------------------------------------ writing it, in a thread
+    # ------------------------------------------------------------ writing, in a thread
 
     def _run(self) -> None:
         new = self.path.with_name(f"{self.path.name}.new")
@@ -241,7 +242,11 @@ class Checkpoint:
                     new.unlink(missing_ok=True)
 
     def _write(self, file: BinaryIO) -> bool:
-        """Write the file, one tensor after another. False if the learner leaves meanwhile."""
+        """Write the file. Returns False if the learner left before it was complete.
+
+        This writes the safetensors format by hand, one tensor at a time, so that the whole state
+        is never copied to host memory at once.
+        """
         state, plain, numbers = self._state()
         header, end = {}, 0
         for name, tensor in state.items():
@@ -266,7 +271,7 @@ class Checkpoint:
         return True
 
     def _state(self) -> tuple[dict[str, Tensor], list[str], list[list[dict[str, float]]]]:
-        """All tensors by name, which of them are plain numbers, and the numbers in groups."""
+        """All tensors by name, the names of the plain numbers, and each group's changed numbers."""
         found: dict[str, Tensor] = {}
         plain = []
         for number, optimizer in enumerate(self._optimizers):

@@ -21,11 +21,11 @@ Scalar = int | float | Tensor
 
 
 class DeviceScalars:
-    """Groups of named numbers, in order."""
+    """A queue of groups of named numbers, some of which may still be on a GPU."""
 
     def __init__(self) -> None:
         self._pending: deque[tuple[dict[str, Scalar], Event | None]] = deque()
-        """Each group, and when its numbers are in host memory."""
+        """Each group, and the event that marks its arrival in host memory."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -63,7 +63,7 @@ class DeviceScalars:
 def one_number(value: object) -> Scalar | None:
     """A figure from the loop, detached from its graph; None if it isn't a single number.
 
-    A sharded tensor isn't one: the loop has to call `full_tensor()` first.
+    A sharded tensor doesn't count as a number: the loop has to call `full_tensor()` first.
     """
     if isinstance(value, Tensor):
         is_one = value.numel() == 1 and not is_sharded(value)

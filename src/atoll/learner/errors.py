@@ -40,7 +40,7 @@ def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
 
 
 def trim_traceback(error: BaseException) -> None:
-    """Cut the calls inside torch and Atoll off the end of a traceback."""
+    """Drop the last frames in torch and Atoll, so that a traceback ends in the user's code."""
     last = each = error.__traceback__
     while each is not None:
         if each.tb_frame.f_globals.get("__name__", "").split(".")[0] not in ("torch", "atoll"):
@@ -55,7 +55,7 @@ class OptimizerError(JoinError):
 
 
 class DataError(LinkError, ValueError):
-    """The data can't be used like this. The message says how to fix it."""
+    """The data, or the way it is read, doesn't work with this run. The message says how to fix it."""
 
 
 class TrainingOver(SystemExit, KeyboardInterrupt):

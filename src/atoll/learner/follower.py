@@ -1,7 +1,7 @@
 """Follows a run without taking part: downloads the merged model, for evaluation and export.
 
-It uses an observer's pass, so it can't change anything. `poll` blocks until it has the newest
-versions, or times out. Every version is checked against its digest.
+A follower uses an observer's pass, so it can't change anything. `poll` blocks until it has
+the newest versions, or times out. Every version is checked against its digest.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Follower(AbstractContextManager["Follower"]):
         return tuple(self._held[f].version if f in self._held else -1 for f in fragments)
 
     def published(self, fragment: int) -> Published:
-        """A fragment. Don't write to its values."""
+        """A fragment's newest downloaded version. Don't write to its values."""
         return self._held[fragment]
 
     def load_into(self, tensors: Mapping[str, Tensor]) -> None:

@@ -1,6 +1,6 @@
 """`join`: creates a learner, and gives its model the run's current parameters.
 
-This may wait for the syncer, and logs why. If a learner has several processes, all of them call
+`join` may wait for the syncer, and logs why. If a learner has several processes, all of them call
 `join`, and the first talks to the syncer. If one of them fails, all raise the same error within
 seconds.
 """
@@ -59,7 +59,8 @@ OTHER_WEIGHTS = (
 )
 log = logging.getLogger("atoll.learner")
 _joined = WeakKeyDictionary[Learner, set[object]]()
-"""What two learners in this process can't share: their name in a run, and their parameters."""
+"""Each learner's claims: its name in its run, and the addresses of its parameters. Two learners in
+one process can't share any of these."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +133,9 @@ def join(
         reshard(model)
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
     run = _agree_on_run(ranks, local, endpoint, until_s)
-    claims = {(run.run_id, name), *addresses_of(local.merged().values())} - {0}  # an empty shard
+    claims = {(run.run_id, name), *addresses_of(local.merged().values())} - {
+        0
+    }  # empty shards have 0
     _close_earlier_learners(claims)
     processes, access = _make_processes(ranks, local, run, name, options)
     data_group = _data_group(ranks, options.same_data)
@@ -179,7 +182,7 @@ def join(
             log.info(text, name, run.name, run.endpoint, restored)
             if checkpoint is not None:
                 log.info("%s: the optimizer's state is saved in %s", name, checkpoint.path)
-            same = (  # up to the precision of the dtypes
+            same = (  # allowing for the rounding of the dtypes
                 torch.allclose(access.tensors[key], norm, rtol=0.01)
                 for key, norm in own_norms.items()
             )
@@ -200,7 +203,7 @@ def fetch_run_file(invite: str | Path | Invite, options: IslandOptions = IslandO
 
 
 def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str = "") -> Endpoint:
-    """The route to the syncer for the learner with this name. Raises JoinError."""
+    """The route to the syncer, for the learner called `name`. Raises JoinError."""
     try:
         found = invite if isinstance(invite, Invite) else find_invite(invite, options.join_s)
         return replace(endpoint_of(found, proxy=options.proxy), learner=name)
@@ -213,7 +216,7 @@ def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str =
 
 @dataclass(frozen=True, slots=True)
 class _LocalModel:
-    """What this process trains."""
+    """The model, optimizers and tokenizer that this process passed to `join`."""
 
     model: nn.Module | None
     optimizers: Sequence[torch.optim.Optimizer]
@@ -221,7 +224,7 @@ class _LocalModel:
     tokenizer: Any
 
     def merged(self) -> Mapping[str, Tensor]:
-        """What to merge, under its own names."""
+        """The tensors to merge, under the names that the script gave them."""
         if self.params is not None:
             return self.params
         if self.model is not None:
@@ -229,7 +232,7 @@ class _LocalModel:
         raise JoinError("there is nothing to merge: pass a model, or params={name: tensor}")
 
     def tensors(self) -> Mapping[str, Tensor]:
-        """The same, under canonical names."""
+        """The tensors to merge, under the names that the run uses."""
         if self.params is not None:
             return canonical_tensors(self.params)
         assert self.model is not None, "one of the two is given"
@@ -258,7 +261,7 @@ def unwrap_optimizers(
 
 
 def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processes: int) -> str:
-    """The learner's name. Raises JoinError for anything that can't work, before connecting."""
+    """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
     merged = local.merged()
     modules = () if local.model is None else local.model.modules()
     if any(type(each).__name__ == "FullyShardedDataParallel" for each in modules):
@@ -295,7 +298,7 @@ def _refuse_different_model(
     for name in dtypes if difference is None else ():
         if dtypes[name] != first_dtypes[name]:
             difference = (
-                f"{name} is {dtypes[name]} in this process and {its_dtypes[name]} in rank 0"
+                f"{name} is {dtypes[name]} in this process and {first_dtypes[name]} in rank 0"
             )
     if difference is not None:
         raise JoinError(
@@ -351,7 +354,7 @@ def _agree_on_run(
             wrong = terms.conventions and files.misfit(terms.conventions)
             if terms.conventions is None or wrong:
                 syncer.send_model_files(files)
-            if wrong:  # the syncer may not have read them
+            if wrong:  # raise even if the syncer didn't refuse the files
                 raise LinkError(wrong)
         return dict(theirs.frozen_digests)
 
@@ -394,8 +397,10 @@ def _cannot_join(
 
 
 def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
-    """Copies of the norm weights that training has changed. They are small, and they tell two
-    pretrained models apart. Other layers may be new and random, such as a classifier's head.
+    """Copies of the norm weights that are no longer all equal, which means they were trained.
+
+    They are small, and they tell two pretrained models apart. Other layers don't, because they may
+    be new and random, such as a classifier's head.
     """
     norms = {
         each.name: access.tensors[each.name] for each in access.layout.tensors if is_norm(each)
@@ -406,7 +411,7 @@ def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
 def _make_processes(
     ranks: Ranks | Alone, local: _LocalModel, run: _Run, name: str, options: IslandOptions
 ) -> tuple[OneProcess | Together, ModelAccess]:
-    """This process's side of the learner, and its part of the model."""
+    """Set up what carries out the driver's jobs in this process, and its access to the model."""
     tensors = {key: local_part(tensor) for key, tensor in local.tensors().items()}
     mailbox = Mailbox()
 
@@ -448,7 +453,7 @@ def _close_earlier_learners(claims: set[object]) -> None:
 
 
 def _data_group(ranks: Ranks | Alone, same_data: dist.ProcessGroup | None) -> DataGroup:
-    """Which part of the data this process trains on. Only one process per part counts it."""
+    """Which part of the data this process trains on. Only one process per part counts tokens."""
     peers = [ranks.rank] if same_data is None else dist.get_process_group_ranks(same_data)
     groups = sorted(set(ranks.exchange(min(peers))))
     return DataGroup(groups.index(min(peers)), len(groups), min(peers) == ranks.rank)

@@ -29,7 +29,7 @@ def require_main_thread(signals: Sequence[signal.Signals]) -> None:
 
 
 class LeaveSignal:
-    """A notice to leave. Call `listen` and `forget` in the main thread."""
+    """Records a signal to leave. Call `listen` and `forget` in the main thread."""
 
     def __init__(self) -> None:
         self.is_given = False
@@ -53,11 +53,11 @@ class LeaveSignal:
             signal.signal(number, handler)  # type: ignore[arg-type]  # what signal() returned
 
     def left_s(self, leave_s: float) -> float:
-        """The remaining time."""
+        """How much of `leave_s` is left since the signal."""
         return max(0.0, self._given_s + leave_s - time.monotonic())
 
     def limits_s(self, leave_s: float) -> tuple[float, float]:
-        """How much of it is for sending the remaining work, and how much for saying goodbye."""
+        """Split the time left: how long to send the remaining work, and how long to say goodbye."""
         reserve_s = min(RESERVE_S, leave_s / 2)
         return max(0.0, self.left_s(leave_s) - reserve_s), reserve_s / 2
 

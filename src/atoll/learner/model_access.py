@@ -13,8 +13,9 @@ neither.
     set    theta <- published
     keep   theta <- published + ((theta - base) - accepted)
 
-`base` is the last installed version, rounded as in this model. Otherwise a bf16 model's rounding
-would count as work. If nothing was trained since a merged cut, "keep" gives exactly `published`.
+`base` is the last installed version, rounded to this model's dtypes. Otherwise a bf16 model's
+rounding would count as work. `accepted` is this learner's own work that `published` already
+contains. So if nothing was trained since a merged cut, "keep" gives exactly `published`.
 
 **Buffers**, such as BatchNorm statistics, are measurements, not work that adds up. So an install
 always sets them to the published value, and a cut contains the values themselves, not a difference:
@@ -78,7 +79,7 @@ class CutJob:
 
 @dataclass(eq=False, slots=True)
 class InstallJob:
-    """Install this version at the next boundary. `ready`: its values are on the device."""
+    """Install this version at the next boundary. On a GPU, wait until `ready` has passed."""
 
     fragment: int
     published: Published
@@ -153,11 +154,11 @@ class DriversModel(ABC):
 
     @abstractmethod
     def give_back(self, staging: Staging) -> None:
-        """Return the memory of a copy."""
+        """Take back a copy's memory, once the copy is no longer needed."""
 
     def bring(self, received: Received) -> tuple[Received, Event | None]:
-        """Move an install's values to the model's device, if that is in this process. The event
-        says when they are there.
+        """Start moving an install's values to the model's device. The event marks their arrival,
+        and is None if nothing has to move.
         """
         return received, None
 
@@ -182,10 +183,11 @@ class ModelAccess(DriversModel):
         self.refresh: Callable[[Sequence[str]], None] | None = None
         """If the tensors are only copies of the trained ones, this updates the named copies."""
         self.after_write: Callable[[], None] = lambda: None
+        """Called after the tensors were changed."""
 
     def prepare(self) -> None:
         """Allocate the memory that boundaries need."""
-        # Write to it. Otherwise the system only allocates pages later, which is slow.
+        # Fill the memory now. Otherwise the OS allocates its pages during a step, which is slow.
         self._scratch = torch.full((self._largest,), 0.0, dtype=torch.float32, device=self.device)
         for _ in range(CUTS_AT_ONCE):
             staging = Staging(self._largest, self.device)
@@ -197,7 +199,7 @@ class ModelAccess(DriversModel):
     # ------------------------------------------------------------ in the training thread
 
     def carry_out(self, jobs: Sequence[Job]) -> CarriedOut:
-        """Do the installs, then the cuts. If an install has to wait, its cut does, too."""
+        """Do the installs, then the cuts. If an install has to wait, so does its fragment's cut."""
         if self.refresh is not None and jobs:
             fragments = [self.layout.fragments[number] for number in {job.fragment for job in jobs}]
             self.refresh(sorted({piece.name for each in fragments for piece in each.pieces}))
@@ -255,8 +257,8 @@ class ModelAccess(DriversModel):
 
     @contextmanager
     def showing(self, versions: Mapping[int, Tensor]) -> Iterator[None]:
-        """Temporarily give the model these values. Its own are kept in host memory, because the
-        device may have no room for a second model.
+        """Temporarily give the model these values. Its own values are kept in host memory, because
+        the device may have no room for a second model.
         """
         own = {name: tensor.detach().to("cpu", copy=True) for name, tensor in self.tensors.items()}
         for fragment, values in versions.items():
@@ -323,8 +325,9 @@ class Staging:
         side: torch.cuda.Stream | None,
         buffers: Tensor | None = None,
     ) -> None:
-        """Copy the fragment, perhaps with other values for its buffers. On a GPU this only queues
-        the copy on the current stream.
+        """Copy the fragment. If `buffers` is given, it replaces the buffers' values in the copy.
+
+        On a GPU this only queues the copy on the current stream.
         """
         self._numel = layout.fragments[fragment].numel
         copied = gather(layout, fragment, tensors, out=self._there[: self._numel])

@@ -21,7 +21,7 @@ def files_of(
 ) -> ModelFiles:
     """What `from_pretrained` needs apart from the weights; empty for other models.
 
-    `tensors` are the merged ones, by their names in the run.
+    `tensors` are the tensors to merge, under the names that the run uses.
     """
     modules = () if model is None else model.modules()
     inside = next((each for each in modules if _can_save(each)), None)
@@ -57,7 +57,7 @@ def files_of(
 
 def _can_save(module: nn.Module) -> bool:
     if type(module).__module__.startswith("torch."):
-        return False  # a compiled model pretends to be the one inside
+        return False  # a compiled model forwards attributes to the model that it wraps
     return _has_config(module) or hasattr(module, "peft_config")
 
 

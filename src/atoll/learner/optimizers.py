@@ -21,14 +21,14 @@ from atoll.learner.errors import OptimizerError
 from atoll.tensors.describe import local_part
 
 LOOK_AFTER = (1, 32)
-"""Step numbers. Most state exists after the first step, Lookahead's after about five."""
+"""When to look. Most state exists after the first step, but Lookahead's only after about five."""
 NEAR = 0.5
-"""Distance relative to the norm of the parameters. Copies stay below 0.3 for a long time; moments
-are at 0.9 or above.
+"""State this close to the parameters, relative to their norm, counts as a copy. Real copies stay
+below 0.3 for a long time; moments are at 0.9 or above.
 """
 HARMLESS = ("ax", "p0", "momentum_buffer", "exp_avg")
-"""Copies that ASGD and Prodigy never write back, and averages of gradients. Those are close to the
-parameters if weight decay is large, or if the loss is the parameters' square."""
+"""State to ignore: copies that ASGD and Prodigy never write back, and averages of gradients. An
+average can be close to the parameters if weight decay is large, or the loss is their square."""
 NUM_TENSORS, VALUES_PER_TENSOR = 8, 64
 """A sample is enough, because such optimizers copy every parameter."""
 log = logging.getLogger("atoll.learner")
@@ -60,7 +60,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
 
 
 def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
-    """Their addresses in memory, which are equal for tied tensors and views."""
+    """The tensors' addresses in memory. Tied tensors have the same address."""
     return {local_part(each).data_ptr() for each in tensors}
 
 
@@ -93,7 +93,7 @@ class CopySearch:
         self._step = 0
         self._distances = DeviceScalars()
         self.is_on = True
-        """The search isn't finished."""
+        """False once the search is finished."""
 
     def stepped(self) -> None:
         """Call this after each step. Raises when copies are found."""

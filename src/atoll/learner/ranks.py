@@ -1,4 +1,4 @@
-"""How the processes of one learner exchange what all of them have to know.
+"""How the processes of one learner communicate with each other.
 
 Atoll has its own process groups, with gloo and host memory. It never uses the training loop's
 groups, so it never waits for a device. At each boundary, every process sends one row of figures.
@@ -46,18 +46,18 @@ T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """What a process sends at a boundary. Only the first one fills in the second half."""
+    """What a process sends at a boundary. Only the first process fills in `stop` and the rest."""
 
     ready: int = 0
-    """How many jobs it could have done by now, since the start."""
+    """How many jobs it has done or is ready to do, in total."""
     trained: int = 0
     """Steps of its optimizer."""
     tokens: int = 0
     leaves_within_s: float = math.inf
-    """Finite if it has been told to leave, or its loop has ended."""
+    """The time left for leaving. Infinite until it is told to leave or ends its loop."""
     is_closing: bool = False
     stop: bool = False
-    """No more boundaries without steps are needed."""
+    """Ends `Together.cross_until` in all processes."""
     joined: bool = False
     now_s: float = 0.0
     incarnation: int = 0
@@ -68,6 +68,7 @@ class Row(NamedTuple):
     end: int = 0
     """How the learner ended; 0 while it is running."""
     text: str = ""
+    """A code and a sentence: why the learner ended, or its current trouble."""
 
     def pack(self, into: memoryview) -> None:
         """Write the row, always with the same size."""
@@ -84,7 +85,7 @@ class Alone:
     rank, size, is_first = 0, 1, True
 
     def exchange(self, plain: Any) -> list[Any]:
-        """Only its own value."""
+        """A list with only this process's value."""
         return [plain]
 
     def agreed(self, work: Callable[[], T]) -> T:
@@ -170,11 +171,11 @@ class Ranks:
         self._wait(dist.broadcast(tensor, 0, group=self.steps, async_op=True))
 
     def _who_is_late(self) -> str:
-        """Which processes are late. Those that are waiting have recorded that in the store."""
+        """A sentence that names the late processes. The others have left a key in the store."""
         try:
             there = [self._store.check([f"{self._turn}/{rank}"]) for rank in range(self.size)]
             missing = ", ".join(str(rank) for rank, is_here in enumerate(there) if not is_here)
-        except RuntimeError:  # its process has died
+        except RuntimeError:  # the process that hosts the store has died
             missing = ""
         who = f"process {missing}" if missing else "another process"
         return f"process {self.rank} of {self.size} is waiting for {who}: {EVERY_PROCESS}"

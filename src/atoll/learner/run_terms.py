@@ -42,7 +42,7 @@ Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class FirstContact:
-    """Short requests, which have to be answered before `until_s`."""
+    """A connection for the short requests before joining. They are retried until `until_s`."""
 
     def __init__(self, endpoint: Endpoint, until_s: float):
         self.endpoint = endpoint
@@ -64,7 +64,7 @@ class FirstContact:
         return self._ask("GET", RUN_FILE).decode()
 
     def layout(self) -> Layout | None:
-        """The run's layout; None before the first learner."""
+        """The run's layout; None until the first learner has sent one."""
         try:
             plain = self._json(self._ask("GET", LAYOUT))
         except RefusedError as refused:
@@ -79,7 +79,7 @@ class FirstContact:
     def agree(self, mine: Layout) -> Layout:
         """Send the layout if the run has none, or check that it matches. Returns the run's.
 
-        It is sent even if it doesn't match, so that the syncer can tell its operator.
+        It is sent even if it doesn't match, so that the syncer can report the mismatch too.
         """
         theirs = self.layout()
         if theirs is None or theirs.fingerprint() != mine.beside(theirs).fingerprint():
@@ -107,7 +107,7 @@ class FirstContact:
             self._ask("PUT", MODEL_FILES, msgspec.json.encode(files))
 
     def model_files(self) -> ModelFiles:
-        """The model's files, from some learner."""
+        """The model's files, as a learner sent them."""
         try:
             return model_files_in(self._ask("GET", MODEL_FILES))
         except WireError as error:

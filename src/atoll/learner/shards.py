@@ -1,11 +1,11 @@
 """Shared data streams: which one this learner reads, and how far it has read.
 
-Only the stream understands a position. It is the JSON of its `state_dict()`, or any text that the
-loop passes to `acknowledge`. It is reported with the step that used the data, so after a crash data
-may be repeated, but is never skipped.
+Atoll doesn't interpret a position. It is the JSON of the stream's `state_dict()`, or any text that
+the loop passes to `acknowledge`. A position is reported with the step that used the data, so a
+crash may repeat data but never skips any.
 
-A learner has only one stream at a time, so that there are enough for all. While it waits for the
-next one, it repeats the last (`is_repeat`).
+A learner holds only one stream at a time, so that there are enough for all learners. While it waits
+for the next stream, it repeats the previous one (`is_repeat`).
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Shard:
         self.finish()
 
     def acknowledge(self, position: str) -> None:
-        """Report the position up to which the next step has trained."""
+        """Report the position that will be reached once the next step has been taken."""
         if len(position) > LONGEST_POSITION:
             raise DataError(
                 f"a position of {len(position)} characters is too long: acknowledge one of at most "
@@ -110,7 +110,7 @@ class Shard:
 
     @property
     def is_empty(self) -> bool:
-        """The stream has ended without any items, for this learner and earlier ones."""
+        """Whether the stream ended before this learner, or any earlier one, got an item."""
         return self.finished and not (self._is_used or self.position)
 
 
@@ -141,7 +141,7 @@ class Shards:
         self._reading = False
 
     def read(self) -> Iterator[Shard]:
-        """Yield streams until the run is over. One that the loop leaves early is yielded again."""
+        """Yield streams until the run is over. An unfinished stream is yielded again."""
         if self._reading:
             raise DataError("another loop is already reading this learner's shards: end it first")
         self._reading = True
@@ -152,7 +152,7 @@ class Shards:
             self._reading = False
 
     def acknowledge(self) -> list[ev.DataTaken]:
-        """A step has used everything so far. Returns what to report."""
+        """Record that a step has used everything read so far. Returns the positions to report."""
         positions = []
         while self._ended:
             shard = self._ended.popleft()
@@ -163,7 +163,7 @@ class Shards:
         return positions
 
     def ask(self) -> None:
-        """Ask for a stream if there is none."""
+        """Ask for a stream, unless this learner has one."""
         shard = self._shard
         held = shard is not None and not shard.is_repeat and not self._is_over(shard)
         self._loop.mailbox.inbox.put(ev.DataLow(0 if held or self._has_lease() else 1))
@@ -207,7 +207,7 @@ class Shards:
         return shard.incarnation != self._loop.mailbox.incarnation
 
     def _is_over(self, shard: Shard) -> bool:
-        """Whether it has ended, is from an earlier life, or is a repeat and a new one is here."""
+        """Whether to stop reading a shard. A repeat stops as soon as a new stream arrives."""
         return (
             shard.finished
             or self._is_from_earlier_life(shard)

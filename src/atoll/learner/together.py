@@ -1,9 +1,9 @@
-"""A learner with several processes: all do the same things between the same two steps.
+"""A learner with several processes: they all do the same jobs between the same two steps.
 
 At each boundary, every process reports which jobs it could do by now (`Row`), and reads the rows of
-the last boundary. If all processes had a job then, they all do it now. So no process waits longer
-than the training's own collectives take. Progress, leases, and whether to stop come from the same
-rows, so they are the same everywhere.
+the last boundary. If every process had a job ready then, they all do it now. The rows are one
+step old, so no process waits longer than the training's own collectives take. The run's progress
+and the decision to stop come from the same rows, so all processes agree on them.
 
 Jobs and tensors travel in background threads (`Courier`), which never touch the model:
 
@@ -52,7 +52,7 @@ from atoll.tensors.published import Published
 from atoll.tensors.shares import Boxes, givers, local_layout, put_share, share_of
 
 LEAST_PATIENCE_S = 5.0
-"""Shortest wait for the last process to leave its loop."""
+"""When leaving, wait at least this long for the other processes to end their loops."""
 PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
 GOES_ON, IS_OVER, HAS_FAILED, HAS_DIED = range(4)
@@ -67,7 +67,7 @@ log = logging.getLogger("atoll.learner")
 
 
 class Together:
-    """One process's side, with the methods of `OneProcess`.
+    """Replaces `OneProcess` in each process of a learner that has several.
 
     `whole` is the layout of the whole model, `model` this process's part, and `boxes` the parts of
     all processes. Only the first process has a `driver`.
@@ -85,11 +85,11 @@ class Together:
     ):
         self.ranks, self.driver = ranks, driver
         self.mailbox = Mailbox()
-        """Its contents are the same in all processes."""
+        """Not the driver's mailbox: it is filled from the rows, so it is equal in all processes."""
         self.tokens = 0
-        """Trained by all processes, as of the last boundary."""
+        """Tokens trained by all processes, as of the last boundary."""
         self.leaves_within_s = math.inf
-        """Finite if a process was told to leave, or its loop has ended."""
+        """The time left for leaving. Infinite until a process is told to leave or ends its loop."""
         self.now_s = 0.0
         """The clock of the first process, so that all agree on deadlines."""
         self._model = model
@@ -107,7 +107,7 @@ class Together:
         self._rows: list[Row] = []
 
     def count_steps_of(self, optimizer: Optimizer) -> None:
-        """Count its steps, to notice when processes are out of step."""
+        """Count the optimizer's steps, to notice when processes are out of step."""
 
         def stepped(*_: object) -> None:
             self._num_trained += 1
@@ -121,7 +121,7 @@ class Together:
         return self.tokens
 
     def must_leave(self, was_told: bool) -> bool:
-        """Only the rows count, so that all loops end after the same step."""
+        """Decided by the rows, not by `was_told`, so that all loops end after the same step."""
         return self.leaves_within_s < math.inf
 
     def cross(self, report: StepReport, *, is_closing: bool = False, stop: bool = False) -> None:
@@ -140,7 +140,7 @@ class Together:
                 self._num_done = num_done
         if self.driver is not None:
             tell = self.driver.tell
-            for item in self._delayed:  # from the last step, because its tokens are known now
+            for item in self._delayed:  # held back one step, until that step's tokens are known
                 tell(item)
             tell(Crossed(report._replace(tokens=self.tokens), done))
         self._delayed = [self.mailbox.inbox.get() for _ in range(self.mailbox.inbox.qsize())]
@@ -149,7 +149,7 @@ class Together:
     def cross_until(
         self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
     ) -> None:
-        """Cross boundaries without steps, until the first process says to stop."""
+        """Cross boundaries without steps, until `should_stop` is true in the first process."""
         while True:
             stop = self.driver is not None and should_stop(self.driver)
             self.cross(report, is_closing=is_closing, stop=stop)
@@ -326,7 +326,7 @@ class GatheredCut(Staging):
         self.why_not = ""
 
     def complete(self, why_not: str = "") -> None:
-        """All parts have arrived, or never will."""
+        """Wake the reader: all parts have arrived, or `why_not` says why they never will."""
         self.why_not = why_not
         self._is_there.set()
 
@@ -340,7 +340,7 @@ class GatheredCut(Staging):
 
 @dataclass(eq=False, slots=True)
 class CopyJob(CutJob):
-    """A copy for version 0."""
+    """A copy of a fragment for version 0. The result goes to `taken`, not to the driver's inbox."""
 
     taken: queue.SimpleQueue[Staging] = field(default_factory=queue.SimpleQueue)
 
@@ -389,7 +389,10 @@ class JobHeader:
 
 
 class Courier:
-    """One process's side. `mailbox` is the driver's. Only the first process has it."""
+    """Two threads in each process: one distributes the jobs, the other collects the cuts.
+
+    `mailbox` is the driver's, so only the first process has one.
+    """
 
     def __init__(
         self,
@@ -437,7 +440,7 @@ class Courier:
         try:
             work()
         except Exception as error:  # top of the thread: the training thread re-raises it
-            is_at_work = torch.distributed.is_initialized()  # a script may close it on exit
+            is_at_work = torch.distributed.is_initialized()  # a script may destroy it on exit
             if not self._stopped and is_at_work:
                 trace = None if isinstance(error, LinkError) else error
                 log.error("the processes of this learner lost contact: %s", error, exc_info=trace)
@@ -453,7 +456,7 @@ class Courier:
         return taken
 
     def gather(self, cut: TakenCut) -> GatheredCut | None:
-        """Hand over this process's part of a cut. The first process returns the whole."""
+        """Queue this process's part of a cut. In the first process, returns the whole cut."""
         assert cut.staging is not None, "the copy was just made"
         fragment, gathered = cut.job.fragment, None
         if self._mailbox is not None:
@@ -475,7 +478,7 @@ class Courier:
             while mailbox.jobs:
                 if not mailbox.jobs[0].withdrawn:
                     self._hand_out(mailbox.jobs[0])
-                mailbox.jobs.popleft()  # only now, because an empty queue means all jobs are done
+                mailbox.jobs.popleft()  # only now, or `_is_idle` could miss this job
         for rank in range(1, self._ranks.size):
             self._ranks.send_plain(None, rank, self._ranks.shares)
 
@@ -512,7 +515,7 @@ class Courier:
         ]
 
     def _take_jobs(self) -> None:
-        """In the other processes: receive these jobs."""
+        """In the other processes: receive the jobs from the first one."""
         ranks = self._ranks
         while (header := ranks.receive_plain(JobHeader | None, 0, ranks.shares)) is not None:
             numel = self._model.layout.fragments[header.fragment].numel if header.has else 0
@@ -547,7 +550,7 @@ class Courier:
         """In the first process: put the parts together."""
         while (item := self._copied.get()) is not None:
             fragment, staging, gathered = item
-            assert gathered is not None, "gather made it"
+            assert gathered is not None, "`gather` makes one in the first process"
             try:
                 for rank in self._givers[fragment]:
                     share = staging.values()

@@ -1,7 +1,7 @@
 """Uploads and downloads for the driver, in their own threads, with encoding and decoding.
 
-Each result, or failure, goes to the driver's inbox. These threads never use the core, and read the
-model's tensors only for version 0, while `join` is still waiting.
+Each result, or failure, goes to the driver's inbox. These threads never use the core. They read the
+model's tensors only for version 0, when `join` is still waiting and so the model isn't training.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Transfers:
     def encoded(self, taken: TakenCut) -> Tensor:
         """The bytes of a cut, encoded only once. Call it with the lock held."""
         if taken.payload is None:
-            assert taken.staging is not None, "a cut that is not encoded has its copy"
+            assert taken.staging is not None, "a cut keeps its copy until it is encoded"
             fragment = taken.job.fragment
             work = self.model.to_upload(fragment, taken.staging.values(), taken.base.values)
             try:
@@ -169,7 +169,7 @@ class Transfers:
     # ------------------------------------------------------------ version 0
 
     def upload_initial(self) -> None:
-        """Send every fragment as it is."""
+        """Send this model's weights as the run's version 0."""
         self.workers.submit(lambda own: self._tell(ev.InitialUploaded(self._upload_initial(own))))
 
     def _upload_initial(self, own: Connection) -> str:
@@ -191,6 +191,8 @@ class Transfers:
                 except LinkError as error:
                     if is_final(error):
                         return str(error)
-                    log.warning("version 0 of fragment %d: %s", fragment, error)
+                    log.warning(
+                        "can't send fragment %d of the initial weights: %s", fragment, error
+                    )
                     self._stopped.wait(INITIAL_PAUSE_S)
         return ""
