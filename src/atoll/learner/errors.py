@@ -55,7 +55,7 @@ class OptimizerError(JoinError):
 
 
 class DataError(LinkError, ValueError):
-    """The data, or the way it is read, doesn't work with this run. The message says how to fix it."""
+    """This run can't use the data in this way. The message says how to fix it."""
 
 
 class TrainingOver(SystemExit, KeyboardInterrupt):

@@ -133,9 +133,8 @@ def join(
         reshard(model)
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
     run = _agree_on_run(ranks, local, endpoint, until_s)
-    claims = {(run.run_id, name), *addresses_of(local.merged().values())} - {
-        0
-    }  # empty shards have 0
+    claims = {(run.run_id, name), *addresses_of(local.merged().values())}
+    claims.discard(0)  # the address of every empty shard
     _close_earlier_learners(claims)
     processes, access = _make_processes(ranks, local, run, name, options)
     data_group = _data_group(ranks, options.same_data)
@@ -164,7 +163,7 @@ def join(
         is_late = mailbox.over is None and mailbox.cause is None
         late = f" (gave up after {options.join_s:g} s)" if is_late else ""
         raise _cannot_join(run.name, run.endpoint, f"{why}{late}", is_late) from mailbox.cause
-    if learner.why_over:
+    if learner.why_over:  # the run had already ended
         return learner
     try:
         # Was anything merged before this learner joined? The first process knows.

@@ -492,9 +492,8 @@ class Courier:
         elif isinstance(job, InstallJob):
             received = job.received
             tensors = (received.published, received.base, received.accepted)
-            header = JobHeader(
-                job.fragment, received.rule, tuple(each is not None for each in tensors)
-            )
+            has = tuple(each is not None for each in tensors)
+            header = JobHeader(job.fragment, received.rule, has)
         else:
             header = JobHeader(job.fragment)
         for rank in range(1, self._ranks.size):
