@@ -31,17 +31,15 @@ class AtollCallback(Callback):
     def __init__(
         self, invite: str | Path | Invite, name: str = "", options: IslandOptions | None = None
     ):
-        self._options = partial(
-            with_default_checkpoint, name=name, options=options or IslandOptions()
-        )
         self._join = partial(join, invite=check_invite(invite), name=name)
+        self._name, self._options = name, options or IslandOptions()
         self._pause = ExitStack()
         self._tokens = 0
         self._loss: Any = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and load the run's current parameters into the model."""
-        options = self._options(trainer.default_root_dir)
+        options = with_default_checkpoint(trainer.default_root_dir, self._name, self._options)
         self.learner = self._join(pl_module, trainer.optimizers, options=options)
         # Lightning uses this seed for the samplers that it creates for several processes.
         os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)

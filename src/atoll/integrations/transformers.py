@@ -39,10 +39,8 @@ class AtollCallback(TrainerCallback):
     def __init__(
         self, invite: str | Path | Invite, name: str = "", options: IslandOptions | None = None
     ):
-        self._options = partial(
-            with_default_checkpoint, name=name, options=options or IslandOptions()
-        )
         self._join = partial(join, invite=check_invite(invite), name=name)
+        self._name, self._options = name, options or IslandOptions()
         self._merged = ExitStack()
         """Holds the merged model in place, from the end of a step to the start of the next."""
 
@@ -61,7 +59,7 @@ class AtollCallback(TrainerCallback):
         """Join, and load the run's current parameters into the model."""
         if logging.getLogger("atoll").level == logging.NOTSET:  # many scripts silence all libraries
             logging.getLogger("atoll").setLevel(logging.INFO)
-        options = self._options(args.output_dir)
+        options = with_default_checkpoint(args.output_dir, self._name, self._options)
         self.learner = self._join(model, optimizer, tokenizer=processing_class, options=options)
         self._forwards = Forwards(self.learner)
         self._forwards.watch(model)

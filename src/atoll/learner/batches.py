@@ -29,16 +29,10 @@ from atoll.learner.run_terms import DataTerms
 
 FIRST_LEASE_S = 10.0
 """How long to wait for the first lease."""
-_ORDER_OPTIONS = (
-    "batch_size",
-    "shuffle",
-    "sampler",
-    "batch_sampler",
-    "drop_last",
-    "in_order",
-    "generator",
-)
+_ORDER = ("batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "in_order", "generator")
+"""DataLoader options that decide the order of the items. The loop can't set them."""
 _KEPT_OPTIONS = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
+"""Options that are copied from the loop's own DataLoader."""
 
 log = logging.getLogger("atoll.learner")
 
@@ -248,7 +242,7 @@ def _loader_for(
     for its workers.
     """
     chosen = {key: value for key, value in options.items() if value is not None}
-    for key in _ORDER_OPTIONS:
+    for key in _ORDER:
         if key in chosen:
             raise DataError(
                 f"you can't set {key} here, because the run decides the order of the items"

@@ -17,17 +17,12 @@ from atoll.learner.learner import Learner
 
 log = logging.getLogger("atoll.learner")
 _current: list[weakref.ReferenceType[Learner]] = []
+"""The learner that joined last in this process. Schedules may be made before it exists."""
 
 
 def set_current(learner: Learner) -> None:
     """From now on, schedules in this process follow this learner."""
     _current[:] = [weakref.ref(learner)]
-
-
-def progress() -> float:
-    """The progress of the learner that joined last in this process; 0 before that."""
-    learner = _current[0]() if _current else None
-    return learner.progress if learner is not None else 0.0
 
 
 def lr_lambda(fn: Callable[[float], float]) -> Callable[[int], float]:
@@ -37,7 +32,8 @@ def lr_lambda(fn: Callable[[float], float]) -> Callable[[int], float]:
     """
 
     def factor(_num_steps: int) -> float:
-        return fn(progress())
+        learner = _current[0]() if _current else None
+        return fn(0.0 if learner is None else learner.progress)
 
     return factor
 

@@ -260,7 +260,7 @@ class Together:
         if self.driver is None:
             return row
         mailbox = self.driver.mailbox
-        progress, end, text = mailbox.progress, GOES_ON, f"trouble {mailbox.trouble}"
+        end, text = GOES_ON, f"trouble {mailbox.trouble}"
         if mailbox.cause is not None:
             end, text = HAS_DIED, f"died {type(mailbox.cause).__name__}: {mailbox.cause}"
         elif mailbox.over is not None:
@@ -271,12 +271,9 @@ class Together:
             now_s=time.monotonic(),
             joined=mailbox.joined,
             incarnation=mailbox.incarnation,
-            merged=progress.merged,
-            budget=progress.budget,
-            settled=progress.settled,
-            in_steps=progress.in_steps,
             end=end,
             text=text,
+            **mailbox.progress._asdict(),
         )
 
     def _carry_out(self, jobs: Sequence[Ready]) -> CarriedOut:
