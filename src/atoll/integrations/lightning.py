@@ -15,9 +15,9 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.utils.data import DataLoader
 
 from atoll.access.invite import Invite
+from atoll.integrations.trainers import check_invite, draw_own_order, with_default_checkpoint
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
-from atoll.learner.attach import checked, keep_in, num_tokens
-from atoll.learner.data import draw_own_order
+from atoll.learner.attach import num_tokens
 
 
 class AtollCallback(Callback):
@@ -31,15 +31,15 @@ class AtollCallback(Callback):
     def __init__(
         self, invite: str | Path | Invite, name: str = "", options: IslandOptions | None = None
     ):
-        self._options = partial(keep_in, name=name, options=options or IslandOptions())
-        self._join = partial(join, invite=checked(invite), name=name)
+        self._join = partial(join, invite=check_invite(invite), name=name)
+        self._name, self._options = name, options or IslandOptions()
         self._pause = ExitStack()
         self._tokens = 0
         self._loss: Any = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and load the run's current parameters into the model."""
-        options = self._options(trainer.default_root_dir)
+        options = with_default_checkpoint(trainer.default_root_dir, self._name, self._options)
         self.learner = self._join(pl_module, trainer.optimizers, options=options)
         # Lightning uses this seed for the samplers that it creates for several processes.
         os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)
@@ -63,17 +63,15 @@ class AtollCallback(Callback):
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """End an evaluation or a save, if there was one."""
+        """End the pause for an evaluation or a save, if any, and count the batch's tokens."""
         self._pause.close()
         self._tokens += num_tokens(batch)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: object
     ) -> None:
-        """Show the loss and what the module logs on the run's page. With manual optimization there
-        may be no loss.
-        """
-        self._loss = (outputs or {}).get("loss")
+        """Show the loss and the module's logged metrics on the run's page."""
+        self._loss = (outputs or {}).get("loss")  # manual optimization may return none
         self.learner.show(**trainer.callback_metrics)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

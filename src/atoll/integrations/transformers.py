@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from atoll.access.invite import Invite
+from atoll.integrations.trainers import check_invite, draw_own_order, with_default_checkpoint
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
-from atoll.learner.attach import Forwards, checked, keep_in
-from atoll.learner.data import draw_own_order
+from atoll.learner.attach import Forwards
 
 log = logging.getLogger("atoll.learner")
 
@@ -39,8 +39,8 @@ class AtollCallback(TrainerCallback):
     def __init__(
         self, invite: str | Path | Invite, name: str = "", options: IslandOptions | None = None
     ):
-        self._options = partial(keep_in, name=name, options=options or IslandOptions())
-        self._join = partial(join, invite=checked(invite), name=name)
+        self._join = partial(join, invite=check_invite(invite), name=name)
+        self._name, self._options = name, options or IslandOptions()
         self._merged = ExitStack()
         """Holds the merged model in place, from the end of a step to the start of the next."""
 
@@ -59,7 +59,7 @@ class AtollCallback(TrainerCallback):
         """Join, and load the run's current parameters into the model."""
         if logging.getLogger("atoll").level == logging.NOTSET:  # many scripts silence all libraries
             logging.getLogger("atoll").setLevel(logging.INFO)
-        options = self._options(args.output_dir)
+        options = with_default_checkpoint(args.output_dir, self._name, self._options)
         self.learner = self._join(model, optimizer, tokenizer=processing_class, options=options)
         self._forwards = Forwards(self.learner)
         self._forwards.watch(model)
@@ -108,9 +108,9 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Show the Trainer's figures on the run's page, and the run's progress in its log."""
         if hasattr(self, "learner"):  # not if the Trainer evaluates before it trains
-            # There is only room for a few, so the most important ones come first.
+            # The page only has room for a few figures, so the most important ones come first.
             names = sorted(logs, key=lambda name: not name.startswith(("loss", "eval", "reward")))
-            figures = {name: logs[name] for name in names if is_of_training(name, logs[name])}
+            figures = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
             self.learner.show(**figures)
             logs["run_progress"] = round(self.learner.progress, 4)
 
@@ -120,14 +120,14 @@ class AtollCallback(TrainerCallback):
         """Send the remaining work, and leave."""
         if not self.learner.why_over:
             text = "%s: the Trainer stopped after %d steps, but the run is only at %.0f %%"
-            if state.global_step >= state.max_steps:  # otherwise somebody wanted it to stop earlier
+            if state.global_step >= state.max_steps:  # otherwise it was stopped on purpose
                 text += (
                     ". To train until its end, raise num_train_epochs or max_steps and start again"
                 )
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
-        # The Trainer has loaded its best model, but the remaining work is read from this learner's
-        # own model, so the best one is put back afterwards.
+        # The Trainer has loaded its best model, but `close` has to send this learner's own work.
+        # `merged()` sets the best model aside, and restores it when the block ends.
         with self.learner.merged() if best else nullcontext():
             self._merged.close()
             self.learner.close()
@@ -136,7 +136,7 @@ class AtollCallback(TrainerCallback):
             log.info(text, self.learner.name, best)
 
 
-def is_of_training(name: str, value: object) -> bool:
+def is_quality_metric(name: str, value: object) -> bool:
     """Whether a figure is about quality. Times and counts are on the run's page already."""
     is_count = name in ("epoch", "total_flos", "num_tokens")
     is_time = name.endswith(("_runtime", "_per_second", "_time"))

@@ -11,16 +11,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from atoll.access.invite import Invite, read_invite
-from atoll.learner.errors import TrainingOver, shortly
-from atoll.learner.join import IslandOptions, host_name, join, several
+from atoll.access.invite import Invite
+from atoll.learner.errors import TrainingOver, short_traceback
+from atoll.learner.join import IslandOptions, join, unwrap_optimizers
 from atoll.learner.learner import Learner
 
 LAST_LINE = (
@@ -30,7 +29,7 @@ LAST_LINE = (
 log = logging.getLogger("atoll.learner")
 
 
-@shortly
+@short_traceback
 def attach(
     model: nn.Module,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
@@ -68,28 +67,8 @@ def attach(
             raise TrainingOver
         forwards.tokens = 0
 
-    learner.hooks.append(several(optimizer)[-1].register_step_post_hook(stepped))
+    learner.hooks.append(unwrap_optimizers(optimizer)[-1].register_step_post_hook(stepped))
     return learner
-
-
-def checked(invite: str | Path | Invite) -> str | Path | Invite:
-    """Check an invite early, because a Trainer joins only after it has loaded the model and the
-    data. A missing file isn't an error yet: with several processes, only one needs it.
-    """
-    if not isinstance(invite, Invite) and Path(invite).exists():
-        read_invite(Path(invite))
-    return invite
-
-
-def keep_in(folder: str, name: str, options: IslandOptions) -> IslandOptions:
-    """By default, save the optimizer's state in the library's own checkpoint folder.
-
-    A Trainer doesn't upload names that begin with _ to the hub.
-    """
-    if options.checkpoint is not None or "://" in folder:  # such as s3://, not a local disk
-        return options
-    path = Path(folder) / "_atoll" / f"{name or host_name()}.optimizer"
-    return replace(options, checkpoint=path)
 
 
 class Forwards:
@@ -109,7 +88,7 @@ class Forwards:
         self._learner.hooks.append(model.register_forward_hook(self, with_kwargs=True))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copied or saved model gets a function that does nothing instead."""
+        """When the model is copied or pickled, replace this hook with one that does nothing."""
         return getattr, (nullcontext(), "__exit__")
 
     # Otherwise torch.compile would recompile the model for every new count.
@@ -130,7 +109,7 @@ class Forwards:
 
 
 def num_tokens(batch: object) -> int:
-    """The size of the largest integer tensor, or else the number of items."""
+    """A batch's tokens: the size of its largest integer tensor, or else its number of items."""
     tensors = [each for each in _tensors(batch) if each.dim()]
     whole = [each.numel() for each in tensors if not each.is_floating_point()]
     return max(whole or [len(each) for each in tensors], default=0)

@@ -1,11 +1,11 @@
 """Batches from a shared data set: which items come next, and which ones a step has used.
 
-A DataLoader's workers may prefetch. Even so, only batches that the loop received before a step
-count as used, because the batch sampler runs in the training process.
+A DataLoader's workers may prefetch. The batch sampler runs in the training process, so Atoll can
+still tell which batches the loop received before a step. Only those count as used.
 
 The loop waits only for the first lease, up to a deadline. After that, if it has no lease, it
-repeats items in its own order: that is better than an idle GPU. Repetitions are counted, and the
-log says when they begin and end.
+repeats items in its own order: that is better than an idle GPU. Atoll counts the repeated items,
+and logs when repeating begins and ends.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -29,16 +29,20 @@ from atoll.learner.run_terms import DataTerms
 
 FIRST_LEASE_S = 10.0
 """How long to wait for the first lease."""
-_OURS = ("batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "in_order", "generator")
-_OF_A_LOADER = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
+_ORDER = ("batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "in_order", "generator")
+"""DataLoader options that decide the order of the items. The loop can't set them."""
+_KEPT_OPTIONS = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
+"""Options that are copied from the loop's own DataLoader."""
 
 log = logging.getLogger("atoll.learner")
 
 
 @dataclass(frozen=True, slots=True)
 class DataGroup:
-    """Which of the learner's items this process reads. All processes draw the same items, and each
-    takes its part. Processes in one group, such as tensor-parallel peers, train on the same items.
+    """Which of the learner's items this process reads.
+
+    All processes draw the same items, and each group takes its part. Processes in one group, such
+    as tensor-parallel peers, train on the same items.
     """
 
     group: int = 0
@@ -54,7 +58,7 @@ class Loop:
     mailbox: Mailbox
     terms: DataTerms
     data_group: DataGroup
-    is_on: Callable[[], bool]
+    should_continue: Callable[[], bool]
     """Whether the loop should continue."""
     wait: Callable[[Callable[[], bool], float], None]
     """Waits between two steps for something from the driver."""
@@ -62,15 +66,18 @@ class Loop:
 
 @dataclass(frozen=True, slots=True)
 class Drawn:
-    """A batch on its way to the loop: its leased items, and the count of own-order items."""
+    """A batch that was drawn, but that the loop hasn't received yet."""
 
     spans: tuple[Span, ...]
+    """Its leased items."""
     num_own: int
+    """How many of its items come from this learner's own order instead."""
     own_stop: int
+    """The position in that order after this batch."""
 
 
 class Batches:
-    """Draws batches. `read` gives them to the loop, and each step calls `acknowledge`."""
+    """Draws batches. `open` gives them to the loop, and each step calls `acknowledge`."""
 
     def __init__(self, loop: Loop):
         self._loop = loop
@@ -79,7 +86,7 @@ class Batches:
         """The run's item order, which leases refer to, and this learner's own."""
         self._drawn: deque[Drawn] = deque()
         self._own_drawn = self._own_given = 0
-        self._reading = self._short = False
+        self._reading = self._is_repeating = False
         self.repeats = 0
 
     @property
@@ -92,40 +99,51 @@ class Batches:
         """Whether the run shares this data set."""
         return self._loop.terms.dataset_items == self._run_order.size
 
-    def begin(self, run_order: EpochOrder, own_order: EpochOrder) -> Self:
-        """Prepare to read."""
-        if self._reading:
-            raise DataError("another loop is already reading this learner's batches: end it first")
-        self._run_order, self._own_order = run_order, own_order
+    def open(
+        self, data: Any, batch_size: int, options: Mapping[str, Any], run_seed: int, own_seed: int
+    ) -> Iterator[Any]:
+        """See `Learner.batches`. The seeds are for the run's order and for this learner's own."""
+        terms = self._loop.terms
+        if terms.num_streams:
+            raise DataError(
+                f"this run shares {terms.num_streams} streams, not the items of a data set: use "
+                "learner.shards, or set num_streams = 0 and dataset_items in [run]"
+            )
+        loader, num_items = _loader_for(data, self, batch_size, options, own_seed)
+        self._refuse_if_reading()
+        self._run_order = EpochOrder(num_items, run_seed)
+        self._own_order = EpochOrder(num_items, own_seed)
         if not self.has_leases:
-            leased, num_items = self._loop.terms.dataset_items, own_order.size
             log.log(
-                logging.WARNING if leased else logging.INFO,
+                logging.WARNING if terms.dataset_items else logging.INFO,
                 "the run shares %d items, but this data set has %d: this learner trains on all of "
                 "them, in its own order. To share one pass between the learners, start a run with "
                 "dataset_items = %d in [run]",
-                leased,
+                terms.dataset_items,
                 num_items,
                 num_items,
             )
-        return self
+        return self._read(loader)
+
+    def _refuse_if_reading(self) -> None:
+        if self._reading:
+            raise DataError("another loop is already reading this learner's batches: end it first")
 
     # ------------------------------------------------------------ the loop's side
 
-    def read(self, loader: DataLoader[Any]) -> Iterator[Any]:
+    def _read(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield batches until the run is over, restarting the loader as needed."""
-        if self._reading:
-            raise DataError("another loop is already reading this learner's batches: end it first")
+        self._refuse_if_reading()
         self._reading = True
         try:
             if self.has_leases:
                 self.ask()
                 self._loop.wait(lambda: self.has(1), FIRST_LEASE_S)
-            while self._loop.is_on():
+            while self._loop.should_continue():
                 for batch in loader:
                     self._give()
                     yield batch
-                    if not self._loop.is_on():
+                    if not self._loop.should_continue():
                         return
         finally:
             self._reading = False
@@ -135,8 +153,8 @@ class Batches:
             self._own_drawn = self._own_given
 
     def acknowledge(self) -> list[ev.DataTaken]:
-        """A step has used everything so far. Returns what to report."""
-        self._look()
+        """Record that a step has used everything read so far. Returns the positions to report."""
+        self._take_new_leases()
         return self._reader.acknowledge()
 
     def ask(self) -> None:
@@ -147,10 +165,10 @@ class Batches:
     # ------------------------------------------------------------ the sampler's side
 
     def indices(self, batch_size: int) -> Iterator[list[int]]:
-        """Batches of indices, as many as the leased items fill, but at least one.
+        """Batches of indices, until the leased items run out. There is always at least one.
 
-        The next round starts when all prefetched batches are used. So if leases are smaller than
-        what is prefetched, prefetching pauses, instead of repeating items.
+        `_read` restarts the loader only when the loop has used all prefetched batches. So if the
+        loader wants more than is leased, prefetching pauses, and no items are repeated.
         """
         num_items = batch_size * self._loop.data_group.num_groups
         yield self._draw(num_items)
@@ -158,12 +176,12 @@ class Batches:
             yield self._draw(num_items)
 
     def has(self, num_items: int) -> bool:
-        """Whether there are this many leased items."""
-        self._look()
+        """Whether at least this many leased items are left."""
+        self._take_new_leases()
         return self._reader.num_items >= num_items
 
     def _draw(self, num_items: int) -> list[int]:
-        self._look()
+        self._take_new_leases()
         spans = self._reader.draw(num_items) if self.has_leases else ()
         run, own = self._run_order, self._own_order
         items = [
@@ -177,7 +195,7 @@ class Batches:
         self._drawn.append(Drawn(spans, num_own, self._own_drawn))
         return items[self._loop.data_group.group :: self._loop.data_group.num_groups]
 
-    def _look(self) -> None:
+    def _take_new_leases(self) -> None:
         """Take new leases, and forget those of an earlier life."""
         self._reader.begin_life(self._loop.mailbox.incarnation)
         leases = self._loop.mailbox.leases
@@ -189,19 +207,19 @@ class Batches:
     def _give(self) -> None:
         """Hand the oldest batch to the loop."""
         drawn = self._drawn.popleft()
-        self._look()
+        self._take_new_leases()
         self._reader.give(drawn.spans)
         self._own_given = drawn.own_stop
         if not self.has_leases:
             return
         num_own = drawn.num_own
         self.repeats += num_own
-        if num_own and not self._short:
+        if num_own and not self._is_repeating:
             why = self._loop.mailbox.trouble or "the syncer has none left"
             log.warning("no shared data left for now (%s): repeating some items", why)
-        elif self._short and not num_own:
+        elif self._is_repeating and not num_own:
             log.info("got new shared data; %d items repeated so far", self.repeats)
-        self._short = num_own > 0
+        self._is_repeating = num_own > 0
 
 
 class _Sampler:
@@ -215,7 +233,7 @@ class _Sampler:
         return self._reader.indices(self._batch_size)
 
 
-def loader_for(
+def _loader_for(
     data: Any, reader: Batches, batch_size: int, options: Mapping[str, Any], seed: int
 ) -> tuple[DataLoader[Any], int]:
     """A loader that gets its batches from `reader`, and the size of its data set.
@@ -224,13 +242,13 @@ def loader_for(
     for its workers.
     """
     chosen = {key: value for key, value in options.items() if value is not None}
-    for key in _OURS:
+    for key in _ORDER:
         if key in chosen:
             raise DataError(
                 f"you can't set {key} here, because the run decides the order of the items"
             )
     if isinstance(data, DataLoader):
-        kept = {key: getattr(data, key) for key in _OF_A_LOADER} | {"collate_fn": data.collate_fn}
+        kept = {key: getattr(data, key) for key in _KEPT_OPTIONS} | {"collate_fn": data.collate_fn}
         num_workers = chosen.pop("num_workers", 0) or data.num_workers
         if num_workers:
             kept["prefetch_factor"] = data.prefetch_factor

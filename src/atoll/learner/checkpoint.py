@@ -7,8 +7,9 @@ A learner's optimizer starts in one of these ways:
     first       fresh, because nothing has been merged in this run yet
     fresh       fresh, with a warm-up of the learning rate over `REWARM_STEPS` steps
 
-A thread writes the file while the loop trains, so its values come from different steps, which is
-fine for averages over many steps. If the disk fails, training continues, and the log says so.
+A thread writes the file while the loop trains, so the values come from different steps. That does
+no harm, because most of the state is averages over many steps. If the disk fails, training
+continues with a warning.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ from atoll.tensors.raw_bytes import byte_view
 REWARM_STEPS = 20
 """Steps of the warm-up after a fresh start."""
 FIRST_S, EVERY_S = 10.0, 60.0
-"""Time until the first copy, and between later ones. The interval doubles from one to the other."""
+"""The first save comes after `FIRST_S`. The interval then doubles until it reaches `EVERY_S`."""
 WRITTEN_PER_S = 32 << 20
 """Average limit in bytes per second, to spare the disk: a large state is written less often."""
 LEFT_FREE_BYTES = 256 << 20
-"""Leave this much space on the disk, perhaps for the syncer's log."""
+"""Leave this much disk space free, because the syncer's log may be on the same disk."""
 DTYPES = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -77,7 +78,7 @@ class _State:
     parameters: dict[int, dict[str, Any]] = field(default_factory=dict)
 
 
-class _Unfit(ValueError):
+class _Unusable(Exception):
     """This state can't be saved, or this file can't be used."""
 
 
@@ -89,8 +90,8 @@ def restore(
 ) -> Restored:
     """Give the optimizers the best available state.
 
-    `agreed` exchanges strings between the processes of a learner, so that they all start in the
-    same way.
+    `is_under_way`: the run has already merged something. `agreed` takes this process's reason and
+    returns the first non-empty one of all processes, so that they all start in the same way.
     """
     states = [state for each in optimizers for state in each.state.values()]
     has_state = any(not isinstance(s, dict) or float(s.get("step", 1)) > 0 for s in states)
@@ -102,7 +103,7 @@ def restore(
     if checkpoint is not None:
         try:
             why, found = "", checkpoint.read()
-        except _Unfit as error:
+        except _Unusable as error:
             why = str(error)
     why = agreed(why)
     if why or checkpoint is None:
@@ -142,7 +143,7 @@ def warm_up(optimizer: torch.optim.Optimizer) -> None:
 
 
 class Checkpoint:
-    """Saves the state of optimizers to a file. `about` says whose it is."""
+    """Saves the state of optimizers to a file. `about` identifies the run and the learner."""
 
     def __init__(
         self,
@@ -155,7 +156,7 @@ class Checkpoint:
         kinds = [type(each).__name__ for each in optimizers]
         sizes = [sum(len(group["params"]) for group in o.param_groups) for o in optimizers]
         self._about = {**about, "optimizers": json.dumps([kinds, sizes])}
-        self._given = [
+        self._initial_numbers = [
             [_numbers(o.defaults if o.state else group) for group in o.param_groups]
             for o in optimizers
         ]
@@ -174,30 +175,30 @@ class Checkpoint:
         if self._thread.is_alive():
             self._thread.join(limit_s)
 
-    # ------------------------------------------------------------ reading it
+    # ------------------------------------------------------------ reading
 
     def read(self) -> list[_State]:
-        """Read the file. Raises _Unfit."""
+        """Read the file. Raises `_Unusable` if that fails."""
         try:
             with safe_open(self.path, "pt") as file:
                 said = file.metadata() or {}
                 for name, wanted in self._about.items():
                     if said.get(name) != wanted:
                         found = str(said.get(name))[:40]
-                        raise _Unfit(f"{self.path} is for {name} {found!r}, not {wanted[:40]!r}")
+                        raise _Unusable(f"{self.path} is for {name} {found!r}, not {wanted[:40]!r}")
                 plain = json.loads(said["plain"])
                 states = [_State(numbers) for numbers in json.loads(said["numbers"])]
                 for name in file.keys():  # noqa: SIM118  # it isn't a mapping
                     value = file.get_tensor(name)
                     if not bool(torch.isfinite(value).all()):
-                        raise _Unfit(f"{self.path} is damaged: {name} is not finite")
+                        raise _Unusable(f"{self.path} is damaged: {name} is not finite")
                     number, index, key = name.split("/", 2)
                     state = states[int(number)].parameters.setdefault(int(index), {})
                     state[key] = value.item() if name in plain else value
         except FileNotFoundError as error:
-            raise _Unfit(f"{self.path} doesn't exist yet") from error
-        except (OSError, SafetensorError, LookupError) as error:
-            raise _Unfit(f"can't read {self.path}: {error}") from error
+            raise _Unusable(f"{self.path} doesn't exist yet") from error
+        except (OSError, SafetensorError, LookupError, ValueError) as error:
+            raise _Unusable(f"can't read {self.path}: {error}") from error
         return states
 
     def install(self, states: Sequence[_State]) -> None:
@@ -206,12 +207,12 @@ class Checkpoint:
             parameters = [each for group in optimizer.param_groups for each in group["params"]]
             for index, values in state.parameters.items():
                 for key, value in values.items():
-                    values[key] = _like(parameters[index], value)
+                    values[key] = _shard_like(parameters[index], value)
             for group, numbers in zip(optimizer.param_groups, state.numbers, strict=False):
                 group.update(numbers)
             optimizer.load_state_dict({**optimizer.state_dict(), "state": state.parameters})
 
-    # ------------------------------------------------------------ writing it, in a thread
+    # ------------------------------------------------------------ writing, in a thread
 
     def _run(self) -> None:
         new = self.path.with_name(f"{self.path.name}.new")
@@ -228,7 +229,7 @@ class Checkpoint:
                 new.replace(self.path)
                 pause_s = max(pause_s, self.path.stat().st_size / WRITTEN_PER_S)
                 self._tell(ev.Trouble(DISK, is_there=False))
-            except _Unfit as error:
+            except _Unusable as error:
                 log.warning("can't save the optimizer's state: %s", error)
                 return
             except (OSError, RuntimeError) as error:
@@ -241,7 +242,11 @@ class Checkpoint:
                     new.unlink(missing_ok=True)
 
     def _write(self, file: BinaryIO) -> bool:
-        """Write the file, one tensor after another. False if the learner leaves meanwhile."""
+        """Write the file. Returns False if the learner left before it was complete.
+
+        This writes the safetensors format by hand, one tensor at a time, so that the whole state
+        is never copied to host memory at once.
+        """
         state, plain, numbers = self._state()
         header, end = {}, 0
         for name, tensor in state.items():
@@ -266,7 +271,7 @@ class Checkpoint:
         return True
 
     def _state(self) -> tuple[dict[str, Tensor], list[str], list[list[dict[str, float]]]]:
-        """All tensors by name, which of them are plain numbers, and the numbers in groups."""
+        """All tensors by name, the names of the plain numbers, and each group's changed numbers."""
         found: dict[str, Tensor] = {}
         plain = []
         for number, optimizer in enumerate(self._optimizers):
@@ -274,10 +279,10 @@ class Checkpoint:
                 kept = optimizer.state_dict()["state"]
             except LookupError as error:  # a library's custom optimizer
                 kind = type(optimizer).__name__
-                raise _Unfit(f"{kind}.state_dict() isn't in torch's format: {error}") from error
+                raise _Unusable(f"{kind}.state_dict() isn't in torch's format: {error}") from error
             for index, state in kept.items():
                 if not isinstance(state, dict):
-                    raise _Unfit(f"{type(optimizer).__name__} has no parameter for {index!r}")
+                    raise _Unusable(f"{type(optimizer).__name__} has no parameter for {index!r}")
                 for key, value in state.items():
                     name = f"{number}/{index}/{key}"
                     if isinstance(value, int | float):
@@ -285,14 +290,14 @@ class Checkpoint:
                         value = torch.tensor(value)
                     if not isinstance(value, Tensor) or value.dtype not in DTYPES:
                         kind = getattr(value, "dtype", type(value).__name__)
-                        raise _Unfit(f"{type(optimizer).__name__} stores {key!r} as {kind}")
+                        raise _Unusable(f"{type(optimizer).__name__} stores {key!r} as {kind}")
                     found[name] = local_part(value).detach()
         numbers = [
             [
                 dict(_numbers(group).items() - was.items())
                 for group, was in zip(o.param_groups, given, strict=False)
             ]
-            for o, given in zip(self._optimizers, self._given, strict=True)
+            for o, given in zip(self._optimizers, self._initial_numbers, strict=True)
         ]
         return found, plain, numbers
 
@@ -304,7 +309,7 @@ def _numbers(group: Mapping[str, Any]) -> dict[str, float]:
     return {k: v for k, v in group.items() if isinstance(v, int | float) and "lr" not in k}
 
 
-def _like(parameter: Tensor, value: Any) -> Any:
+def _shard_like(parameter: Tensor, value: Any) -> Any:
     """Shard the state like its parameter if it has the same shape."""
     if not is_sharded(parameter) or getattr(value, "shape", None) != local_part(parameter).shape:
         return value

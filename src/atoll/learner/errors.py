@@ -26,7 +26,7 @@ class JoinError(LinkError):
     """This process can't join the run. The message gives the address and the reason."""
 
 
-def shortly(function: Callable[P, T]) -> Callable[P, T]:
+def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
     """Raise JoinError without Atoll's own stack frames: the message is all that users need."""
 
     @wraps(function)
@@ -39,8 +39,8 @@ def shortly(function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-def end_at_caller(error: BaseException) -> None:
-    """Cut the calls inside torch and Atoll off the end of a traceback."""
+def trim_traceback(error: BaseException) -> None:
+    """Drop the last frames in torch and Atoll, so that a traceback ends in the user's code."""
     last = each = error.__traceback__
     while each is not None:
         if each.tb_frame.f_globals.get("__name__", "").split(".")[0] not in ("torch", "atoll"):
@@ -55,7 +55,7 @@ class OptimizerError(JoinError):
 
 
 class DataError(LinkError, ValueError):
-    """The data can't be used like this. The message says how to fix it."""
+    """This run can't use the data in this way. The message says how to fix it."""
 
 
 class TrainingOver(SystemExit, KeyboardInterrupt):

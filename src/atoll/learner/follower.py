@@ -1,7 +1,7 @@
 """Follows a run without taking part: downloads the merged model, for evaluation and export.
 
-It uses an observer's pass, so it can't change anything. `poll` blocks until it has the newest
-versions, or times out. Every version is checked against its digest.
+A follower uses an observer's pass, so it can't change anything. `poll` blocks until it has
+the newest versions, or times out. Every version is checked against its digest.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from abc import abstractmethod
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing
 
 from torch import Tensor
 
@@ -67,7 +67,7 @@ class Follower(AbstractContextManager["Follower"]):
         return tuple(self._held[f].version if f in self._held else -1 for f in fragments)
 
     def published(self, fragment: int) -> Published:
-        """A fragment. Don't write to its values."""
+        """A fragment's newest downloaded version. Don't write to its values."""
         return self._held[fragment]
 
     def load_into(self, tensors: Mapping[str, Tensor]) -> None:
@@ -79,7 +79,7 @@ class Follower(AbstractContextManager["Follower"]):
         self.close()
 
 
-class _OfSyncer(Follower):
+class _SyncerFollower(Follower):
     """Downloads from the syncer."""
 
     def __init__(self, endpoint: Endpoint, terms: RunTerms, layout: Layout):
@@ -108,7 +108,7 @@ class _OfSyncer(Follower):
         self._own.close()
 
 
-class _OfLog(Follower):
+class _LogFollower(Follower):
     """Reads the run's log in a bucket. A read-only key is enough."""
 
     def __init__(self, store: str):
@@ -131,17 +131,14 @@ def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Foll
     """A follower for the run in this invite. Raises LinkError with the address and reason."""
     if invite.store:
         try:
-            return _OfLog(invite.store)
+            return _LogFollower(invite.store)
         except StoreError as error:
             raise LinkError(f"run {invite.run!r} in {invite.store}: {error}") from error
     endpoint = endpoint_of(invite.looking(), proxy)
-    first_contact = FirstContact(endpoint, time.monotonic() + timeout_s)
-    try:
-        terms, layout = first_contact.terms(), first_contact.layout()
-    finally:
-        first_contact.close()
+    with closing(FirstContact(endpoint, time.monotonic() + timeout_s)) as syncer:
+        terms, layout = syncer.terms(), syncer.layout()
     if layout is None:
         raise LinkError(
             f"run {endpoint.run!r} at {endpoint} has no model yet: a learner has to join first"
         )
-    return _OfSyncer(endpoint, terms, layout)
+    return _SyncerFollower(endpoint, terms, layout)

@@ -1,6 +1,6 @@
 """`join`: creates a learner, and gives its model the run's current parameters.
 
-This may wait for the syncer, and logs why. If a learner has several processes, all of them call
+`join` may wait for the syncer, and logs why. If a learner has several processes, all of them call
 `join`, and the first talks to the syncer. If one of them fails, all raise the same error within
 seconds.
 """
@@ -20,11 +20,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import msgspec
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from atoll.access import AccessError
@@ -34,14 +35,13 @@ from atoll.core.settings import LEAVE_S
 from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
-from atoll.learner.errors import JoinError, shortly
-from atoll.learner.learner import Learner, Membership, Processes
+from atoll.learner.errors import JoinError, short_traceback
+from atoll.learner.learner import Learner, Membership, OneProcess
 from atoll.learner.learning_rate import set_current
-from atoll.learner.leave_signal import refuse_elsewhere
+from atoll.learner.leave_signal import require_main_thread
 from atoll.learner.model_access import DriversModel, ModelAccess
 from atoll.learner.model_files import files_of
-from atoll.learner.one_process import OneProcess
-from atoll.learner.optimizers import CopySearch, places_of, refuse_fp16, refuse_strangers
+from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.ranks import Alone, Ranks
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
 from atoll.learner.together import GatheredModel, Together, reshard
@@ -54,16 +54,14 @@ from atoll.tensors.start import is_norm
 
 LONGEST_PROCESS = 200
 """In characters; the protocol has this limit."""
-if TYPE_CHECKING:
-    from torch.distributed import ProcessGroup
-
 OTHER_WEIGHTS = (
     "%s: this model's pretrained weights were replaced, because the run began with different ones. "
     "To fine-tune this model, load it at every site, and start a new run"
 )
 log = logging.getLogger("atoll.learner")
 _joined = WeakKeyDictionary[Learner, set[object]]()
-"""What two learners in this process can't share: their name in a run, and their parameters."""
+"""Each learner's claims: its name in its run, and the addresses of its parameters. Two learners in
+one process can't share any of these."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,14 +87,14 @@ class IslandOptions:
     """
     max_alone_s: float = 0.0
     """After this long without the syncer, `step()` returns False. 0: keep training."""
-    same_data: ProcessGroup | None = None
+    same_data: dist.ProcessGroup | None = None
     """With several processes: those that train on the same batches, as in tensor parallelism. Pass
     `mesh["tp"].get_group()`. None: each process has its own batches."""
     tapes: Path | None = None
     """A folder for a recording of this learner's decisions. None: no recording."""
 
 
-@shortly
+@short_traceback
 def join(
     model: nn.Module | None,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None = None,
@@ -124,23 +122,23 @@ def join(
     """
     _show_log()
     until_s = time.monotonic() + options.join_s
-    refuse_elsewhere(options.leave_on)
-    ours = _Ours(model, several(optimizer), params, tokenizer)
-    copies = CopySearch(ours.optimizers)
+    require_main_thread(options.leave_on)
+    local = _LocalModel(model, unwrap_optimizers(optimizer), params, tokenizer)
+    copies = CopySearch(local.optimizers)
     ranks = Ranks(options.join_s) if _num_processes() > 1 else Alone()
-    name = ranks.agreed(lambda: _checked(ours, copies, name, ranks.size))
+    name = ranks.agreed(lambda: _check_setup(local, copies, name, ranks.size))
     if len(names := set(ranks.exchange(name))) > 1:
         said = ", ".join(sorted(names))
         raise JoinError(f"the processes of one learner need the same name, not {said}")
     if ranks.size > 1:
         reshard(model)
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
-    run = _meet(ranks, ours, endpoint, until_s)
-    its_own = {(run.run_id, name), *places_of(ours.merged().values())} - {0}  # an empty shard
-    _replace_earlier(its_own)
-    processes, access = _processes(ranks, ours, run, (name, options))
-    mailbox = processes.mailbox
-    data_group = _data_group(ranks, options.same_data) if ranks.size > 1 else DataGroup()
+    run = _agree_on_run(ranks, local, endpoint, until_s)
+    claims = {(run.run_id, name), *addresses_of(local.merged().values())}
+    claims.discard(0)  # the address of every empty shard
+    _close_earlier_learners(claims)
+    processes, access = _make_processes(ranks, local, run, name, options)
+    data_group = _data_group(ranks, options.same_data)
     who = Membership(name, run.name, run.terms, options.leave_s, data_group)
     checkpoint = None
     if options.checkpoint is not None:
@@ -154,25 +152,26 @@ def join(
         path = options.checkpoint
         if ranks.size > 1:
             path = path.with_name(f"{path.name}.{ranks.rank}")
-        checkpoint = Checkpoint(path, ours.optimizers, about)
+        checkpoint = Checkpoint(path, local.optimizers, about)
     learner = Learner(access, processes, who, copies, checkpoint)
-    _joined[learner] = its_own
+    _joined[learner] = claims
     if model is not None and params is None:
         learner.frozen = describe(model).frozen
     own_norms = _trained_norms(access)
     why = learner.enter_run(options.join_s)
     if why:
+        mailbox = processes.mailbox
         is_late = mailbox.over is None and mailbox.cause is None
         late = f" (gave up after {options.join_s:g} s)" if is_late else ""
         raise _cannot_join(run.name, run.endpoint, f"{why}{late}", is_late) from mailbox.cause
-    if learner.why_over:
+    if learner.why_over:  # the run had already ended
         return learner
     try:
         # Was anything merged before this learner joined? The first process knows.
         newest = [] if processes.driver is None else list(processes.driver.newest.values())
         is_under_way = ranks.exchange(any(each.version > 0 for each in newest))[0]
         restored = restore(
-            ours.optimizers,
+            local.optimizers,
             checkpoint,
             is_under_way,
             agreed=lambda text: next(filter(None, ranks.exchange(text)), ""),
@@ -183,7 +182,7 @@ def join(
             log.info(text, name, run.name, run.endpoint, restored)
             if checkpoint is not None:
                 log.info("%s: the optimizer's state is saved in %s", name, checkpoint.path)
-            same = (  # up to the precision of the dtypes
+            same = (  # allowing for the rounding of the dtypes
                 torch.allclose(access.tensors[key], norm, rtol=0.01)
                 for key, norm in own_norms.items()
             )
@@ -199,16 +198,12 @@ def join(
 
 def fetch_run_file(invite: str | Path | Invite, options: IslandOptions = IslandOptions()) -> str:
     """The run file, from the syncer. Raises JoinError."""
-    endpoint = endpoint_to(invite, options)
-    try:
-        with closing(FirstContact(endpoint, time.monotonic() + options.join_s)) as first_contact:
-            return first_contact.run_file()
-    except LinkError as error:
-        raise _cannot_join(endpoint.run, endpoint, error) from None
+    with _contact(endpoint_to(invite, options), time.monotonic() + options.join_s) as syncer:
+        return syncer.run_file()
 
 
 def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str = "") -> Endpoint:
-    """The route to the syncer for the learner with this name. Raises JoinError."""
+    """The route to the syncer, for the learner called `name`. Raises JoinError."""
     try:
         found = invite if isinstance(invite, Invite) else find_invite(invite, options.join_s)
         return replace(endpoint_of(found, proxy=options.proxy), learner=name)
@@ -220,8 +215,8 @@ def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str =
 
 
 @dataclass(frozen=True, slots=True)
-class _Ours:
-    """What this process trains."""
+class _LocalModel:
+    """The model, optimizers and tokenizer that this process passed to `join`."""
 
     model: nn.Module | None
     optimizers: Sequence[torch.optim.Optimizer]
@@ -229,7 +224,7 @@ class _Ours:
     tokenizer: Any
 
     def merged(self) -> Mapping[str, Tensor]:
-        """What to merge, under its own names."""
+        """The tensors to merge, under the names that the script gave them."""
         if self.params is not None:
             return self.params
         if self.model is not None:
@@ -237,7 +232,7 @@ class _Ours:
         raise JoinError("there is nothing to merge: pass a model, or params={name: tensor}")
 
     def tensors(self) -> Mapping[str, Tensor]:
-        """The same, under canonical names."""
+        """The tensors to merge, under the names that the run uses."""
         if self.params is not None:
             return canonical_tensors(self.params)
         assert self.model is not None, "one of the two is given"
@@ -252,7 +247,7 @@ class _Ours:
         return Layout.from_module(self.model, terms.protocol.P, terms.strategy)
 
 
-def several(
+def unwrap_optimizers(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None,
 ) -> Sequence[torch.optim.Optimizer]:
     """The optimizers as a sequence, without library wrappers."""
@@ -265,17 +260,17 @@ def several(
     return found
 
 
-def _checked(ours: _Ours, copies: CopySearch, name: str, num_processes: int) -> str:
-    """The learner's name. Raises JoinError for anything that can't work, before connecting."""
-    merged = ours.merged()
-    modules = () if ours.model is None else ours.model.modules()
+def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processes: int) -> str:
+    """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
+    merged = local.merged()
+    modules = () if local.model is None else local.model.modules()
     if any(type(each).__name__ == "FullyShardedDataParallel" for each in modules):
         raise JoinError(
             "FullyShardedDataParallel hides the model's parameters: shard the model with "
             "torch.distributed.fsdp.fully_shard, or use DistributedDataParallel"
         )
-    refuse_strangers(ours.optimizers, merged.values())
-    refuse_fp16(ours.optimizers)
+    refuse_unrelated(local.optimizers, merged.values())
+    refuse_fp16(local.optimizers)
     copies.look_and_wait()
     if not name and num_processes > 1:
         raise JoinError(
@@ -295,15 +290,15 @@ def host_name() -> str:
     return re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())[:LONGEST_NAME] or "learner"
 
 
-def _refuse_another(
-    layout: Layout, dtypes: Mapping[str, str], first_one: Layout, its_dtypes: Mapping[str, str]
+def _refuse_different_model(
+    layout: Layout, dtypes: Mapping[str, str], first_layout: Layout, first_dtypes: Mapping[str, str]
 ) -> None:
     """Raise JoinError if this process has a different model than the first one."""
-    difference = first_difference(layout, first_one, ("this process", "rank 0"))
+    difference = first_difference(layout, first_layout, ("this process", "rank 0"))
     for name in dtypes if difference is None else ():
-        if dtypes[name] != its_dtypes[name]:
+        if dtypes[name] != first_dtypes[name]:
             difference = (
-                f"{name} is {dtypes[name]} in this process and {its_dtypes[name]} in rank 0"
+                f"{name} is {dtypes[name]} in this process and {first_dtypes[name]} in rank 0"
             )
     if difference is not None:
         raise JoinError(
@@ -326,62 +321,61 @@ class _Run:
     layout: Layout
 
 
-def _meet(ranks: Ranks | Alone, ours: _Ours, endpoint: Endpoint | None, until_s: float) -> _Run:
+def _agree_on_run(
+    ranks: Ranks | Alone, local: _LocalModel, endpoint: Endpoint | None, until_s: float
+) -> _Run:
     """Get the run's settings, and make sure that every process has the run's layout."""
 
-    def ask() -> object:
+    def ask_for_terms() -> object:
         if endpoint is None:
             return None
-        with _telling_why(endpoint), closing(FirstContact(endpoint, until_s)) as first_contact:
+        with _contact(endpoint, until_s) as syncer:
             # Plain tensors don't say which of them are embeddings, but the run's layout does.
-            theirs = None if ours.params is None else first_contact.layout()
+            theirs = None if local.params is None else syncer.layout()
             specs = () if theirs is None else theirs.tensors
             embeddings = [each.name for each in specs if each.kind == "embedding"]
-            return msgspec.to_builtins((first_contact.terms(), embeddings))
+            return msgspec.to_builtins((endpoint.run, endpoint.run_id, syncer.terms(), embeddings))
 
     def lay_out() -> Layout:
-        for name, tensor in ours.tensors().items():
+        for name, tensor in local.tensors().items():
             if tensor.is_meta:
                 raise JoinError(
                     f"{name} is on the meta device and has no values: call "
                     "model.to_empty(device=...) and initialise or load the weights first"
                 )
-        return ours.layout(terms, embeddings)
+        return local.layout(terms, embeddings)
 
-    def bring() -> dict[str, str]:
+    def send_layout() -> dict[str, str]:
         if endpoint is None:
             return {}
-        with _telling_why(endpoint), closing(FirstContact(endpoint, until_s)) as first_contact:
-            theirs = first_contact.agree(layout)
-            files = files_of(ours.model, ours.tensors(), ours.tokenizer)
+        with _contact(endpoint, until_s) as syncer:
+            theirs = syncer.agree(layout)
+            files = files_of(local.model, local.tensors(), local.tokenizer)
             wrong = terms.conventions and files.misfit(terms.conventions)
             if terms.conventions is None or wrong:
-                first_contact.bring_model_files(files)
-            if wrong:  # the syncer may not have read them
+                syncer.send_model_files(files)
+            if wrong:  # raise even if the syncer didn't refuse the files
                 raise LinkError(wrong)
         return dict(theirs.frozen_digests)
 
-    said = {
-        "run": endpoint and (endpoint.run, endpoint.run_id),
-        "terms": ranks.agreed(ask),
-    }
-    first = ranks.exchange(said)[0]
-    terms, embeddings = msgspec.convert(first["terms"], tuple[RunTerms, list[str]])
+    answer = ranks.exchange(ranks.agreed(ask_for_terms))[0]
+    name, run_id, terms, embeddings = msgspec.convert(answer, tuple[str, str, RunTerms, list[str]])
     layout = ranks.agreed(lay_out)
-    dtypes = {name: str(tensor.dtype) for name, tensor in ours.tensors().items()}
+    dtypes = {name: str(tensor.dtype) for name, tensor in local.tensors().items()}
     described = ranks.exchange([layout.fingerprint(), dtypes])
     if any(each != described[0] for each in described):
-        first_one = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
-        ranks.agreed(lambda: _refuse_another(layout, dtypes, first_one, described[0][1]))
-    frozen = ranks.exchange(ranks.agreed(bring))[0]
-    name, run_id = first["run"]
+        first_layout = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
+        ranks.agreed(lambda: _refuse_different_model(layout, dtypes, first_layout, described[0][1]))
+    frozen = ranks.exchange(ranks.agreed(send_layout))[0]
     return _Run(name, run_id, endpoint, terms, replace(layout, frozen_digests=frozen))
 
 
 @contextmanager
-def _telling_why(endpoint: Endpoint) -> Iterator[None]:
+def _contact(endpoint: Endpoint, until_s: float) -> Iterator[FirstContact]:
+    """A connection to the syncer. Errors inside the block become a JoinError."""
     try:
-        yield
+        with closing(FirstContact(endpoint, until_s)) as syncer:
+            yield syncer
     except (LinkError, ValueError) as error:
         raise _cannot_join(endpoint.run, endpoint, error) from None
 
@@ -403,8 +397,10 @@ def _cannot_join(
 
 
 def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
-    """Copies of the norm weights that training has changed. They are small, and they tell two
-    pretrained models apart. Other layers may be new and random, such as a classifier's head.
+    """Copies of the norm weights that are no longer all equal, which means they were trained.
+
+    They are small, and they tell two pretrained models apart. Other layers don't, because they may
+    be new and random, such as a classifier's head.
     """
     norms = {
         each.name: access.tensors[each.name] for each in access.layout.tensors if is_norm(each)
@@ -412,56 +408,53 @@ def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
     return {name: norm.detach().clone() for name, norm in norms.items() if (norm != norm[:1]).any()}
 
 
-def _processes(
-    ranks: Ranks | Alone, ours: _Ours, run: _Run, who: tuple[str, IslandOptions]
-) -> tuple[Processes, ModelAccess]:
-    """This process's side of the learner, and its part of the model."""
-    name, options = who
-    tensors = {key: local_part(tensor) for key, tensor in ours.tensors().items()}
+def _make_processes(
+    ranks: Ranks | Alone, local: _LocalModel, run: _Run, name: str, options: IslandOptions
+) -> tuple[OneProcess | Together, ModelAccess]:
+    """Set up what carries out the driver's jobs in this process, and its access to the model."""
+    tensors = {key: local_part(tensor) for key, tensor in local.tensors().items()}
     mailbox = Mailbox()
 
-    def drive(seen: DriversModel) -> LearnerDriver:
+    def make_driver(seen: DriversModel) -> LearnerDriver:
         assert run.endpoint is not None, "the first process talks to the syncer"
         process = _process_name(next(iter(tensors.values())).device, ranks.size)
         up, tapes, alone_s = options.max_up_mbit_s, options.tapes, options.max_alone_s
-        carried = DriverOptions(name, process, run.endpoint, run.terms, up, tapes, alone_s)
-        return LearnerDriver(carried, seen, mailbox)
+        driver_options = DriverOptions(name, process, run.endpoint, run.terms, up, tapes, alone_s)
+        return LearnerDriver(driver_options, seen, mailbox)
 
     if isinstance(ranks, Alone):
         access = ModelAccess(run.layout, tensors)
         access.prepare()
-        return OneProcess(name, access, drive(access)), access
-    boxes = ranks.boxes(ours.tensors())
+        return OneProcess(name, access, make_driver(access)), access
+    boxes = ranks.boxes(local.tensors())
     access = ModelAccess(local_layout(run.layout, boxes[ranks.rank]), tensors)
     access.prepare()
     whole = GatheredModel(run.layout, access.dtypes, mailbox)
-    driver = drive(whole) if ranks.is_first else None
+    driver = make_driver(whole) if ranks.is_first else None
     together = ranks.agreed(lambda: Together(ranks, run.layout, boxes, access, driver))
-    access.after_write = lambda: reshard(ours.model)
-    if ours.optimizers:
-        together.count_steps_of(ours.optimizers[-1])
+    access.after_write = lambda: reshard(local.model)
+    if local.optimizers:
+        together.count_steps_of(local.optimizers[-1])
     together.courier.start()
     return together, access
 
 
-def _replace_earlier(its_own: set[object]) -> None:
+def _close_earlier_learners(claims: set[object]) -> None:
     """Close an earlier learner of this process with the same name or the same model.
 
     That happens when a notebook's cell is run again. Two learners would overwrite each other's
     parameters, or kick each other out of the run.
     """
     for earlier, theirs in list(_joined.items()):
-        if not earlier.is_closed and not its_own.isdisjoint(theirs):
+        if not earlier.is_closed and not claims.isdisjoint(theirs):
             log.info("%s is rejoining in this process: closing the earlier learner", earlier.name)
             with suppress(LinkError):  # it is closed either way
                 earlier.close(why="this process is rejoining")
 
 
-def _data_group(ranks: Ranks | Alone, same_data: ProcessGroup | None) -> DataGroup:
-    """Which part of the data this process trains on. Only one process per part counts it."""
-    peers = (
-        [ranks.rank] if same_data is None else torch.distributed.get_process_group_ranks(same_data)
-    )
+def _data_group(ranks: Ranks | Alone, same_data: dist.ProcessGroup | None) -> DataGroup:
+    """Which part of the data this process trains on. Only one process per part counts tokens."""
+    peers = [ranks.rank] if same_data is None else dist.get_process_group_ranks(same_data)
     groups = sorted(set(ranks.exchange(min(peers))))
     return DataGroup(groups.index(min(peers)), len(groups), min(peers) == ranks.rank)
 
@@ -489,8 +482,7 @@ def _process_name(device: torch.device, num_devices: int) -> str:
 
 def _num_processes() -> int:
     """How many processes this learner has."""
-    distributed = torch.distributed
-    if not (distributed.is_available() and distributed.is_initialized()):
+    if not (dist.is_available() and dist.is_initialized()):
         if os.environ.get("WORLD_SIZE", "1") != "1":
             log.warning(
                 "this is one of %s processes, but torch.distributed isn't initialised, so each is "
@@ -498,7 +490,7 @@ def _num_processes() -> int:
                 os.environ["WORLD_SIZE"],
             )
         return 1
-    return distributed.get_world_size()
+    return dist.get_world_size()
 
 
 def _show_log() -> None:

@@ -22,14 +22,14 @@ to shut down.
 """
 
 
-def refuse_elsewhere(signals: Sequence[signal.Signals]) -> None:
+def require_main_thread(signals: Sequence[signal.Signals]) -> None:
     """Raise early if this isn't the main thread, the only one that can handle signals."""
     if signals and threading.current_thread() is not threading.main_thread():
         raise JoinError("leave_on only works in the main thread: join there, or leave it empty")
 
 
 class LeaveSignal:
-    """A notice to leave. Call `listen` and `forget` in the main thread."""
+    """Records a signal to leave. Call `listen` and `forget` in the main thread."""
 
     def __init__(self) -> None:
         self.is_given = False
@@ -53,11 +53,11 @@ class LeaveSignal:
             signal.signal(number, handler)  # type: ignore[arg-type]  # what signal() returned
 
     def left_s(self, leave_s: float) -> float:
-        """The remaining time."""
+        """How much of `leave_s` is left since the signal."""
         return max(0.0, self._given_s + leave_s - time.monotonic())
 
     def limits_s(self, leave_s: float) -> tuple[float, float]:
-        """How much of it is for sending the remaining work, and how much for saying goodbye."""
+        """Split the time left: how long to send the remaining work, and how long to say goodbye."""
         reserve_s = min(RESERVE_S, leave_s / 2)
         return max(0.0, self.left_s(leave_s) - reserve_s), reserve_s / 2
 

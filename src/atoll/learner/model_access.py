@@ -13,8 +13,9 @@ neither.
     set    theta <- published
     keep   theta <- published + ((theta - base) - accepted)
 
-`base` is the last installed version, rounded as in this model. Otherwise a bf16 model's rounding
-would count as work. If nothing was trained since a merged cut, "keep" gives exactly `published`.
+`base` is the last installed version, rounded to this model's dtypes. Otherwise a bf16 model's
+rounding would count as work. `accepted` is this learner's own work that `published` already
+contains. So if nothing was trained since a merged cut, "keep" gives exactly `published`.
 
 **Buffers**, such as BatchNorm statistics, are measurements, not work that adds up. So an install
 always sets them to the published value, and a cut contains the values themselves, not a difference:
@@ -25,11 +26,12 @@ they no longer reflect this learner's training.
 
 from __future__ import annotations
 
+import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import itemgetter
 
 import torch
@@ -77,7 +79,7 @@ class CutJob:
 
 @dataclass(eq=False, slots=True)
 class InstallJob:
-    """Install this version at the next boundary. `ready`: its values are on the device."""
+    """Install this version at the next boundary. On a GPU, wait until `ready` has passed."""
 
     fragment: int
     published: Published
@@ -89,13 +91,21 @@ class InstallJob:
 Job = CutJob | InstallJob
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, slots=True)
 class TakenCut:
-    """A copy, and the version that was installed at that time."""
+    """A copy of a fragment. The loop makes it, and the driver keeps it until its fate is known."""
 
     job: CutJob
-    staging: Staging
+    staging: Staging | None
+    """The copied values. None once they are encoded or no longer needed."""
     base: Published
+    """The version that was installed when the copy was made."""
+    payload: Tensor | None = None
+    """The encoded bytes."""
+    wanted: bool = True
+    tried: bool = False
+    """An upload was started before, so the syncer may already have some of the parts."""
+    lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +139,7 @@ class DriversModel(ABC):
         return held
 
     @torch.no_grad()
-    def to_hand_in(self, fragment: int, copied: Tensor, base: Tensor) -> Tensor:
+    def to_upload(self, fragment: int, copied: Tensor, base: Tensor) -> Tensor:
         """Turn a copy into what a cut sends: the difference from `base`, and the values of buffers.
 
         If a buffer didn't change, the published value is sent, because a bf16 model has only a
@@ -144,11 +154,11 @@ class DriversModel(ABC):
 
     @abstractmethod
     def give_back(self, staging: Staging) -> None:
-        """Return the memory of a copy."""
+        """Take back a copy's memory, once the copy is no longer needed."""
 
     def bring(self, received: Received) -> tuple[Received, Event | None]:
-        """Move an install's values to the model's device, if that is in this process. The event
-        says when they are there.
+        """Start moving an install's values to the model's device. The event marks their arrival,
+        and is None if nothing has to move.
         """
         return received, None
 
@@ -173,14 +183,15 @@ class ModelAccess(DriversModel):
         self.refresh: Callable[[Sequence[str]], None] | None = None
         """If the tensors are only copies of the trained ones, this updates the named copies."""
         self.after_write: Callable[[], None] = lambda: None
+        """Called after the tensors were changed."""
 
     def prepare(self) -> None:
         """Allocate the memory that boundaries need."""
-        # Write to it. Otherwise the system only allocates pages later, which is slow.
+        # Fill the memory now. Otherwise the OS allocates its pages during a step, which is slow.
         self._scratch = torch.full((self._largest,), 0.0, dtype=torch.float32, device=self.device)
         for _ in range(CUTS_AT_ONCE):
             staging = Staging(self._largest, self.device)
-            staging.touch()
+            staging.host.fill_(0.0)
             self.give_back(staging)
         if self.device.type == "cuda":
             self._side = torch.cuda.Stream(self.device)  # type: ignore[no-untyped-call]
@@ -188,7 +199,7 @@ class ModelAccess(DriversModel):
     # ------------------------------------------------------------ in the training thread
 
     def carry_out(self, jobs: Sequence[Job]) -> CarriedOut:
-        """Do the installs, then the cuts. If an install has to wait, its cut does, too."""
+        """Do the installs, then the cuts. If an install has to wait, so does its fragment's cut."""
         if self.refresh is not None and jobs:
             fragments = [self.layout.fragments[number] for number in {job.fragment for job in jobs}]
             self.refresh(sorted({piece.name for each in fragments for piece in each.pieces}))
@@ -246,8 +257,8 @@ class ModelAccess(DriversModel):
 
     @contextmanager
     def showing(self, versions: Mapping[int, Tensor]) -> Iterator[None]:
-        """Temporarily give the model these values. Its own are kept in host memory, because the
-        device may have no room for a second model.
+        """Temporarily give the model these values. Its own values are kept in host memory, because
+        the device may have no room for a second model.
         """
         own = {name: tensor.detach().to("cpu", copy=True) for name, tensor in self.tensors.items()}
         for fragment, values in versions.items():
@@ -306,10 +317,6 @@ class Staging:
         self._done = new_event() if is_cuda else None
         self._numel = 0
 
-    def touch(self) -> None:
-        """Write to the memory, so that the system allocates it now."""
-        self.host.fill_(0.0)
-
     def copy(
         self,
         layout: Layout,
@@ -318,8 +325,9 @@ class Staging:
         side: torch.cuda.Stream | None,
         buffers: Tensor | None = None,
     ) -> None:
-        """Copy the fragment, perhaps with other values for its buffers. On a GPU this only queues
-        the copy on the current stream.
+        """Copy the fragment. If `buffers` is given, it replaces the buffers' values in the copy.
+
+        On a GPU this only queues the copy on the current stream.
         """
         self._numel = layout.fragments[fragment].numel
         copied = gather(layout, fragment, tensors, out=self._there[: self._numel])

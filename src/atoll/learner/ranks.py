@@ -1,4 +1,4 @@
-"""How the processes of one learner exchange what all of them have to know.
+"""How the processes of one learner communicate with each other.
 
 Atoll has its own process groups, with gloo and host memory. It never uses the training loop's
 groups, so it never waits for a device. At each boundary, every process sends one row of figures.
@@ -32,7 +32,7 @@ from atoll.tensors.shares import Box, box_of
 FOREVER = timedelta(days=300)
 WARN_S = 10.0
 """Log it when waiting for other processes takes longer than this."""
-MISSED_S = 600.0
+PATIENCE_S = 600.0
 """How long one process may save or evaluate while the others wait."""
 EVERY_PROCESS = (
     "every process of a learner has to call join(), call step() once after each optimizer step, "
@@ -46,18 +46,18 @@ T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """What a process sends at a boundary. Only the first one fills in the second half."""
+    """What a process sends at a boundary. Only the first process fills in `stop` and the rest."""
 
     ready: int = 0
-    """How many jobs it could have done by now, since the start."""
+    """How many jobs it has done or is ready to do, in total."""
     trained: int = 0
     """Steps of its optimizer."""
     tokens: int = 0
     leaves_within_s: float = math.inf
-    """Finite if it has been told to leave, or its loop has ended."""
+    """The time left for leaving. Infinite until it is told to leave or ends its loop."""
     is_closing: bool = False
-    enough: bool = False
-    """No more boundaries without steps are needed."""
+    stop: bool = False
+    """Ends `Together.cross_until` in all processes."""
     joined: bool = False
     now_s: float = 0.0
     incarnation: int = 0
@@ -68,6 +68,7 @@ class Row(NamedTuple):
     end: int = 0
     """How the learner ended; 0 while it is running."""
     text: str = ""
+    """A code and a sentence: why the learner ended, or its current trouble."""
 
     def pack(self, into: memoryview) -> None:
         """Write the row, always with the same size."""
@@ -84,7 +85,7 @@ class Alone:
     rank, size, is_first = 0, 1, True
 
     def exchange(self, plain: Any) -> list[Any]:
-        """Only its own value."""
+        """A list with only this process's value."""
         return [plain]
 
     def agreed(self, work: Callable[[], T]) -> T:
@@ -102,22 +103,25 @@ class Ranks:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self.is_first = self.rank == 0
         """This process has the driver."""
-        self.patience_s = MISSED_S
+        self.patience_s = PATIENCE_S
         """How long to wait for the others at a boundary."""
         self._turn = 0
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public way to it
         self._store = PrefixStore("atoll", store)
         self._store.set(f"{self._turn}/{self.rank}", "")
+        warning = threading.Timer(WARN_S, lambda: log.warning("%s", self._who_is_late()))
+        warning.daemon = True
+        warning.start()
         try:
-            with _say_if_slow(self._is_missing):
-                first = dist.new_group(backend="gloo", timeout=timedelta(seconds=join_s))
-                dist.barrier(first)
+            dist.barrier(dist.new_group(backend="gloo", timeout=timedelta(seconds=join_s)))
         except RuntimeError as error:
             why = str(error).partition("\n")[0]
             raise JoinError(
                 f"the processes of this learner didn't find each other: {why}. "
-                f"{self._is_missing()}. If torchrun restarted them, set {OWN_STORE}=1 for it"
+                f"{self._who_is_late()}. If torchrun restarted them, set {OWN_STORE}=1 for it"
             ) from error
+        finally:
+            warning.cancel()
         self.steps, self.shares, self.cuts = (
             dist.new_group(backend="gloo", timeout=FOREVER) for _ in range(3)
         )
@@ -128,14 +132,14 @@ class Ranks:
 
     # ------------------------------------------------------------ at boundaries
 
-    def tell(self, row: Row) -> None:
+    def start_gather(self, row: Row) -> None:
         """Start gathering the rows of all processes, without waiting."""
         self._turn += 1
         row.pack(self._views[0])
         # `dist.all_gather` would take twice as long.
         self._work = self.steps.allgather([self._rows], [self._mine])
 
-    def told(self) -> list[Row]:
+    def finish_gather(self) -> list[Row]:
         """The rows of the last boundary; none at the first. Waits for slower processes."""
         work, self._work = self._work, None
         if work is None:
@@ -152,26 +156,26 @@ class Ranks:
                 work.wait(timedelta(seconds=limit_s))
             except RuntimeError:
                 if work.is_completed():
-                    with _saying_who_is_gone():
+                    with _explain_lost_connection():
                         raise
                 if limit_s < self.patience_s:
                     self._store.set(f"{self._turn}/{self.rank}", "")
                     time.sleep(1.0)  # let the others report that they are waiting too
-                    log.warning("%s", self._is_missing())
+                    log.warning("%s", self._who_is_late())
             else:
                 return
-        raise LinkError(f"{self._is_missing()}; gave up after {self.patience_s:g} s")
+        raise LinkError(f"{self._who_is_late()}; gave up after {self.patience_s:g} s")
 
-    def take_from_first(self, tensor: Tensor) -> None:
+    def broadcast(self, tensor: Tensor) -> None:
         """Fill the tensor with the first process's values. Waits for the others."""
         self._wait(dist.broadcast(tensor, 0, group=self.steps, async_op=True))
 
-    def _is_missing(self) -> str:
-        """Which processes are late. Those that are waiting have recorded that in the store."""
+    def _who_is_late(self) -> str:
+        """A sentence that names the late processes. The others have left a key in the store."""
         try:
             there = [self._store.check([f"{self._turn}/{rank}"]) for rank in range(self.size)]
             missing = ", ".join(str(rank) for rank, is_here in enumerate(there) if not is_here)
-        except RuntimeError:  # its process has died
+        except RuntimeError:  # the process that hosts the store has died
             missing = ""
         who = f"process {missing}" if missing else "another process"
         return f"process {self.rank} of {self.size} is waiting for {who}: {EVERY_PROCESS}"
@@ -229,36 +233,22 @@ class Ranks:
     def send(self, tensor: Tensor, to: int, group: dist.ProcessGroup) -> None:
         """Send a tensor. Waits until it is received."""
         if tensor.numel():
-            with _saying_who_is_gone():
+            with _explain_lost_connection():
                 dist.send(tensor, to, group=group)
 
     def receive(self, tensor: Tensor, source: int, group: dist.ProcessGroup) -> Tensor:
         """Receive a tensor into this memory. Waits as long as necessary."""
         if tensor.numel():
-            with _saying_who_is_gone():
+            with _explain_lost_connection():
                 dist.recv(tensor, source, group=group)
         return tensor
 
 
 @contextmanager
-def _saying_who_is_gone() -> Iterator[None]:
+def _explain_lost_connection() -> Iterator[None]:
     """Replace gloo's error for a lost connection, which only names its own source files."""
     try:
         yield
     except RuntimeError as error:
         why = str(error).partition(". ")[0]
         raise LinkError(f"another process of this learner has died: {why}") from error
-
-
-class _say_if_slow:  # noqa: N801  # reads as a clause of `with`
-    """Log a message if the block takes a long time."""
-
-    def __init__(self, sentence: Callable[[], str]):
-        self._timer = threading.Timer(WARN_S, lambda: log.warning("%s", sentence()))
-        self._timer.daemon = True
-
-    def __enter__(self) -> None:
-        self._timer.start()
-
-    def __exit__(self, *_: object) -> None:
-        self._timer.cancel()

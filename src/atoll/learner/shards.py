@@ -1,11 +1,11 @@
 """Shared data streams: which one this learner reads, and how far it has read.
 
-Only the stream understands a position. It is the JSON of its `state_dict()`, or any text that the
-loop passes to `acknowledge`. It is reported with the step that used the data, so after a crash data
-may be repeated, but is never skipped.
+Atoll doesn't interpret a position. It is the JSON of the stream's `state_dict()`, or any text that
+the loop passes to `acknowledge`. A position is reported with the step that used the data, so a
+crash may repeat data but never skips any.
 
-A learner has only one stream at a time, so that there are enough for all. While it waits for the
-next one, it repeats the last (`is_repeat`).
+A learner holds only one stream at a time, so that there are enough for all learners. While it waits
+for the next stream, it repeats the previous one (`is_repeat`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, Self
+from typing import Any
 
 from atoll.core import events as ev
 from atoll.core.messages import Granted
@@ -57,7 +57,7 @@ class Shard:
         self.is_over: Callable[[], bool] = lambda: self.finished
         self._state: Callable[[], Any] | None = None
         self._data_group = data_group
-        self._told = (self.position, False)
+        self._reported = (self.position, False)
         self._is_used = False
 
     def read(self, stream: Iterable[Any]) -> Iterator[Any]:
@@ -73,11 +73,8 @@ class Shard:
         self._state = getattr(stream, "state_dict", None)
         if self._state is None:
             raise DataError(f"{type(stream).__name__} has no state_dict: use shard.acknowledge")
-        items = iter(stream)
-        while (
-            len(turn := list(islice(items, self._data_group.num_groups)))
-            == self._data_group.num_groups
-        ):
+        items, num_groups = iter(stream), self._data_group.num_groups
+        while len(turn := list(islice(items, num_groups))) == num_groups:
             self._is_used = True
             yield turn[self._data_group.group]
             if self.is_over():
@@ -85,7 +82,7 @@ class Shard:
         self.finish()
 
     def acknowledge(self, position: str) -> None:
-        """Report the position up to which the next step has trained."""
+        """Report the position that will be reached once the next step has been taken."""
         if len(position) > LONGEST_POSITION:
             raise DataError(
                 f"a position of {len(position)} characters is too long: acknowledge one of at most "
@@ -106,14 +103,14 @@ class Shard:
             except TypeError as error:
                 raise DataError(f"can't save the stream's state_dict as JSON: {error}") from error
         now = (self.position, self.finished)
-        if self.is_repeat or now == self._told:
+        if self.is_repeat or now == self._reported:
             return []
-        self._told = now
+        self._reported = now
         return [ev.DataTaken(self.granted.lease, *now)]
 
     @property
     def is_empty(self) -> bool:
-        """The stream has ended without any items, for this learner and earlier ones."""
+        """Whether the stream ended before this learner, or any earlier one, got an item."""
         return self.finished and not (self._is_used or self.position)
 
 
@@ -141,43 +138,32 @@ class Shards:
         self._loop = loop
         self._shard: Shard | None = None
         self._ended: deque[Shard] = deque()
-        self._granted: deque[tuple[int, Granted]] = deque()
         self._reading = False
 
-    def begin(self, num_streams: int) -> Self:
-        """Check the settings before reading."""
-        leased = self._loop.terms.num_streams
-        if num_streams != leased or not leased:
-            raise DataError(
-                f"shards({num_streams}) doesn't match the run, which shares {leased} streams: set "
-                "num_streams in [run] to the same number"
-            )
-        return self
-
     def read(self) -> Iterator[Shard]:
-        """Yield streams until the run is over. One that the loop leaves early is yielded again."""
+        """Yield streams until the run is over. An unfinished stream is yielded again."""
         if self._reading:
             raise DataError("another loop is already reading this learner's shards: end it first")
         self._reading = True
         try:
-            while self._loop.is_on():
+            while self._loop.should_continue():
                 yield self._next()
         finally:
             self._reading = False
 
     def acknowledge(self) -> list[ev.DataTaken]:
-        """A step has used everything so far. Returns what to report."""
-        told = []
+        """Record that a step has used everything read so far. Returns the positions to report."""
+        positions = []
         while self._ended:
             shard = self._ended.popleft()
-            if shard.incarnation == self._loop.mailbox.incarnation:
-                told += shard.stepped()
-        if self._shard is not None and not self._is_void(self._shard):
-            told += self._shard.stepped()
-        return told
+            if not self._is_from_earlier_life(shard):
+                positions += shard.stepped()
+        if self._shard is not None and not self._is_from_earlier_life(self._shard):
+            positions += self._shard.stepped()
+        return positions
 
     def ask(self) -> None:
-        """Ask for a stream if there is none."""
+        """Ask for a stream, unless this learner has one."""
         shard = self._shard
         held = shard is not None and not shard.is_repeat and not self._is_over(shard)
         self._loop.mailbox.inbox.put(ev.DataLow(0 if held or self._has_lease() else 1))
@@ -202,7 +188,7 @@ class Shards:
                     f"many streams as learners, and this one has {self._loop.terms.num_streams}"
                 )
         if self._has_lease():
-            _, granted = self._granted.popleft()
+            granted = self._loop.mailbox.leases.popleft().granted
             return self._hold(granted, False, granted.position)
         assert last is not None, "the first stream was waited for"
         log.warning("no stream is free right now: repeating stream %d", last.index)
@@ -211,23 +197,26 @@ class Shards:
     def _hold(self, granted: Granted, is_repeat: bool, position: str) -> Shard:
         shard = Shard(granted, self._loop.mailbox.incarnation, is_repeat, self._loop.data_group)
         shard.position = position
-        shard.is_over = lambda: self._is_over(shard) or not self._loop.is_on()
+        shard.is_over = lambda: self._is_over(shard) or not self._loop.should_continue()
         self._shard = shard
         if not is_repeat:
             self.ask()
         return shard
 
-    def _is_void(self, shard: Shard) -> bool:
+    def _is_from_earlier_life(self, shard: Shard) -> bool:
         return shard.incarnation != self._loop.mailbox.incarnation
 
     def _is_over(self, shard: Shard) -> bool:
-        """Whether it has ended, is from an earlier life, or is a repeat and a new one is here."""
-        return shard.finished or self._is_void(shard) or (shard.is_repeat and self._has_lease())
+        """Whether to stop reading a shard. A repeat stops as soon as a new stream arrives."""
+        return (
+            shard.finished
+            or self._is_from_earlier_life(shard)
+            or (shard.is_repeat and self._has_lease())
+        )
 
     def _has_lease(self) -> bool:
+        """Whether a new stream is waiting. Drops the leases of an earlier life."""
         mailbox = self._loop.mailbox
-        while mailbox.leases:
-            self._granted.append(mailbox.leases.popleft())
-        while self._granted and self._granted[0][0] != mailbox.incarnation:
-            self._granted.popleft()
-        return bool(self._granted)
+        while mailbox.leases and mailbox.leases[0].incarnation != mailbox.incarnation:
+            mailbox.leases.popleft()
+        return bool(mailbox.leases)

@@ -1,9 +1,9 @@
-"""A learner with several processes: all do the same things between the same two steps.
+"""A learner with several processes: they all do the same jobs between the same two steps.
 
 At each boundary, every process reports which jobs it could do by now (`Row`), and reads the rows of
-the last boundary. If all processes had a job then, they all do it now. So no process waits longer
-than the training's own collectives take. Progress, leases, and whether to stop come from the same
-rows, so they are the same everywhere.
+the last boundary. If every process had a job ready then, they all do it now. The rows are one
+step old, so no process waits longer than the training's own collectives take. The run's progress
+and the decision to stop come from the same rows, so all processes agree on them.
 
 Jobs and tensors travel in background threads (`Courier`), which never touch the model:
 
@@ -30,9 +30,8 @@ from torch.optim import Optimizer
 
 from atoll.core import events as ev
 from atoll.core.ids import CutId
-from atoll.core.messages import Granted
 from atoll.core.reasons import Reason
-from atoll.learner.driver import Crossed, LearnerDriver, Mailbox, RunProgress, StepReport
+from atoll.learner.driver import Crossed, LearnerDriver, Mailbox, NewLease, RunProgress, StepReport
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.model_access import (
     CarriedOut,
@@ -53,7 +52,7 @@ from atoll.tensors.published import Published
 from atoll.tensors.shares import Boxes, givers, local_layout, put_share, share_of
 
 LEAST_PATIENCE_S = 5.0
-"""Shortest wait for the last process to leave its loop."""
+"""When leaving, wait at least this long for the other processes to end their loops."""
 PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
 GOES_ON, IS_OVER, HAS_FAILED, HAS_DIED = range(4)
@@ -61,14 +60,14 @@ JOBS_AHEAD = 4
 """How many jobs may be ready at a time. Their tensors take memory."""
 NAP_S = 0.5
 _NO_CUT = CutId("", 0, 0)
-NOTHING = Published(-1, torch.empty(0), "")
+NO_VERSION = Published(-1, torch.empty(0), "")
 
 
 log = logging.getLogger("atoll.learner")
 
 
 class Together:
-    """One process's side, with the methods of `OneProcess`.
+    """Replaces `OneProcess` in each process of a learner that has several.
 
     `whole` is the layout of the whole model, `model` this process's part, and `boxes` the parts of
     all processes. Only the first process has a `driver`.
@@ -86,30 +85,29 @@ class Together:
     ):
         self.ranks, self.driver = ranks, driver
         self.mailbox = Mailbox()
-        """Its contents are the same in all processes."""
+        """Not the driver's mailbox: it is filled from the rows, so it is equal in all processes."""
         self.tokens = 0
-        """Trained by all processes, as of the last boundary."""
+        """Tokens trained by all processes, as of the last boundary."""
         self.leaves_within_s = math.inf
-        """Finite if a process was told to leave, or its loop has ended."""
+        """The time left for leaving. Infinite until a process is told to leave or ends its loop."""
         self.now_s = 0.0
         """The clock of the first process, so that all agree on deadlines."""
         self._model = model
         self._whole, self._box = whole, boxes[ranks.rank]
         fragments = range(whole.num_fragments)
-        model.held = dict.fromkeys(fragments, NOTHING)
-        self.held = dict.fromkeys(fragments, NOTHING)
+        model.held = dict.fromkeys(fragments, NO_VERSION)
+        self.held = dict.fromkeys(fragments, NO_VERSION)
         """In the first process: the installed version of each fragment."""
         theirs = None if driver is None else driver.mailbox
-        self.courier = Courier(ranks, whole, boxes, model, theirs)
-        self.courier.died = (theirs or self.mailbox).die
+        self.courier = Courier(ranks, whole, boxes, model, theirs, (theirs or self.mailbox).die)
         self._num_done = 0
         self._num_trained = 0
-        self._apart, self._apart_until = "", 0
-        self._told: list[object] = []
+        self._out_of_step, self._raise_at_step = "", 0
+        self._delayed: list[object] = []
         self._rows: list[Row] = []
 
     def count_steps_of(self, optimizer: Optimizer) -> None:
-        """Count its steps, to notice when processes are out of step."""
+        """Count the optimizer's steps, to notice when processes are out of step."""
 
         def stepped(*_: object) -> None:
             self._num_trained += 1
@@ -123,39 +121,39 @@ class Together:
         return self.tokens
 
     def must_leave(self, was_told: bool) -> bool:
-        """Only the rows count, so that all loops end after the same step."""
+        """Decided by the rows, not by `was_told`, so that all loops end after the same step."""
         return self.leaves_within_s < math.inf
 
-    def cross(self, report: StepReport, *, is_closing: bool = False, enough: bool = False) -> None:
+    def cross(self, report: StepReport, *, is_closing: bool = False, stop: bool = False) -> None:
         """Do the jobs that all processes had at the last boundary, and send this one's row.
 
         This only waits for processes that haven't reached the last boundary.
         """
-        self._refuse_if_apart()
-        rows = self._rows = self.ranks.told()
+        self._raise_if_out_of_step()
+        rows = self._rows = self.ranks.finish_gather()
         done = CarriedOut()
         if rows:
-            self._learn(rows)
+            self._apply_rows(rows)
             num_done = min(row.ready for row in rows)
             if num_done > self._num_done:
-                done = self._do(self.courier.take(num_done - self._num_done))
+                done = self._carry_out(self.courier.take(num_done - self._num_done))
                 self._num_done = num_done
         if self.driver is not None:
             tell = self.driver.tell
-            for item in self._told:  # from the last step, because its tokens are known now
+            for item in self._delayed:  # held back one step, until that step's tokens are known
                 tell(item)
             tell(Crossed(report._replace(tokens=self.tokens), done))
-        self._told = [self.mailbox.inbox.get() for _ in range(self.mailbox.inbox.qsize())]
-        self.ranks.tell(self._row(report, is_closing, enough))
+        self._delayed = [self.mailbox.inbox.get() for _ in range(self.mailbox.inbox.qsize())]
+        self.ranks.start_gather(self._row(report, is_closing, stop))
 
     def cross_until(
-        self, report: StepReport, is_enough: Callable[[], bool], *, is_closing: bool
+        self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
     ) -> None:
-        """Cross boundaries without steps, until the first process says to stop."""
+        """Cross boundaries without steps, until `should_stop` is true in the first process."""
         while True:
-            enough = self.driver is not None and is_enough()
-            self.cross(report, is_closing=is_closing, enough=enough)
-            if self._rows and self._rows[0].enough and self._rows[0].is_closing == is_closing:
+            stop = self.driver is not None and should_stop(self.driver)
+            self.cross(report, is_closing=is_closing, stop=stop)
+            if self._rows and self._rows[0].stop and self._rows[0].is_closing == is_closing:
                 return
             time.sleep(PAUSE_S)
 
@@ -167,45 +165,42 @@ class Together:
             time.sleep(PAUSE_S)
             self.cross(report)
 
-    def joined(self, limit_s: float) -> str:
+    def wait_until_joined(self, limit_s: float) -> str:
         """See `OneProcess`."""
 
-        def is_enough() -> bool:
-            assert self.driver is not None, "only the first process calls this"
-            theirs = self.driver.mailbox
+        def should_stop(driver: LearnerDriver) -> bool:
+            theirs = driver.mailbox
             has_ended = theirs.cause is not None or theirs.over is not None
-            is_late = time.monotonic() > self.driver.moved_s() + limit_s
+            is_late = time.monotonic() > driver.moved_s() + limit_s
             return theirs.joined or has_ended or is_late
 
-        self.cross_until(StepReport(), is_enough, is_closing=False)
+        self.cross_until(StepReport(), should_stop, is_closing=False)
         return self.mailbox.why_not_joined()
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the remaining work, when the loops of all processes have ended."""
         until_s, limit_s = math.inf, leave.limit_s
 
-        def is_enough() -> bool:
+        def should_stop(driver: LearnerDriver) -> bool:
             nonlocal until_s
-            assert self.driver is not None, "only the first process calls this"
-            mailbox = self.driver.mailbox
+            mailbox = driver.mailbox
             if math.isinf(until_s) and self._rows and all(row.is_closing for row in self._rows):
                 left_s = min(limit_s, self.leaves_within_s)
                 until_s = time.monotonic() + left_s
-                self.driver.tell(replace(leave, limit_s=left_s))
-            is_over = mailbox.over is not None and self.is_idle
+                driver.tell(replace(leave, limit_s=left_s))
+            is_over = mailbox.over is not None and self._is_idle(driver)
             return is_over or mailbox.cause is not None or time.monotonic() > until_s
 
         self.ranks.patience_s = max(limit_s, LEAST_PATIENCE_S)
         report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
-        self.cross_until(report, is_enough, is_closing=True)
+        self.cross_until(report, should_stop, is_closing=True)
 
-    def take_last(self, report: StepReport) -> None:
+    def install_final(self, report: StepReport) -> None:
         """Install the final model in every process."""
         if self.driver is not None:
-            for fragment, published in self.driver.newest.items():
-                job = InstallJob(fragment, published, Received("set", published.values))
+            for job in self.driver.final_installs():
                 self.driver.mailbox.order(job)
-        self.cross_until(report, lambda: self.is_idle, is_closing=False)
+        self.cross_until(report, self._is_idle, is_closing=False)
 
     def versions(self) -> dict[int, Tensor]:
         """This process's part of the installed versions. All processes have to call this between
@@ -215,7 +210,7 @@ class Together:
         for fragment, held in self.held.items():
             numel = self._whole.fragments[fragment].numel
             values = torch.empty(numel) if self.driver is None else held.values
-            self.ranks.take_from_first(values)
+            self.ranks.broadcast(values)
             found[fragment] = share_of(self._whole, fragment, self._box, values).contiguous()
         return found
 
@@ -225,28 +220,26 @@ class Together:
             self.driver.join(limit_s)
         self.courier.stop(limit_s if is_in_order else 0.1)
 
-    @property
-    def is_idle(self) -> bool:
-        """In the first process: there are no jobs left."""
-        assert self.driver is not None, "only the first process calls this"
-        return not self.driver.mailbox.jobs and not self.courier.ready
+    def _is_idle(self, driver: LearnerDriver) -> bool:
+        """Whether all of the driver's jobs are done."""
+        return not driver.mailbox.jobs and not self.courier.ready
 
-    def _learn(self, rows: Sequence[Row]) -> None:
+    def _apply_rows(self, rows: Sequence[Row]) -> None:
         mailbox, first = self.mailbox, rows[0]
         # All processes have to be at the same step. Otherwise their parameters differ.
         trained = [row.trained for row in rows if not row.is_closing]
-        if len(set(trained)) > 1 and not self._apart:
-            self._apart = (
+        if len(set(trained)) > 1 and not self._out_of_step:
+            self._out_of_step = (
                 f"the processes of this learner are out of step, after {trained} steps of their "
                 f"optimizers: {EVERY_PROCESS}"
             )
-            self._apart_until = max(trained) + 1
-        self._refuse_if_apart()
+            self._raise_at_step = max(trained) + 1
+        self._raise_if_out_of_step()
         self.tokens = sum(row.tokens for row in rows)
         self.leaves_within_s = min(row.leaves_within_s for row in rows)
         self.now_s = first.now_s
         mailbox.joined, mailbox.incarnation = first.joined, first.incarnation
-        mailbox.figures = RunProgress(first.merged, first.budget, first.settled, first.in_steps)
+        mailbox.progress = RunProgress(first.merged, first.budget, first.settled, first.in_steps)
         code, _, sentence = first.text.partition(" ")
         if first.end == GOES_ON:
             mailbox.trouble = sentence
@@ -255,43 +248,40 @@ class Together:
         else:
             mailbox.over, mailbox.failed = Reason(code, sentence), first.end == HAS_FAILED
 
-    def _refuse_if_apart(self) -> None:
+    def _raise_if_out_of_step(self) -> None:
         """Raise, in all processes after the same step, so that none waits for another forever."""
-        if self._apart and self._num_trained >= self._apart_until:
-            raise LearnerOverError(self._apart)
+        if self._out_of_step and self._num_trained >= self._raise_at_step:
+            raise LearnerOverError(self._out_of_step)
 
-    def _row(self, report: StepReport, is_closing: bool, enough: bool) -> Row:
+    def _row(self, report: StepReport, is_closing: bool, stop: bool) -> Row:
         num_ready = sum(1 for _ in takewhile(Ready.is_there, list(self.courier.ready)))
         able = self._num_done + num_ready
         row = Row(able, self._num_trained, report.tokens, report.leaves_within_s, is_closing)
         if self.driver is None:
             return row
         mailbox = self.driver.mailbox
-        figures, end, text = mailbox.figures, GOES_ON, f"trouble {mailbox.trouble}"
+        end, text = GOES_ON, f"trouble {mailbox.trouble}"
         if mailbox.cause is not None:
             end, text = HAS_DIED, f"died {type(mailbox.cause).__name__}: {mailbox.cause}"
         elif mailbox.over is not None:
             end = HAS_FAILED if mailbox.failed else IS_OVER
             text = f"{mailbox.over.code} {mailbox.over.sentence}"
         return row._replace(
-            enough=enough,
+            stop=stop,
             now_s=time.monotonic(),
             joined=mailbox.joined,
             incarnation=mailbox.incarnation,
-            merged=figures.merged,
-            budget=figures.budget,
-            settled=figures.settled,
-            in_steps=figures.in_steps,
             end=end,
             text=text,
+            **mailbox.progress._asdict(),
         )
 
-    def _do(self, jobs: Sequence[Ready]) -> CarriedOut:
+    def _carry_out(self, jobs: Sequence[Ready]) -> CarriedOut:
         """Do this process's part of the jobs. The first one returns what to tell the driver."""
         ordered = {}
         for job in jobs:
-            if isinstance(job.mine, LeaseJob):
-                self.mailbox.leases.append((job.mine.incarnation, job.mine.granted))
+            if isinstance(job.mine, NewLease):
+                self.mailbox.leases.append(job.mine)
             else:
                 ordered[job.mine] = job.ordered
         done = self._model.carry_out(list(ordered))
@@ -333,7 +323,7 @@ class GatheredCut(Staging):
         self.why_not = ""
 
     def complete(self, why_not: str = "") -> None:
-        """All parts have arrived, or never will."""
+        """Wake the reader: all parts have arrived, or `why_not` says why they never will."""
         self.why_not = why_not
         self._is_there.set()
 
@@ -347,7 +337,7 @@ class GatheredCut(Staging):
 
 @dataclass(eq=False, slots=True)
 class CopyJob(CutJob):
-    """A copy for version 0."""
+    """A copy of a fragment for version 0. The result goes to `taken`, not to the driver's inbox."""
 
     taken: queue.SimpleQueue[Staging] = field(default_factory=queue.SimpleQueue)
 
@@ -372,19 +362,11 @@ class GatheredModel(DriversModel):
 # ---------------------------------------------------------------- jobs
 
 
-@dataclass(eq=False, slots=True)
-class LeaseJob:
-    """A lease on data. All processes start to use it at the same step."""
-
-    incarnation: int
-    granted: Granted
-
-
 class Ready(NamedTuple):
     """This process's part of a job. The first process also has the driver's job."""
 
-    mine: Job | LeaseJob
-    ordered: Job | LeaseJob | None = None
+    mine: Job | NewLease
+    ordered: Job | NewLease | None = None
 
     def is_there(self) -> bool:
         """Whether the job could be done now."""
@@ -392,7 +374,7 @@ class Ready(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class JobHeader:
     """What the other processes get for a job. Their parts of the tensors follow."""
 
     fragment: int = -1
@@ -400,11 +382,14 @@ class Told:
     """For an install; empty for a cut."""
     has: tuple[bool, ...] = ()
     """Which of an install's tensors follow."""
-    lease: tuple[int, Granted] | None = None
+    lease: NewLease | None = None
 
 
 class Courier:
-    """One process's side. `mailbox` is the driver's. Only the first process has it."""
+    """Two threads in each process: one distributes the jobs, the other collects the cuts.
+
+    `mailbox` is the driver's, so only the first process has one.
+    """
 
     def __init__(
         self,
@@ -413,24 +398,23 @@ class Courier:
         boxes: Sequence[Boxes],
         model: ModelAccess,
         mailbox: Mailbox | None,
+        on_crash: Callable[[Exception], None],
     ):
         self.ready: deque[Ready] = deque()
         """The next jobs, in the same order in every process."""
-        self.died: Callable[[Exception], None] = lambda _: None
-        """Called when a thread fails."""
         self._ranks, self._whole, self._boxes, self._model = ranks, whole, boxes, model
-        self._mailbox = mailbox
+        self._mailbox, self._on_crash = mailbox, on_crash
         self._givers = givers(whole, boxes)
         self._parts = [local_layout(whole, each).fragments for each in boxes]
         self._room = threading.Semaphore(JOBS_AHEAD)
-        self._copied: queue.SimpleQueue[tuple[TakenCut, GatheredCut | None] | None]
+        self._copied: queue.SimpleQueue[tuple[int, Staging, GatheredCut | None] | None]
         self._copied = queue.SimpleQueue()
         self._stopped = False
         works = (self._take_jobs, self._send_cuts)
         if mailbox is not None:
             works = (self._hand_out_jobs, self._gather_cuts)
         self._threads = [
-            threading.Thread(target=self._safely, args=(work,), name=name, daemon=True)
+            threading.Thread(target=self._run, args=(work,), name=name, daemon=True)
             for work, name in zip(works, ("atoll-jobs", "atoll-cuts"), strict=True)
         ]
 
@@ -449,15 +433,15 @@ class Courier:
             if thread.is_alive():
                 thread.join(limit_s)
 
-    def _safely(self, work: Callable[[], None]) -> None:
+    def _run(self, work: Callable[[], None]) -> None:
         try:
             work()
         except Exception as error:  # top of the thread: the training thread re-raises it
-            is_at_work = torch.distributed.is_initialized()  # a script may close it on exit
+            is_at_work = torch.distributed.is_initialized()  # a script may destroy it on exit
             if not self._stopped and is_at_work:
                 trace = None if isinstance(error, LinkError) else error
                 log.error("the processes of this learner lost contact: %s", error, exc_info=trace)
-                self.died(error)
+                self._on_crash(error)
 
     # ------------------------------------------------------------ in the training thread
 
@@ -469,11 +453,12 @@ class Courier:
         return taken
 
     def gather(self, cut: TakenCut) -> GatheredCut | None:
-        """Hand over this process's part of a cut. The first process returns the whole."""
-        gathered = None
+        """Queue this process's part of a cut. In the first process, returns the whole cut."""
+        assert cut.staging is not None, "the copy was just made"
+        fragment, gathered = cut.job.fragment, None
         if self._mailbox is not None:
-            gathered = GatheredCut(self._whole.fragments[cut.job.fragment].numel)
-        self._copied.put((cut, gathered))
+            gathered = GatheredCut(self._whole.fragments[fragment].numel)
+        self._copied.put((fragment, cut.staging, gathered))
         return gathered
 
     # ------------------------------------------------------------ jobs
@@ -486,33 +471,34 @@ class Courier:
             mailbox.wake.wait(NAP_S)
             mailbox.wake.clear()
             while mailbox.leases:
-                self._hand_out(LeaseJob(*mailbox.leases.popleft()))
+                self._hand_out(mailbox.leases.popleft())
             while mailbox.jobs:
                 if not mailbox.jobs[0].withdrawn:
                     self._hand_out(mailbox.jobs[0])
-                mailbox.jobs.popleft()  # only now, because an empty queue means all jobs are done
+                mailbox.jobs.popleft()  # only now, or `_is_idle` could miss this job
         for rank in range(1, self._ranks.size):
             self._ranks.send_plain(None, rank, self._ranks.shares)
 
-    def _hand_out(self, job: Job | LeaseJob) -> None:
+    def _hand_out(self, job: Job | NewLease) -> None:
         while not self._room.acquire(timeout=NAP_S):
             if self._stopped:
                 return
         tensors: tuple[Tensor | None, ...] = ()
-        if isinstance(job, LeaseJob):
-            told = Told(lease=(job.incarnation, job.granted))
+        if isinstance(job, NewLease):
+            header = JobHeader(lease=job)
         elif isinstance(job, InstallJob):
             received = job.received
             tensors = (received.published, received.base, received.accepted)
-            told = Told(job.fragment, received.rule, tuple(each is not None for each in tensors))
+            has = tuple(each is not None for each in tensors)
+            header = JobHeader(job.fragment, received.rule, has)
         else:
-            told = Told(job.fragment)
+            header = JobHeader(job.fragment)
         for rank in range(1, self._ranks.size):
-            self._ranks.send_plain(told, rank, self._ranks.shares)
-            for share in self._shares(told.fragment, tensors, rank):
+            self._ranks.send_plain(header, rank, self._ranks.shares)
+            for share in self._shares(header.fragment, tensors, rank):
                 if share is not None:
                     self._ranks.send(share, rank, self._ranks.shares)
-        self.ready.append(Ready(self._job(told, self._shares(told.fragment, tensors, 0)), job))
+        self.ready.append(Ready(self._job(header, self._shares(header.fragment, tensors, 0)), job))
 
     def _shares(
         self, fragment: int, tensors: Sequence[Tensor | None], rank: int
@@ -525,46 +511,45 @@ class Courier:
         ]
 
     def _take_jobs(self) -> None:
-        """In the other processes: receive these jobs."""
+        """In the other processes: receive the jobs from the first one."""
         ranks = self._ranks
-        while (told := ranks.receive_plain(Told | None, 0, ranks.shares)) is not None:
-            numel = self._model.layout.fragments[told.fragment].numel if told.has else 0
+        while (header := ranks.receive_plain(JobHeader | None, 0, ranks.shares)) is not None:
+            numel = self._model.layout.fragments[header.fragment].numel if header.has else 0
             shares = [
                 ranks.receive(torch.empty(numel), 0, ranks.shares) if is_there else None
-                for is_there in told.has
+                for is_there in header.has
             ]
-            self.ready.append(Ready(self._job(told, shares)))
+            self.ready.append(Ready(self._job(header, shares)))
 
-    def _job(self, told: Told, shares: Sequence[Tensor | None]) -> Job | LeaseJob:
+    def _job(self, header: JobHeader, shares: Sequence[Tensor | None]) -> Job | NewLease:
         """This process's part of a job."""
-        if told.lease is not None:
-            return LeaseJob(*told.lease)
+        if header.lease is not None:
+            return header.lease
         if not shares:
-            return CutJob(told.fragment, _NO_CUT)
+            return CutJob(header.fragment, _NO_CUT)
         published, base, accepted = shares
         assert published is not None, "an install has a version"
-        received = Received(told.rule, published, base, accepted)
-        return InstallJob(told.fragment, NOTHING, *self._model.bring(received))
+        received = Received(header.rule, published, base, accepted)
+        return InstallJob(header.fragment, NO_VERSION, *self._model.bring(received))
 
     # ------------------------------------------------------------ cuts
 
     def _send_cuts(self) -> None:
         """In the other processes: send this one's part of each copy, if it is needed."""
         while (item := self._copied.get()) is not None:
-            cut, _ = item
-            if self._ranks.rank in self._givers[cut.job.fragment]:
-                self._ranks.send(cut.staging.values(), 0, self._ranks.cuts)
-            self._model.give_back(cut.staging)
+            fragment, staging, _ = item
+            if self._ranks.rank in self._givers[fragment]:
+                self._ranks.send(staging.values(), 0, self._ranks.cuts)
+            self._model.give_back(staging)
 
     def _gather_cuts(self) -> None:
         """In the first process: put the parts together."""
         while (item := self._copied.get()) is not None:
-            cut, gathered = item
-            assert gathered is not None, "gather made it"
-            fragment = cut.job.fragment
+            fragment, staging, gathered = item
+            assert gathered is not None, "`gather` makes one in the first process"
             try:
                 for rank in self._givers[fragment]:
-                    share = cut.staging.values()
+                    share = staging.values()
                     if rank != 0:
                         empty = torch.empty(self._parts[rank][fragment].numel)
                         share = self._ranks.receive(empty, rank, self._ranks.cuts)
@@ -572,5 +557,5 @@ class Courier:
             except Exception as error:
                 gathered.complete(f"a process of this learner has died: {error}")
                 raise
-            self._model.give_back(cut.staging)
+            self._model.give_back(staging)
             gathered.complete()
