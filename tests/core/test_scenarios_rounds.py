@@ -892,3 +892,15 @@ def test_late_cut_of_an_absent_learner_does_not_raise_participation_above_one() 
     syncer.merge()
     tally = syncer.core.state.tally
     assert tally.learners_merged == tally.learners_live == 3
+
+
+@pytest.mark.parametrize(
+    ("step_s", "unmerged", "is_warned"),
+    [(16.0, "drop", True), (6.0, "drop", False), (16.0, "carry", False)],
+)
+def test_learner_is_told_if_new_versions_discard_all_its_work(
+    step_s: float, unmerged: str, is_warned: bool
+) -> None:
+    run = sail([1.0, step_s], P=2, H=8, receipt="overwrite", unmerged=unmerged).go(500.0)
+    assert (run.share_of_rounds("b") < 0.05) == is_warned
+    assert any(code == "discarded" for _, code, _ in run.notes) == is_warned

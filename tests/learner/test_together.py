@@ -170,6 +170,13 @@ def test_learner_can_restart_with_another_number_of_processes(islands: Islands) 
         assert [each["restored"] for each in ends] == [source] * size, islands.logs()
 
 
+# Under "paper", a busy machine can slow the ranks down so much that all their work is discarded.
+CARRYING = pytest.mark.parametrize(
+    "islands", [{"protocol": {"receipt": "overwrite"}}], indirect=True
+)
+
+
+@CARRYING
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", [0, 1])
 def test_learner_restarts_if_one_of_its_processes_is_killed(islands: Islands, killed: int) -> None:
@@ -189,6 +196,7 @@ def test_learner_restarts_if_one_of_its_processes_is_killed(islands: Islands, ki
     assert first["model"] == second["model"] and first["steps"] == second["steps"]
 
 
+@CARRYING
 @pytest.mark.slow
 def test_frozen_process_only_stops_its_own_learner(
     islands: Islands,
