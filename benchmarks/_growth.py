@@ -24,12 +24,12 @@ WARM_S = 60.0
 JUDGED_S = 900.0
 """Shorter runs aren't judged."""
 RESOURCES = ("rss_mb", "descriptors", "threads")
-MOST_PER_HOUR = {"rss_mb": 20.0, "descriptors": 2.0, "threads": 2.0}
+MAX_PER_HOUR = {"rss_mb": 20.0, "descriptors": 2.0, "threads": 2.0}
 """Limits for long-lived processes. For memory, the first quarter of their life is left out."""
 MAX_FILE_GROWTH = 1.25
 """The log grows between snapshots, and is trimmed after each. So the fewest files of the run's last
 quarter are compared with the fewest of its second. Permanent snapshots add about 8%."""
-MOST_PROCESSES_PER_HOUR = 2.0
+MAX_PROCESSES_PER_HOUR = 2.0
 
 Points = list[tuple[float, float]]
 
@@ -123,13 +123,13 @@ def limits_of(found: dict[str, Any], lasted_s: float) -> dict[str, bool]:
     limits = {
         f"{name} of {life['name']} at most {most:g} more per hour": life[name] <= most
         for life in found["long_lives"]
-        for name, most in MOST_PER_HOUR.items()
+        for name, most in MAX_PER_HOUR.items()
     }
     files, processes = found["state_files"], found["processes"]
     is_met = files["last_quarter"] <= MAX_FILE_GROWTH * files["second_quarter"]
     limits[f"files of the state at most {MAX_FILE_GROWTH - 1:.0%} more"] = is_met
-    name = f"processes at most {MOST_PROCESSES_PER_HOUR:g} more per hour"
-    limits[name] = processes["per_hour"] <= MOST_PROCESSES_PER_HOUR
+    name = f"processes at most {MAX_PROCESSES_PER_HOUR:g} more per hour"
+    limits[name] = processes["per_hour"] <= MAX_PROCESSES_PER_HOUR
     return limits
 
 

@@ -21,8 +21,8 @@ from atoll.core.messages import FragmentNews, News, Standing
 from atoll.core.syncer_state import INITIAL
 from atoll.learner.run_terms import FirstContact
 from atoll.links.endpoint import endpoint_of
-from atoll.links.over_network import NetworkWay
-from atoll.links.way import Parcel, parcel_of
+from atoll.links.over_network import NetworkTransport
+from atoll.links.transport import Parcel, parcel_of
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
 from atoll.tensors.raw_bytes import byte_view
@@ -67,8 +67,10 @@ class Scripted:
         self.name = name
         self.layout = layout
         self.crashes: list[BaseException] = []
-        self.way = NetworkWay(self.endpoint, self.crashes.append, num_connections=num_connections)
-        self.own = self.way.connect()
+        self.transport = NetworkTransport(
+            self.endpoint, self.crashes.append, num_connections=num_connections
+        )
+        self.own = self.transport.connect()
         self.incarnation = self.step = self.cuts = self.num_dropped = 0
         self.calls: deque[FragmentNews] = deque()
         self.called: dict[int, int] = {}
@@ -112,7 +114,7 @@ class Scripted:
                 parcel_bytes = encode("fp32", theta)
                 for fragment in range(self.layout.num_fragments):
                     parcel = parcel_of(fragment, "fp32", parcel_bytes)
-                    self.way.upload(self.own, parcel, lambda: True, again=False)
+                    self.transport.upload(self.own, parcel, lambda: True, again=False)
 
     def say(self, *sending: Cut) -> None:
         """Send the learner's state."""
@@ -172,10 +174,10 @@ class Scripted:
         """Answer a call: send a cut with all its parts, and the commit."""
         cut = self.next_cut(call.fragment, call.call)
         self.say(cut)
-        self.way.upload(self.own, what.parcel(cut), lambda: True, again=False)
+        self.transport.upload(self.own, what.parcel(cut), lambda: True, again=False)
         self._through[call.fragment] = cut.end_token
 
     def close(self) -> None:
         self.socket.close()
-        self.way.workers.stop(2.0)
+        self.transport.workers.stop(2.0)
         self.own.close()

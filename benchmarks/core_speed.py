@@ -36,7 +36,7 @@ from simulator.world import Conditions, World
 
 WARM_S = 32.0
 AIM_PER_S = 50_000
-MOST_LEARNERS_WATCHED = 8
+MAX_LEARNERS_WATCHED = 8
 Stream = list[tuple[float, object]]
 
 
@@ -116,7 +116,7 @@ def streams(M: int, num_steps: int) -> list[Kept]:
     world = World(settings, run, islands, Conditions(seed=1, check=False))
     steps = num_steps if M < 100 else max(8, num_steps // 4)
     world.run_for(WARM_S)
-    names = [island.name for island in islands[:MOST_LEARNERS_WATCHED]]
+    names = [island.name for island in islands[:MAX_LEARNERS_WATCHED]]
     watched: dict[str, Any] = {name: world.learners[name].core for name in names}
     watched["syncer"] = world.syncer.core
     states = {name: core.snapshot() for name, core in watched.items()}

@@ -101,7 +101,7 @@ def pester(invite: Invite) -> None:
     logging.disable()
 
     def ask() -> None:
-        connection = BulkConnection(endpoint_of(invite.looking()), RateLimit())
+        connection = BulkConnection(endpoint_of(invite.watch_only()), RateLimit())
         while True:
             try:
                 connection.ask(Request("GET", "/metrics"))

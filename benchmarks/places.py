@@ -55,9 +55,9 @@ class FarBlobs:
         self._wait(2, WRITE_USD)
         return self._inner.create(name, body)
 
-    def get(self, name: str, most_bytes: int = ANY) -> bytes | None:
+    def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
         self._wait(1, READ_USD)
-        return self._inner.get(name, most_bytes)
+        return self._inner.get(name, max_bytes)
 
     def names(self, folder: str, after: str = "") -> list[str]:
         self._wait(1, WRITE_USD)

@@ -39,8 +39,8 @@ from _syncer import ScriptedSyncer
 
 from atoll.access.invite import Invite
 from atoll.links.bulk_connection import BulkConnection
-from atoll.links.over_network import NetworkWay
-from atoll.links.way import NUM_CONNECTIONS, Parcel
+from atoll.links.over_network import NetworkTransport
+from atoll.links.transport import NUM_CONNECTIONS, Parcel
 from atoll.wire.protocol import num_parts
 
 SEED = 0
@@ -52,7 +52,7 @@ LINK_AIM = 0.95
 LATENCY_AIM_MS = 100.0
 
 
-class TimedWay(NetworkWay):
+class TimedTransport(NetworkTransport):
     """Notes when the last byte of a download has arrived."""
 
     there_s = 0.0
@@ -92,13 +92,13 @@ class Bench:
         self.one = Scripted(syncer.invite, "a", layout_of(1, numel), NUM_CONNECTIONS)
         self.one.join(torch.zeros(numel))
         self.what = Displacement(numel, SEED)
-        self.way = TimedWay(self.one.endpoint)
-        self.way.workers = self.one.way.workers  # `Scripted` stops them
+        self.transport = TimedTransport(self.one.endpoint)
+        self.transport.workers = self.one.transport.workers  # `Scripted` stops them
 
     def send_parts(self) -> float:
         parcel = self.what.parcel(self.one.next_cut(0))
         begin_s = time.perf_counter()
-        self.way.parts(self.one.own, parcel)
+        self.transport.parts(self.one.own, parcel)
         return time.perf_counter() - begin_s
 
     def hand_over(self) -> float:
@@ -118,8 +118,8 @@ class Bench:
 
     def fetch(self, checked: bool) -> float:
         begin_s = time.perf_counter()
-        self.way.download(self.one.own, 0, self.one.layout.fragments[0], "bf16", None)
-        return (time.perf_counter() if checked else self.way.there_s) - begin_s
+        self.transport.download(self.one.own, 0, self.one.layout.fragments[0], "bf16", None)
+        return (time.perf_counter() if checked else self.transport.there_s) - begin_s
 
     def rows(self, link: str, repeats: int) -> list[Row]:
         works: dict[str, tuple[Callable[[], float], int]] = {

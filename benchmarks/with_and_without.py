@@ -45,7 +45,7 @@ AIM = 0.98
 BATCH_SIZE = 4
 PACED_BUSY = 0.5
 """The share of all cores that paced learners and the syncer use together."""
-MOST_BUSY = 0.6
+MAX_BUSY = 0.6
 TRIAL_S = 4.0
 AHEAD_S = 3.0
 """Time between an order and the start of the measurement."""
@@ -241,7 +241,7 @@ def show(row: Row) -> None:
     middle = median(row.kept)
     kept = f"kept {middle:6.1%} ({row.kept[0]:.1%} to {row.kept[-1]:.1%})"
     verdict = f"aim {AIM:.0%}: {'met' if middle >= AIM else 'missed'}"
-    if row.how == "paced" and row.own_busy > MOST_BUSY:
+    if row.how == "paced" and row.own_busy > MAX_BUSY:
         verdict += f", not paced: {row.own_busy:.0%} of the cores"
     work = f"kept work {median(row.kept_work):6.1%}"
     work += f" ({row.kept_work[0]:.1%} to {row.kept_work[-1]:.1%})"

@@ -79,7 +79,7 @@ def _draw_world(dice: random.Random, seed: int) -> World:
         run=f"swarm-{seed}",
         layout="layout",
         budget_tokens=10**12,
-        lease_s=dice.choice([15.0, 40.0, 120.0]),
+        max_away_s=dice.choice([15.0, 40.0, 120.0]),
         dataset_items=dice.choice([0, 0, 500]),
         lease_items=50,
         initialise_s=20.0,
@@ -242,7 +242,7 @@ def _expect_progress(world: World) -> None:
     merged_before = len(world.checks.merged_in)
     step_s = max(node.island.step_s for node in world.learners.values())
     settings = world.settings
-    limit_s = 200.0 + world.run.lease_s + 12 * settings.H * step_s * (1 + settings.P / 2)
+    limit_s = 200.0 + world.run.max_away_s + 12 * settings.H * step_s * (1 + settings.P / 2)
 
     honest = [node for node in world.learners.values() if node.boast == 1]
     able = [node.name for node in honest if _keeps_up(node, world)]

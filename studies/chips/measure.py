@@ -159,7 +159,7 @@ def chip_world(run: ChipRun, constants: ChipConstants, conditions: Conditions) -
         Island(name, step_s, constants.step_jitter, link, step_s * number / run.learners)
         for number, name in enumerate(names)
     ]
-    settings = RunSettings("chips", "layout", ENDLESS_TOKENS, lease_s=DAY_S)
+    settings = RunSettings("chips", "layout", ENDLESS_TOKENS, max_away_s=DAY_S)
     sites = [
         Site(run.island_chips, run.mtbi_years, f"{run.seed}/{number}")
         for number in range(run.learners)

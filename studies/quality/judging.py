@@ -1,6 +1,6 @@
 """Held-out loss of a simulated run: `glance` during the run, `judge` at its end.
 
-`glance` reads a few windows. `judge` reads up to `MOST_WINDOWS`, and also returns the loss in each
+`glance` reads a few windows. `judge` reads up to `MAX_WINDOWS`, and also returns the loss in each
 of `STRETCHES` parts of the text, to show how much it depends on the text. Settings must not be
 tuned on the text that the reported figures come from, so `part_of` returns either half of it.
 """
@@ -22,7 +22,7 @@ from atoll.train.step import evaluate
 HeldOut = Literal["all", "tuning", "test"]
 """The whole held-out text, its first half, or its second one."""
 STRETCHES = 16
-MOST_WINDOWS = 8192
+MAX_WINDOWS = 8192
 
 
 class Diverged(ValueError):
@@ -72,8 +72,8 @@ def glance(model: nn.Module, train: TrainSettings, text: TokenSource) -> float:
 
 
 def judge(model: nn.Module, train: TrainSettings, text: TokenSource) -> Judgement:
-    """The loss on all windows, or on `MOST_WINDOWS` that are spread evenly."""
-    num_windows = min(len(text), MOST_WINDOWS)
+    """The loss on all windows, or on `MAX_WINDOWS` that are spread evenly."""
+    num_windows = min(len(text), MAX_WINDOWS)
     num_stretches = min(STRETCHES, num_windows)
     edges = [len(text) * place // num_stretches for place in range(num_stretches + 1)]
     num_batches = math.ceil(num_windows / num_stretches / train.batch_size)

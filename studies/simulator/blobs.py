@@ -25,10 +25,10 @@ class MemoryBlobs:
             self._bodies[name] = bytes(body)
             return True
 
-    def get(self, name: str, most_bytes: int = ANY) -> bytes | None:
+    def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
         """See `Blobs`."""
         body = self._bodies.get(name)
-        return b"" if body and len(body) > most_bytes else body
+        return b"" if body and len(body) > max_bytes else body
 
     def names(self, folder: str, after: str = "") -> list[str]:
         """See `Blobs`."""

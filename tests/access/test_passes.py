@@ -39,8 +39,8 @@ def test_changed_pass_is_invalid(at: int, letter: str) -> None:
 
 def test_pass_can_be_restricted_but_not_extended() -> None:
     made = issue(SECRET, "*", Role.OPERATOR)
-    weak = made.looking()
-    assert presented(weak.authorization, SECRET) == weak == weak.looking()
+    weak = made.watch_only()
+    assert presented(weak.authorization, SECRET) == weak == weak.watch_only()
     assert weak.allows(Role.OBSERVER) and not weak.allows(Role.LEARNER)
     assert made.allows(Role.LEARNER) and made.allows(Role.OPERATOR)
     assert presented(weak.authorization.replace(".looks", ""), SECRET) is None

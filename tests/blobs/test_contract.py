@@ -41,9 +41,9 @@ def test_name_can_only_be_created_once(blobs: Blobs) -> None:
 
 def test_blob_over_the_limit_is_not_read(blobs: Blobs) -> None:
     blobs.create("in/site-a/1", bytes(100))
-    assert blobs.get("in/site-a/1", most_bytes=99) == b""
-    assert blobs.get("in/site-a/1", most_bytes=100) == bytes(100)
-    assert blobs.get("in/site-a/2", most_bytes=100) is None
+    assert blobs.get("in/site-a/1", max_bytes=99) == b""
+    assert blobs.get("in/site-a/1", max_bytes=100) == bytes(100)
+    assert blobs.get("in/site-a/2", max_bytes=100) is None
 
 
 def test_one_of_sixteen_writers_wins_each_name(blobs: Blobs) -> None:

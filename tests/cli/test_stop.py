@@ -9,7 +9,7 @@ import pytest
 from atoll.access.addresses import Address
 from atoll.access.invite import invite_to, write_invite
 from atoll.access.private import write_private
-from atoll.cli.quantities import in_short, in_time
+from atoll.cli.quantities import short_count, short_duration
 from atoll.run.run_folder import RunFolder
 from cli.served import command
 from syncer.client import RUN, SECRET, Merger, begun, serving, settings_of
@@ -45,7 +45,13 @@ def test_stopped_run_is_finished_in_its_folder_too(
 
 def test_counts_and_times_are_short() -> None:
     counts = [960, 281_600, 999_600, 5_003_000, 12e9]
-    assert [in_short(int(each)) for each in counts] == ["960", "282 k", "1.0 M", "5.0 M", "12.0 B"]
+    assert [short_count(int(each)) for each in counts] == [
+        "960",
+        "282 k",
+        "1.0 M",
+        "5.0 M",
+        "12.0 B",
+    ]
     times = [0.4, 99.0, 100.0, 3599.0, 12_000.0, 90_000.0, 187_000.0]
     said = ["0 s", "99 s", "2 min", "1 h 0 min", "3 h 20 min", "1 day 1 h", "2 days 4 h"]
-    assert [in_time(each) for each in times] == said
+    assert [short_duration(each) for each in times] == said

@@ -18,7 +18,7 @@ from atoll.run.run_folder import RunFolder
 from atoll.run.template import run_file_text
 from atoll.run.watcher import Look, Watcher
 from atoll.run_log import documents
-from atoll.syncer.status import keep_status
+from atoll.syncer.status import save_status
 from cli.served import command, free_port, served
 
 WAITING = "1 of 2 required learners are live"
@@ -168,7 +168,7 @@ def test_finished_run_is_shown_even_if_another_has_its_port(tmp_path, capsys):
         assert command("init", folder.root, "--address", f"127.0.0.1:{port}") == 0
     health = {**STATUS["health"], "state": "finished"}
     times = {"training": 1000.0, "ended": 1060.0}
-    keep_status(over.blobs(), {**STATUS, "phase": "ended", "health": health, "times": times})
+    save_status(over.blobs(), {**STATUS, "phase": "ended", "health": health, "times": times})
     with served(present.root / "present.toml", present.root):
         capsys.readouterr()
         assert command("watch", over.root, "--once") == 0
@@ -184,8 +184,8 @@ def finished(tmp_path: Path) -> RunFolder:
     assert command("init", folder.root, "--address", address, "--steps", 1000) == 0
     health = {**STATUS["health"], "state": "finished"}
     times = {"training": 1000.0, "ended": 1060.0}
-    keep_status(folder.blobs(), {**STATUS, "phase": "ended", "health": health, "times": times})
-    documents.keep(folder.blobs(), documents.RUN_FILE, folder.written_file.read_bytes())
+    save_status(folder.blobs(), {**STATUS, "phase": "ended", "health": health, "times": times})
+    documents.save(folder.blobs(), documents.RUN_FILE, folder.written_file.read_bytes())
     return folder
 
 

@@ -12,7 +12,7 @@ from pair import FAST, ROUGH, Run, sail
 from simulator.learner_node import ITEMS_PER_STEP
 
 ITEMS = 300
-DATA: dict[str, Any] = {"dataset_items": ITEMS, "lease_items": 20, "lease_s": 20.0}
+DATA: dict[str, Any] = {"dataset_items": ITEMS, "lease_items": 20, "max_away_s": 20.0}
 
 
 def book_of(run: Run) -> LeaseBook:
@@ -101,7 +101,7 @@ def test_lost_grants_are_sent_again() -> None:
 
 
 def test_learner_without_a_link_repeats_its_data() -> None:
-    run = sail([1.0, 1.0], run=DATA | {"lease_s": 1000.0})
+    run = sail([1.0, 1.0], run=DATA | {"max_away_s": 1000.0})
     run.at_rest()
     run.go(10.0)
     repeats, steps = run["a"].repeats, run["a"].step
@@ -121,7 +121,7 @@ def test_learner_without_a_link_repeats_its_data() -> None:
 
 def test_syncer_without_positions_still_grants_leases() -> None:
     """There are more unmerged leases than learners report positions again for."""
-    small = DATA | {"lease_items": ITEMS_PER_STEP, "lease_s": 1000.0}
+    small = DATA | {"lease_items": ITEMS_PER_STEP, "max_away_s": 1000.0}
     run = sail([1.0, 1.0], run=small, H=48, P=2)
     run.at_rest()
     run.go(34.0)

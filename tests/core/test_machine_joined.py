@@ -64,7 +64,7 @@ class Walk(RuleBasedStateMachine):
             "run",
             "layout",
             budget,
-            lease_s=15.0,
+            max_away_s=15.0,
             dataset_items=60 if data else 0,
             lease_items=10 if data else 0,
             initialise_s=5.0,

@@ -33,7 +33,7 @@ DATA = {"dataset_items": 100, "lease_items": 10}
 def empty(**run: Any) -> HandSyncer:
     """A syncer that waits for version 0, with the timeouts of real runs."""
     limits = {"silence_s": 10.0, "busy_after_steps": 3.0, "look_ahead": 0}
-    run = {"budget_tokens": 1_000_000, "lease_s": 120.0} | run
+    run = {"budget_tokens": 1_000_000, "max_away_s": 120.0} | run
     return HandSyncer(run=run, begun=False, M=3, P=4, H=8, K=1, **limits)
 
 
@@ -401,7 +401,7 @@ def test_merged_tokens_are_weighted_by_fragment_size() -> None:
 
 
 def test_run_ends_after_last_rounds_at_the_budget() -> None:
-    syncer = HandSyncer("a", silence_s=100.0, run={"budget_tokens": 1000, "lease_s": 120.0})
+    syncer = HandSyncer("a", silence_s=100.0, run={"budget_tokens": 1000, "max_away_s": 120.0})
     syncer.round("a")
     assert sends(syncer.out, words.Progress) == [(("a",), words.Progress(1, 400, 1000))]
     syncer.round("a")
@@ -587,7 +587,7 @@ def at(syncer: HandSyncer, name: str, tokens: int, lease: int, position: str) ->
 
 def one_fragment(*names: str, K: int = 1, **run: Any) -> HandSyncer:
     """A syncer with one fragment, so that one merge is enough for all work."""
-    return HandSyncer(*names, K=K, run=DATA | {"lease_s": 120.0} | run)
+    return HandSyncer(*names, K=K, run=DATA | {"max_away_s": 120.0} | run)
 
 
 def test_repeated_request_gets_no_more_leases() -> None:
@@ -867,7 +867,7 @@ def test_wrong_position_is_refused_but_the_rest_of_the_message_counts(
     [
         ({"run": ""}, "run"),
         ({"budget_tokens": 0}, "budget_tokens"),
-        ({"lease_s": 0.0}, "lease_s"),
+        ({"max_away_s": 0.0}, "max_away_s"),
         ({"dataset_items": 10}, "lease_items"),
         ({"dataset_items": 10, "lease_items": 1, "num_streams": 1}, "num_streams"),
         ({"fragment_sizes": (1, 2)}, "fragment_sizes"),

@@ -12,7 +12,7 @@ LEASE_S = 120.0
 
 def run_of(*names: str) -> HandSyncer:
     """A run with these learners and the timeouts of real runs."""
-    return HandSyncer(*names, run={"lease_s": LEASE_S}, silence_s=10.0)
+    return HandSyncer(*names, run={"max_away_s": LEASE_S}, silence_s=10.0)
 
 
 def wait_with(syncer: HandSyncer, seconds: float, *names: str) -> None:

@@ -76,7 +76,7 @@ def test_returning_learner_gets_current_fragments_and_progress() -> None:
 
 
 def test_restarted_learner_joins_despite_its_old_session() -> None:
-    run = began(sail([1.0, 1.0], run={"lease_s": 10_000.0}))
+    run = began(sail([1.0, 1.0], run={"max_away_s": 10_000.0}))
     run["b"].kill()
     run["b"].start()
     run.until(lambda: run["b"].core.state.phase == "training", 20.0)
@@ -111,7 +111,7 @@ def test_with_drop_a_stalled_learner_loses_its_unmerged_work() -> None:
 
 
 def test_frozen_process_is_merged_again_after_it_wakes_up() -> None:
-    run = began(sail([1.0, 1.0], run={"lease_s": 500.0}))
+    run = began(sail([1.0, 1.0], run={"max_away_s": 500.0}))
     run["b"].freeze(40.0)
     run.go(39.0)
     assert run.syncer.state.roster.members["b"].state == "away", "it was silent for too long"
@@ -125,7 +125,7 @@ def test_frozen_process_is_merged_again_after_it_wakes_up() -> None:
 
 @pytest.mark.parametrize(("apart_s", "lost"), [(15.0, False), (80.0, True)])
 def test_learner_without_a_link_keeps_training_and_catches_up(apart_s: float, lost: bool) -> None:
-    run = began(sail([1.0, 1.0], run={"lease_s": 500.0}))
+    run = began(sail([1.0, 1.0], run={"max_away_s": 500.0}))
     step = run["b"].step
     run["b"].cut_link()
     run.go(apart_s)
@@ -272,7 +272,7 @@ def test_invalid_contribution_is_dropped_and_reported(defect: str) -> None:
 
 
 def test_syncer_waits_if_all_learners_are_gone() -> None:
-    run = began(sail([1.0, 1.0], run={"lease_s": 20.0}))
+    run = began(sail([1.0, 1.0], run={"max_away_s": 20.0}))
     for name in "ab":
         run[name].kill()
     run.go(5.0)
@@ -288,7 +288,7 @@ def test_syncer_waits_if_all_learners_are_gone() -> None:
 
 
 def test_learner_disconnected_for_an_hour_does_not_slow_the_others() -> None:
-    run = began(sail([1.0, 1.0], run={"lease_s": 10_000.0}, P=1, H=24))
+    run = began(sail([1.0, 1.0], run={"max_away_s": 10_000.0}, P=1, H=24))
     run["b"].cut_link()
     since_s = run.now_s
     run.go(3600.0)
@@ -301,7 +301,7 @@ def test_learner_disconnected_for_an_hour_does_not_slow_the_others() -> None:
 
 
 def test_with_k_all_a_disconnected_learner_stops_merges_but_not_training() -> None:
-    run = began(sail([1.0, 1.0], run={"lease_s": 10_000.0}, P=1, H=24, K="all"))
+    run = began(sail([1.0, 1.0], run={"max_away_s": 10_000.0}, P=1, H=24, K="all"))
     run["b"].cut_link()
     run.go(1.0)
     since_s, before = run.now_s, versions(run)

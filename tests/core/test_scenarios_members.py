@@ -37,7 +37,7 @@ def test_training_starts_after_version_0_of_every_fragment_is_durable() -> None:
 
 
 def test_next_learner_uploads_version_0_if_the_first_dies() -> None:
-    run = sail([1.0, 1.0, 1.0], run={"initialise_s": 20.0, "lease_s": 30.0})
+    run = sail([1.0, 1.0, 1.0], run={"initialise_s": 20.0, "max_away_s": 30.0})
     run.until(lambda: run.syncer.state.initialiser == "a")
     run["a"].kill()
     run.go(90.0)
@@ -47,7 +47,7 @@ def test_next_learner_uploads_version_0_if_the_first_dies() -> None:
 
 
 def test_frozen_initialiser_is_replaced_at_its_deadline() -> None:
-    run = sail([1.0, 1.0], run={"initialise_s": 20.0, "lease_s": 500.0})
+    run = sail([1.0, 1.0], run={"initialise_s": 20.0, "max_away_s": 500.0})
     run.until(lambda: run.syncer.state.initialiser == "a")
     run["a"].freeze(300.0)
     run.go(60.0)
@@ -109,7 +109,7 @@ def test_learner_without_steps_counts_as_busy() -> None:
 
 @pytest.mark.parametrize("apart_s", [20.0, 60.0])
 def test_session_continues_after_the_link_was_cut(apart_s: float) -> None:
-    run = sail([1.0, 1.0], run={"lease_s": 100.0})
+    run = sail([1.0, 1.0], run={"max_away_s": 100.0})
     run.steps(30)
     before = run["b"].core.state.incarnation
     run["b"].cut_link()
@@ -129,7 +129,7 @@ def test_session_continues_after_the_link_was_cut(apart_s: float) -> None:
 
 
 def test_learner_disconnected_for_longer_than_lease_s_gets_a_new_life() -> None:
-    run = sail([1.0, 1.0], run={"lease_s": 20.0})
+    run = sail([1.0, 1.0], run={"max_away_s": 20.0})
     run.steps(30)
     before = run["b"].core.state.incarnation
     run["b"].cut_link()
@@ -193,7 +193,7 @@ def test_new_life_voids_the_work_of_the_earlier_one() -> None:
 
 @pytest.mark.parametrize("left", [True, False])
 def test_last_cut_is_merged_if_its_learner_left_but_not_if_it_was_lost(left: bool) -> None:
-    syncer = HandSyncer("a", "b", K=1, run={"lease_s": 1.0}, first_round_s=100.0)
+    syncer = HandSyncer("a", "b", K=1, run={"max_away_s": 1.0}, first_round_s=100.0)
     syncer.steps(4)
     syncer.arrive("b")
     if left:
@@ -350,7 +350,7 @@ def test_budget_in_steps_counts_the_steps_of_all_learners() -> None:
 
 
 def test_progress_continues_after_a_new_life_and_a_restarted_syncer() -> None:
-    run = sail([1.0, 1.0], run={"budget_tokens": 100_000, "lease_s": 10.0})
+    run = sail([1.0, 1.0], run={"budget_tokens": 100_000, "max_away_s": 10.0})
     run.steps(100)
     before = run["b"].core.state.merged
     run["b"].cut_link()
@@ -365,7 +365,7 @@ def test_progress_continues_after_a_new_life_and_a_restarted_syncer() -> None:
 
 
 def test_trained_tokens_include_every_life_once() -> None:
-    run = sail([1.0, 1.0], run={"lease_s": 10.0})
+    run = sail([1.0, 1.0], run={"max_away_s": 10.0})
     run.steps(30)
     run["b"].kill()
     first_life = run["b"].tokens
@@ -383,7 +383,7 @@ def test_trained_tokens_include_every_life_once() -> None:
 
 
 def test_leases_of_a_dead_learner_go_to_others_and_repeats_are_counted() -> None:
-    data = {"dataset_items": 100_000, "lease_items": 10, "lease_s": 20.0}
+    data = {"dataset_items": 100_000, "lease_items": 10, "max_away_s": 20.0}
     run = sail([1.0, 1.0], run=data)
     run.at_rest()
     for name in ("a", "b"):

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from atoll.blobs.folder import FolderBlobs
-from atoll.dashboard.history import MOST_FIGURES, RECENT_FIGURES, History, Sample, kept_history
+from atoll.dashboard.history import MAX_FIGURES, RECENT_FIGURES, History, Sample, load_history
 from atoll.run_log import documents
 from dashboard.made_up import STEP_TOKENS, history_of, statuses
 
@@ -80,7 +80,7 @@ def test_old_figures_of_a_long_run_are_thinned_out(tmp_path: Path) -> None:
         for _ in range(6000):
             history.look(status)
     times = [each.at for each in history.past.figures]
-    assert len(times) <= MOST_FIGURES
+    assert len(times) <= MAX_FIGURES
     assert times[-1] - times[0] == 5999
     gaps = [later - earlier for earlier, later in pairwise(times)]
     assert max(gaps[-RECENT_FIGURES + 1 :]) == 1
@@ -97,7 +97,7 @@ def test_jump_of_the_wall_clock_does_not_count_as_time(tmp_path: Path) -> None:
     ):
         for status in statuses(1, 60):
             history.look(status)
-            if history.is_to_keep:
+            if history.needs_saving:
                 history.keep()
                 num_kept += 1
     assert history.past.figures[-1].asked_s == pytest.approx(59)
@@ -221,8 +221,8 @@ def test_learner_with_trouble_is_shown_as_troubled(tmp_path: Path) -> None:
 
 def test_unreadable_history_starts_again(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path)
-    documents.keep(blobs, documents.HISTORY, b'{"figures": [["long ago"]]}')
-    assert kept_history(blobs).figures == []
+    documents.save(blobs, documents.HISTORY, b'{"figures": [["long ago"]]}')
+    assert load_history(blobs).figures == []
 
 
 def test_run_that_merges_again_without_a_lost_learner_is_reported(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from torch import nn
 import atoll
 from atoll.access.addresses import Address
 from atoll.access.invite import invite_to
-from atoll.integrations.trainers import draw_own_order
+from atoll.integrations.trainers import shuffle_per_learner
 from atoll.learner import JoinError
 from atoll.learner.model_files import files_of
 from atoll.run.run_folder import RunFolder
@@ -255,7 +255,7 @@ def test_trainer_shuffles_with_the_learners_seed() -> None:
         torch.manual_seed(42)
         loader = torch.utils.data.DataLoader(range(50), shuffle=True)
         loader = accelerate.Accelerator(dataloader_config=config).prepare(loader)
-        draw_own_order(loader, seed)
+        shuffle_per_learner(loader, seed)
         return [int(item) for item in loader]
 
     assert order(1) == order(1) != order(2)

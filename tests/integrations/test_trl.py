@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.integrations.trainers import draw_own_order
+from atoll.integrations.trainers import shuffle_per_learner
 from atoll.run.run_folder import RunFolder
 from cli.served import atoll, command, served
 from examples.test_examples import run_file, wait_until
@@ -36,7 +36,7 @@ def test_learners_get_different_prompts_each_repeated(tmp_path: Path) -> None:
     def prompts(seed: int) -> list[str]:
         trainer = trl.GRPOTrainer(base, lambda **_: [0.0], asked, train_dataset=rows)
         loader = trainer.get_train_dataloader()
-        draw_own_order(loader, seed)
+        shuffle_per_learner(loader, seed)
         return [row["prompt"] for row in next(iter(loader))]
 
     ann, bob = prompts(1), prompts(2)

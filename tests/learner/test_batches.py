@@ -468,7 +468,7 @@ def test_remaining_learner_takes_over_the_leases_of_the_other(
     keep = LeaseReader.take
     monkeypatch.setattr(LeaseReader, "take", take)
     world = World(tmp_path, tls=False)
-    run = {"run": "reef", "budget_tokens": 10**9, "lease_s": 2.0}
+    run = {"run": "reef", "budget_tokens": 10**9, "max_away_s": 2.0}
     settings = {"run": {**run, "dataset_items": ITEMS, "lease_items": 12}}
     settings["protocol"] = {"M": 2, "P": 2, "H": 4, "beat_s": 0.2, "silence_s": 1.0}
     (tmp_path / "settings.json").write_text(json.dumps(settings))

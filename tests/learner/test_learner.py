@@ -36,7 +36,7 @@ from atoll.tensors.codecs import decode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
 from atoll.tensors.published import Chain, first_version, publish
-from atoll.wire.limits import MOST_FIGURES
+from atoll.wire.limits import MAX_FIGURES
 from learner.scripted_syncer import Rule, ScriptedSyncer, greet
 
 SETTINGS = ProtocolSettings(
@@ -404,12 +404,12 @@ def test_own_figures_are_reported_with_the_next_step(
     learner.step(tokens=torch.tensor(10))
     syncer.wait(lambda: len(told()) == 2)
     for _ in range(2):
-        learner.show(**{f"many_{number}": number for number in range(MOST_FIGURES)})
+        learner.show(**{f"many_{number}": number for number in range(MAX_FIGURES)})
     learner.step(tokens=10)
     syncer.wait(lambda: len(told()) == 3)
     first = {"grad_norm": 0.5, "loss": 2.5}
     assert told()[:2] == [first, {**first, "rewards/mean": 1.0}]
-    assert len(told()[2]) == MOST_FIGURES - 1, "broken is none that can be told"
+    assert len(told()[2]) == MAX_FIGURES - 1, "broken is none that can be told"
     assert caplog.text.count("can't show the metric") == 7, "once for each name"
 
 
@@ -805,7 +805,7 @@ def test_forked_child_has_no_sockets_of_the_learner(
 def test_link_options_reach_the_driver(syncer: ScriptedSyncer) -> None:
     options = IslandOptions(max_up_mbit_s=80.0, leave_s=1.0)
     with atoll.join(tiny(), invite=syncer.invite, options=options) as learner:
-        assert learner._processes.driver.transfers.way.pace.bytes_per_s == 1e7
+        assert learner._processes.driver.transfers.transport.pace.bytes_per_s == 1e7
 
 
 def test_many_short_steps_are_reported_without_delay(

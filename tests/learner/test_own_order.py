@@ -15,7 +15,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from atoll.integrations.trainers import draw_own_order
+from atoll.integrations.trainers import shuffle_per_learner
 
 ITEMS = range(60)
 
@@ -56,7 +56,7 @@ ORDERED: dict[str, Make] = {
 
 def order(make: Make, seed: int) -> list[int]:
     loader = DataLoader(ITEMS, batch_sampler=BatchSampler(make(), 5, drop_last=False))  # type: ignore[arg-type]
-    draw_own_order(loader, seed)
+    shuffle_per_learner(loader, seed)
     return [int(item) for batch in loader for item in batch]
 
 

@@ -21,7 +21,7 @@ from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
 from atoll.learner.follower import follow_run
 from atoll.links.endpoint import find_invite
 from atoll.links.letters import IN, NOBODY, TO, Asked, Letter, Postbox, Reply, open_letter, seal
-from atoll.links.relay import MOST_PROCESSES
+from atoll.links.relay import MAX_PROCESSES
 from atoll.run.watcher import ask_to_revoke, fetch_status
 from atoll.syncer import pages
 from atoll.tensors.describe import tensors_of
@@ -196,13 +196,13 @@ def test_invalid_letters_do_not_block_other_learners(tmp_path: Path) -> None:
 def test_connections_for_letters_of_one_learner_are_limited(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path / RUN)
     with serving(tmp_path, settings_of(), new=True, letters=True) as service:
-        for token in range(MOST_PROCESSES + 5):
+        for token in range(MAX_PROCESSES + 5):
             name = Postbox("guest", str(token)).letter(1)
             blobs.create(name, seal(issue(SECRET, "guest"), name, Letter(0, link=1, frame="x")))
         until(lambda: not blobs.names(IN), "that they are read")
         links = [each for each in threading.enumerate() if each.name == "atoll-control"]
-        assert len(service._relay._callers) == MOST_PROCESSES
-        until(lambda: sum(each.is_alive() for each in links) <= 2 * MOST_PROCESSES + 1, "their end")
+        assert len(service._relay._callers) == MAX_PROCESSES
+        until(lambda: sum(each.is_alive() for each in links) <= 2 * MAX_PROCESSES + 1, "their end")
 
 
 def test_slow_requests_in_letters_do_not_block_others(

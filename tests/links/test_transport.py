@@ -16,8 +16,8 @@ from atoll.core.ids import Cut, CutId
 from atoll.links import BadCopyError, GivenUpError, LinkBrokenError, RefusedError, is_final
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import Endpoint, endpoint_of
-from atoll.links.over_network import NetworkWay
-from atoll.links.way import parcel_of
+from atoll.links.over_network import NetworkTransport
+from atoll.links.transport import parcel_of
 from atoll.tensors import FragmentLayout, Piece
 from atoll.tensors.codecs import encode
 from atoll.tensors.published import Chain, Published, digest_of, first_version, publish
@@ -36,11 +36,11 @@ PLACE = "contributions/ann.3.7/1"
 class Rig:
     syncer: ScriptedSyncer
     endpoint: Endpoint
-    way: NetworkWay
+    transport: NetworkTransport
     own: BulkConnection
 
     def fetch(self, whole: FragmentLayout, base: Published | None) -> Published:
-        return self.way.download(self.own, 0, whole, self.syncer.downlink, base)
+        return self.transport.download(self.own, 0, whole, self.syncer.downlink, base)
 
 
 @pytest.fixture
@@ -48,10 +48,10 @@ def rig(new_syncer: Callable[..., ScriptedSyncer]) -> Iterator[Rig]:
     syncer = new_syncer()
     endpoint = endpoint_of(syncer.invite)
     crashes: list[BaseException] = []
-    way = NetworkWay(endpoint, crashes.append, num_connections=3)
-    own = way.connect()
-    yield Rig(syncer, endpoint, way, own)
-    way.workers.stop()
+    transport = NetworkTransport(endpoint, crashes.append, num_connections=3)
+    own = transport.connect()
+    yield Rig(syncer, endpoint, transport, own)
+    transport.workers.stop()
     own.close()
     assert crashes == []
 
@@ -65,7 +65,7 @@ def values(seed: int = 0) -> torch.Tensor:
 
 
 def send(rig: Rig, again: bool = False, wanted: Callable[[], bool] = lambda: True) -> None:
-    rig.way.upload(rig.own, parcel(values()), wanted, again)  # type: ignore[arg-type]
+    rig.transport.upload(rig.own, parcel(values()), wanted, again)  # type: ignore[arg-type]
 
 
 def test_parts_arrive_and_are_committed(rig: Rig) -> None:

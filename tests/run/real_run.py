@@ -29,7 +29,7 @@ seed = 3
 [run]
 run = "shore"
 budget_tokens = {budget}
-lease_s = {lease_s}
+max_away_s = {max_away_s}
 
 [protocol]
 receipt = "keep"
@@ -76,12 +76,12 @@ def free_ports(count: int) -> list[int]:
 class RealRun:
     """The processes of a run by name. `close` ends all of them."""
 
-    def __init__(self, home: Path, budget: int = 10**9, lease_s: float = 30.0):
+    def __init__(self, home: Path, budget: int = 10**9, max_away_s: float = 30.0):
         self.home = home
         self.folder = RunFolder(home / "run")
         self.run_file = home / "shore.toml"
         port, standby = free_ports(2)
-        text = RUN.format(budget=budget, port=port, standby=standby, lease_s=lease_s)
+        text = RUN.format(budget=budget, port=port, standby=standby, max_away_s=max_away_s)
         self.run_file.write_text(text)
         write_resolved(self.run_file, with_leases(read_run_file(self.run_file)))
         prepare(self.run_file, self.folder)

@@ -102,7 +102,7 @@ class Story:
 def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     home = tmp_path_factory.mktemp("story")
     file = home / "small.toml"
-    text = RUN.format(budget=10**9, port=0, standby=0, lease_s=20.0)
+    text = RUN.format(budget=10**9, port=0, standby=0, max_away_s=20.0)
     file.write_text(text.replace('standby = "127.0.0.1:0"', "") + "learners = 2\n")
     folder = RunFolder(home / "run")
     run_file = folder.prepare(with_leases(read_run_file(file)))

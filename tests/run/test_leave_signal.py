@@ -21,7 +21,7 @@ SHORT_S = 10.0
 
 @pytest.fixture
 def real_run(tmp_path: Path) -> Iterator[RealRun]:
-    made = RealRun(tmp_path, lease_s=600.0)
+    made = RealRun(tmp_path, max_away_s=600.0)
     made.syncer()
     made.wait("the syncer", lambda: made.events("syncer"))
     yield made

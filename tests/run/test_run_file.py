@@ -119,7 +119,7 @@ def test_a_resolved_run_file_has_every_setting() -> None:
         }
     assert plain["train"]["batch_size"] == TrainSettings().batch_size
     assert set(plain["local"]) == {*names_for_users(LocalSettings)}
-    assert given.items() <= plain["run"].items() and "lease_s" in plain["run"]
+    assert given.items() <= plain["run"].items() and "max_away_s" in plain["run"]
 
 
 def test_docs_list_all_settings_with_their_defaults() -> None:

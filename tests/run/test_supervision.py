@@ -26,7 +26,7 @@ Prepared = tuple[RunFolder, RunFile]
 @pytest.fixture
 def prepared(tmp_path: Path) -> Prepared:
     file = tmp_path / "small.toml"
-    text = RUN.format(budget=10**9, port=0, standby=0, lease_s=20.0)
+    text = RUN.format(budget=10**9, port=0, standby=0, max_away_s=20.0)
     file.write_text(text.replace('standby = "127.0.0.1:0"', "") + "learners = 1\n")
     folder = RunFolder(tmp_path / "run")
     run_file = folder.prepare(with_leases(read_run_file(file)))

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import forked
-from atoll.dashboard.history import kept_history
+from atoll.dashboard.history import load_history
 from atoll.run.run_folder import RunFolder
 from atoll.run_log.reader import read_run
 from atoll.run_log.snapshots import Kept
@@ -113,7 +113,7 @@ def test_run_trains_to_its_end_and_writes_a_report(tmp_path: Path) -> None:
     assert json.loads((run_dir / "report.json").read_text()) == report
     verdict = answer("verify", str(run_dir), "--json")
     assert verdict["ok"] and len(verdict["checks"]) == 10  # type: ignore[arg-type]
-    past = kept_history(RunFolder(run_dir).blobs())
+    past = load_history(RunFolder(run_dir).blobs())
     assert past.status["health"]["state"] == "finished"
     assert past.figures[-1].merged == report["tokens_merged"]
     assert past.figures[-1].bytes_in == pytest.approx(report["bytes_up"], rel=0.1)

@@ -115,9 +115,9 @@ class _Way(MemoryBlobs):
         self._answer()
         return made
 
-    def get(self, name: str, most_bytes: int = ANY) -> bytes | None:
+    def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
         self.pause()
-        return self._scheduler.store.get(name, most_bytes=most_bytes)
+        return self._scheduler.store.get(name, max_bytes=max_bytes)
 
     def names(self, folder: str, after: str = "") -> list[str]:
         self.pause()

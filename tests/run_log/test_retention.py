@@ -20,7 +20,7 @@ from run_log.test_owners import facts_of
 
 
 def test_newest_snapshots_and_one_per_share_of_the_budget_are_kept() -> None:
-    keep = Retention(for_good=4, budget=400)
+    keep = Retention(num_permanent=4, budget=400)
     kept: tuple[Kept, ...] = ()
     for entry, spent in enumerate([40, 90, 130, 170, 210, 250, 290], start=1):
         before = kept[-1].spent if kept else 0

@@ -16,7 +16,7 @@ from atoll.access.tls import server_context
 from atoll.chaos.orders import DiskOnOrders
 from atoll.cli import is_users_mistake
 from atoll.cli.output import log_to_stderr
-from atoll.syncer.main import MISTAKE, Manner, serve_run
+from atoll.syncer.main import MISTAKE, ProcessOptions, serve_run
 from atoll.syncer.service import SyncerOptions
 from atoll.syncer.settings import settings_from
 
@@ -50,7 +50,9 @@ def serve(asked: argparse.Namespace) -> int:
         tls=server_context(asked.tls_certificate, asked.tls_key) if asked.tls_key else None,
         disk=DiskOnOrders(asked.chaos_dir) if asked.chaos_dir else None,
     )
-    manner = Manner(speaks_json=True, watches_stdin=asked.watch_stdin, linger_s=asked.linger_s)
+    manner = ProcessOptions(
+        speaks_json=True, watches_stdin=asked.watch_stdin, linger_s=asked.linger_s
+    )
     return serve_run(settings_from(json.loads(asked.settings.read_bytes())), options, manner)
 
 

@@ -14,7 +14,7 @@ from atoll.access.passes import Role
 from atoll.blobs.disk import Disk
 from atoll.run_log.entries import Stopped
 from atoll.run_log.reader import blobs_of, read_run
-from atoll.syncer.status import kept_status
+from atoll.syncer.status import load_status
 from syncer.client import ROOT, RUN, Client, Http, Merger, begun, serving, settings_of, until
 from syncer.processes import running, syncer
 
@@ -37,7 +37,7 @@ def test_only_an_operator_can_end_a_run(tmp_path: Path) -> None:
         assert client.expect(words.Ended).why == "stopped by the operator"
         client.leave()
         assert stop(port) == 202, "it has ended already"
-    kept = kept_status(blobs_of(tmp_path, RUN))
+    kept = load_status(blobs_of(tmp_path, RUN))
     assert kept["health"]["state"] == "finished"
     assert kept["times"]["training"] <= kept["times"]["ended"]
 
@@ -116,7 +116,7 @@ def test_finished_run_is_still_served_and_can_get_a_larger_budget(
         late.train(1)
         until(lambda: late.http.status()["health"]["state"] == "healthy", "it trains again")
         late.close()
-    kept = kept_status(blobs_of(tmp_path / "runs", RUN))
+    kept = load_status(blobs_of(tmp_path / "runs", RUN))
     assert kept["phase"] == "training" and "ended" not in kept["times"]
 
 

@@ -21,7 +21,7 @@ from atoll.core.reasons import Reason
 from atoll.core.syncer import SyncerCore
 from atoll.run_log.reader import blobs_of, read_run
 from atoll.syncer import Refusal, allowance
-from atoll.syncer.driver import LONGEST_LINE, MOST_LINES
+from atoll.syncer.driver import LONGEST_LINE, MAX_LINES
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.pages import LARGE_BODIES
 from atoll.syncer.upload_memory import UploadMemory
@@ -201,9 +201,9 @@ def test_log_is_limited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)
         driver = service.driver
-        for n in range(2 * MOST_LINES):
+        for n in range(2 * MAX_LINES):
             driver._log_reason("guest", Reason("layout", f"{n}" + 2000 * "x"))
-        assert MOST_LINES - 10 < len(caplog.messages) < MOST_LINES + 10
+        assert MAX_LINES - 10 < len(caplog.messages) < MAX_LINES + 10
         assert "more than 300 messages in a minute" in caplog.text
         assert max(map(len, caplog.messages)) <= LONGEST_LINE
         client.leave()
@@ -221,7 +221,7 @@ def test_invite_for_one_site_cannot_report_a_loss(tmp_path: Path) -> None:
 def test_oldest_connection_of_a_guest_makes_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(allowance, "MOST_CONNECTIONS", 3)
+    monkeypatch.setattr(allowance, "MAX_CONNECTIONS", 3)
     with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as stack:
         other, oldest, *newer = (Http(service.address.port, name=name) for name in "yxxxx")
         for each in (other, oldest, *newer):

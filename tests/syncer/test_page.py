@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from atoll.dashboard.history import kept_history
+from atoll.dashboard.history import load_history
 from atoll.run_log.reader import blobs_of
 from syncer.client import ROOT, RUN, Http, Merger, begun, serving, settings_of, until
 
@@ -37,7 +37,7 @@ def test_local_page_gets_merges_and_the_end_of_the_run(tmp_path: Path) -> None:
         until(lambda: 2.5 in news()["figures"][-1], "the evaluation on the page")
         client.close()
         http.close()
-    assert kept_history(blobs_of(tmp_path, RUN)).at > past["at"]
+    assert load_history(blobs_of(tmp_path, RUN)).at > past["at"]
 
 
 def test_page_with_another_host_name_gets_no_data(tmp_path: Path) -> None:

@@ -42,11 +42,11 @@ def test_revoked_or_expired_pass_cannot_watch(tmp_path: Path, path: str) -> None
             headers = {"Authorization": authorization, "Host": "reef.example.org"}
             return http.ask("GET", path, headers=headers).status
 
-        assert seen_with(guest.authorization) == seen_with(guest.looking().authorization) == 200
+        assert seen_with(guest.authorization) == seen_with(guest.watch_only().authorization) == 200
         assert seen_with(late.authorization) == 403
         ask_to_revoke(operators_invite(port), "guest")
         until(lambda: seen_with(guest.authorization) == 403, "that it is revoked")
-        assert seen_with(guest.looking().authorization) == 403, "a page's address is one, too"
+        assert seen_with(guest.watch_only().authorization) == 403, "a page's address is one, too"
         assert seen_with(issue(SECRET, "guest").authorization) == 200, "a new one is good"
         http.close()
         learner.leave()

@@ -37,7 +37,7 @@ from atoll.learner.run_terms import FirstContact
 from atoll.links import OtherServerError
 from atoll.links.endpoint import endpoint_of
 from atoll.syncer import threads
-from atoll.syncer.model_files import KeptFiles, kept_model_files
+from atoll.syncer.model_files import SavedFiles, load_model_files
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import settings_from
@@ -306,9 +306,9 @@ def test_only_one_of_several_uploads_of_model_files_is_kept(tmp_path: Path) -> N
     blobs = FolderBlobs(tmp_path)
     bodies = [json.dumps({"texts": {"vocab.txt": "x" * n * 10**6}}).encode() for n in range(1, 5)]
     with ThreadPoolExecutor() as learners:
-        taken = list(learners.map(KeptFiles(blobs).keep, bodies))
+        taken = list(learners.map(SavedFiles(blobs).keep, bodies))
     assert taken.count(True) == 1
-    assert kept_model_files(blobs) == model_files_in(bodies[taken.index(True)])
+    assert load_model_files(blobs) == model_files_in(bodies[taken.index(True)])
 
 
 def test_every_event_of_the_core_is_recorded_and_replays(tmp_path: Path) -> None:

@@ -66,7 +66,7 @@ def test_incomplete_request_is_closed_but_learners_stay(
 def test_new_connections_per_address_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accept, "MOST_NEW", 3)
+    monkeypatch.setattr(accept, "MAX_NEW", 3)
     with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as stack:
         port = service.address.port
 
@@ -95,7 +95,7 @@ def test_strangers_leave_enough_descriptors_for_the_run(
 def test_many_addresses_do_not_multiply_the_connections_of_strangers() -> None:
     new = accept.Connections()
     held = [1 for host in range(100) for _ in range(300) if new.has_room(object(), str(host))]
-    assert len(held) <= accept.MOST_NEW_IN_ALL + 100 * accept.FEW_NEW
+    assert len(held) <= accept.MAX_NEW_IN_ALL + 100 * accept.FEW_NEW
 
 
 def test_connection_during_the_stop_is_closed() -> None:

@@ -55,9 +55,9 @@ class Invite:
         """Whether to connect with TLS."""
         return bool(self.ca_pem)
 
-    def looking(self) -> Invite:
+    def watch_only(self) -> Invite:
         """The same invite, but with a pass that only allows watching."""
-        return replace(self, pass_=self.pass_.looking())
+        return replace(self, pass_=self.pass_.watch_only())
 
     def with_pass(self, secret: Secret, name: str, role: Role, *limits: int) -> Invite:
         """The same invite with a new pass. `limits` are `ends`, `tokens` and `learners`."""

@@ -5,8 +5,8 @@
 The seal is an HMAC of everything before it, with the run's secret as the key. So only the syncer's
 machine can make passes, and it can check them without a list.
 
-The holder of a pass can turn it into one that only allows watching (`looking`). Its seal is an HMAC
-with the old seal as the key. The address of the run's page contains such a pass.
+The holder of a pass can turn it into one that only allows watching (`watch_only`). Its seal is an
+HMAC with the old seal as the key. The address of the run's page contains such a pass.
 
 A `repr` never shows a secret or a seal. Seals are compared in constant time.
 """
@@ -116,7 +116,7 @@ class Pass:
         """
         return self.name != ANYBODY and self.role < Role.TRUSTED
 
-    def looking(self) -> Pass:
+    def watch_only(self) -> Pass:
         """A pass that only allows watching, and can be given to others."""
         return self if self.looks else replace(self, looks=True, seal=_seal(self.seal, _LOOKS))
 

@@ -43,12 +43,12 @@ class BucketBlobs:
                 return False
         return True
 
-    def get(self, name: str, most_bytes: int = ANY) -> bytes | None:
+    def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
         """See `Blobs`."""
         with self._errors():
             try:
                 found = self._store.get(name)
-                return b"" if found.meta["size"] > most_bytes else bytes(found.bytes())
+                return b"" if found.meta["size"] > max_bytes else bytes(found.bytes())
             except FileNotFoundError:
                 return None
 

@@ -56,13 +56,13 @@ class FolderBlobs:
             self._disk.fsync_dir(path.parent)
         return is_mine
 
-    def get(self, name: str, most_bytes: int = ANY) -> bytes | None:
+    def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
         """See `Blobs`."""
         path = self.root / name
         with read_errors(path), suppress(FileNotFoundError):
             status = path.stat()
             is_endless = not stat.S_ISREG(status.st_mode)  # such as a link to /dev/zero
-            return b"" if is_endless or status.st_size > most_bytes else path.read_bytes()
+            return b"" if is_endless or status.st_size > max_bytes else path.read_bytes()
         return None
 
     def names(self, folder: str, after: str = "") -> list[str]:

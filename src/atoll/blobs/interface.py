@@ -24,8 +24,8 @@ class Blobs(Protocol):
     def create(self, name: str, body: Body) -> bool:
         """Write a new file, so that it survives a power loss. False if the name is taken."""
 
-    def get(self, name: str, most_bytes: int = ANY) -> bytes | None:
-        """Read a file. None if it doesn't exist. If it is longer than `most_bytes`, the result is
+    def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
+        """Read a file. None if it doesn't exist. If it is longer than `max_bytes`, the result is
         empty.
         """
 

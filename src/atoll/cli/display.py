@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from atoll.cli.headline import COLOURS, figures, truncated
-from atoll.cli.quantities import in_time, mega
+from atoll.cli.quantities import mega, short_duration
 from atoll.run.processes import Progress
 from atoll.run.report import Fault, Report
 
@@ -94,7 +94,7 @@ def view(progress: Progress) -> Group:
 
 def _time_and_loss(progress: Progress) -> str:
     left_s = progress.health.get("left_s")
-    words = [f"{in_time(left_s)} left"] if left_s is not None else []
+    words = [f"{short_duration(left_s)} left"] if left_s is not None else []
     words += [f"loss {progress.loss:.3f}"] if not math.isnan(progress.loss) else []
     return "  ".join(words)
 

@@ -64,7 +64,7 @@ def export(
     else:
         blobs = store_of(run)
         assert blobs is not None, "the parameters were read from it"
-        run_file = parse(tomllib.loads(documents.kept(blobs, documents.RUN_FILE).decode()))
+        run_file = parse(tomllib.loads(documents.load(blobs, documents.RUN_FILE).decode()))
     if bucket:
         with TemporaryDirectory() as temporary:
             loader = write_model(Path(temporary) / "model", parameters, run_file)

@@ -11,7 +11,7 @@ from typing import Any
 from rich.text import Text
 
 from atoll.blobs.places import address_of, is_bucket
-from atoll.cli.quantities import in_short, in_time, mega
+from atoll.cli.quantities import mega, short_count, short_duration
 
 COLOURS = {"healthy": "green", "finished": "green", "degraded": "yellow", "stopped": "bold red"}
 
@@ -23,13 +23,13 @@ def headline(status: dict[str, Any]) -> str:
         return f"finished: {summary(status)}"
     text = str(health["state"])
     if health["state"] in ("degraded", "stopped") and health["for_s"] >= 1:
-        text += f" for {in_time(health['for_s'])}"
+        text += f" for {short_duration(health['for_s'])}"
     if health["state"] != "starting":
         text += f", {health['progress']:.0%}"
     if health["left_s"] is not None:
-        text += f", {in_time(health['left_s'])} left"
+        text += f", {short_duration(health['left_s'])} left"
     if health["state"] == "stopped" and health["last_merge_s"] is not None:
-        text += f", last merge {in_time(health['last_merge_s'])} ago"
+        text += f", last merge {short_duration(health['last_merge_s'])} ago"
     return f"{text}: {health['why']}" if health["why"] else text
 
 
@@ -37,11 +37,13 @@ def summary(status: dict[str, Any]) -> str:
     """For a run that has ended: tokens, time, and if it ended early, the reason."""
     merged, budget, times = status["merged"], status["budget"], status["times"]
     is_whole = merged >= budget
-    text = in_short(merged) + ("" if is_whole else f" of {in_short(budget)}") + " tokens merged"
+    text = (
+        short_count(merged) + ("" if is_whole else f" of {short_count(budget)}") + " tokens merged"
+    )
     if status["trained"]:
         text += f" ({share_merged(status)} of those trained)"
     if "training" in times:
-        text += f" in {in_time(times['ended'] - times['training'])}"
+        text += f" in {short_duration(times['ended'] - times['training'])}"
     return text if is_whole else f"{text}, {status['health']['why']}"
 
 
@@ -56,15 +58,15 @@ def figures(status: dict[str, Any]) -> list[str]:
         return []
     health, counts, merges = status["health"], status["counts"], status["tally"]["merges"]
     if status["phase"] == "ended":
-        merged = f"{in_short(status['merged'])} tokens in {merges} merges"
+        merged = f"{short_count(status['merged'])} tokens in {merges} merges"
         return [f"{merged}, {share_merged(status)} of those trained"]
     expected = max(status["registered"], status.get("expected", 0))
     who = f"{status['live']} of {expected} learners live, {merges} merges"
     if merges:
         who += f" (with {health['participation']:.0%} of live learners on average)"
     what = (
-        f"{in_short(status['trained'])} tokens, {share_merged(status)} merged, "
-        f"{in_short(round(health['tokens_per_s']))}/s; "
+        f"{short_count(status['trained'])} tokens, {share_merged(status)} merged, "
+        f"{short_count(round(health['tokens_per_s']))}/s; "
         f"{mega(counts['bytes_in'])} up, {mega(counts['bytes_out'])} down"
     )
     if status.get("cost"):

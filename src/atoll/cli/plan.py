@@ -10,7 +10,7 @@ import typer
 from rich.table import Table
 
 from atoll.cli.output import AsJson, page, print_json
-from atoll.cli.quantities import count_of, in_time
+from atoll.cli.quantities import count_of, short_duration
 from atoll.core.settings import SettingsError
 from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, choose, read_setup, setup_from
 from atoll.syncer.settings import ServiceSettings
@@ -155,7 +155,7 @@ def _show(plan: Plan) -> None:
     tokens = HOUR_S * plan.hours * plan.tokens_s
     rows = {
         "time": (
-            in_time(HOUR_S * plan.hours),
+            short_duration(HOUR_S * plan.hours),
             f"{tokens:.3g} tokens at {plan.tokens_s:,.0f} per second",
         ),
         "cost": (
@@ -188,12 +188,12 @@ def _show(plan: Plan) -> None:
         ),
         "learner's host memory": (_size(plan.learner_bytes), "in addition to what training needs"),
         "joining": (
-            in_time(plan.join_s(slowest)),
+            short_duration(plan.join_s(slowest)),
             f"at {slowest.name}, which has to download the whole model",
         ),
         "data-parallel": (
             f"{plan.times_data_parallel:.1f} times slower",
-            f"with the same links a step would take {in_time(plan.data_parallel_step_s)}",
+            f"with the same links a step would take {short_duration(plan.data_parallel_step_s)}",
         ),
     }
     table = Table(title="What to expect", title_justify="left", show_header=False, box=None)

@@ -23,7 +23,7 @@ def count_of(text: str, option: str) -> int:
     return number
 
 
-def in_short(count: int) -> str:
+def short_count(count: int) -> str:
     """Such as 5.0 M, 282 k or 960."""
     for suffix, factor in (("T", 1e12), ("B", 1e9), ("M", 1e6)):
         if count >= 0.9995 * factor:
@@ -31,7 +31,7 @@ def in_short(count: int) -> str:
     return f"{count / 1e3:.0f} k" if count >= 1000 else str(count)
 
 
-def in_time(seconds: float) -> str:
+def short_duration(seconds: float) -> str:
     """Such as 42 s, 6 min, 3 h 20 min or 2 days 4 h."""
     if seconds < 99.5:
         return f"{seconds:.0f} s"

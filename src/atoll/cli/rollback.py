@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
-from atoll.cli.quantities import in_short
+from atoll.cli.quantities import short_count
 from atoll.run.run_folder import RunFolder
 
 
@@ -31,5 +31,5 @@ def rollback(
     if as_json:
         print_json({"snapshot": to, "merged": tokens})
         return
-    print(f"the run is back at snapshot {to}, with {in_short(tokens)} tokens merged")
+    print(f"the run is back at snapshot {to}, with {short_count(tokens)} tokens merged")
     print("a running syncer and its learners continue from there automatically")

@@ -17,7 +17,7 @@ from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_lea
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status
 from atoll.syncer.standby import SILENCE_S
-from atoll.syncer.status import kept_status
+from atoll.syncer.status import load_status
 
 
 def syncer(
@@ -49,7 +49,11 @@ def syncer(
     syncers need the same folder on a shared disk, and the run has to be prepared with `atoll init
     --standby`.
     """
-    from atoll.syncer.main import STOPPED, Manner, serve_run  # deferred: torch takes seconds
+    from atoll.syncer.main import (  # deferred: torch takes seconds
+        STOPPED,
+        ProcessOptions,
+        serve_run,
+    )
 
     log_to_stderr("info")
     if run_file.is_dir():
@@ -79,9 +83,9 @@ def syncer(
     service = replace(service, host=host or service.host, port=port or service.port)
     # A standby may start while the store is down, so don't ask the store whether the run is new.
     options = folder.syncer_options(run, new=not standby and folder.is_new)
-    manner = Manner(as_json, takeover_after if standby else 0.0, watch_stdin)
-    code = serve_run(replace(run.syncer, service=service), options, manner)
-    kept = kept_status(folder.blobs())
+    process_options = ProcessOptions(as_json, takeover_after if standby else 0.0, watch_stdin)
+    code = serve_run(replace(run.syncer, service=service), options, process_options)
+    kept = load_status(folder.blobs())
     if kept.get("phase") == "ended" and not as_json:
         print(f"run {run.name!r} {headline(kept)}; {next_step(folder.root)}", file=sys.stderr)
     elif code == STOPPED and not (as_json or standby):

@@ -20,7 +20,7 @@ from rich.text import Text
 
 from atoll.cli.headline import COLOURS, figures, headline, next_step, truncated
 from atoll.cli.output import Opens, Watched, print_json
-from atoll.cli.quantities import in_time
+from atoll.cli.quantities import short_duration
 from atoll.core.settings import SettingsError
 from atoll.dashboard import saved
 from atoll.run.run_file import parse, read_run_file
@@ -98,7 +98,7 @@ def _raised_budget(folder: RunFolder) -> str:
     try:
         file = folder.written_file
         new = read_run_file(file).syncer.run
-        text = documents.kept(folder.blobs(), documents.RUN_FILE).decode()
+        text = documents.load(folder.blobs(), documents.RUN_FILE).decode()
         old = parse(tomllib.loads(text)).syncer.run
     except ValueError:  # this isn't the run's folder, or the file is being edited
         return ""
@@ -178,7 +178,7 @@ def first_line(look: Look, run: str) -> str:
     if not look.silent_s:  # this command has never reached it
         return f"run '{run}' unknown: no syncer answers ({look.why}); start it if none is running"
     fix = "the run may be over. If not, its learners are still training: restart the syncer"
-    since = f"its syncer hasn't answered for {in_time(look.silent_s)}"
+    since = f"its syncer hasn't answered for {short_duration(look.silent_s)}"
     return f"run '{run}' unknown: {since} ({look.why}); {fix}"
 
 

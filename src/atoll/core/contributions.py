@@ -41,18 +41,18 @@ if TYPE_CHECKING:  # it imports this module
 ADMISSIBLE = Reason("", "")
 MANY_ROUNDS = 6
 """Work that spans more rounds than this is scaled down. So a restart of the syncer costs nothing,
-and an outage of 24 rounds reaches `LEAST_SHARE`. Measured only for an outage of 10 rounds (the
+and an outage of 24 rounds reaches `MIN_SHARE`. Measured only for an outage of 10 rounds (the
 table of failures in studies/quality).
 """
-LEAST_SHARE = 0.25
+MIN_SHARE = 0.25
 """It is never scaled below this."""
 BEYOND_COUNT = 1 << 62
 """More tokens than anybody can train. Below this, weights stay finite."""
 BEYOND_TIME_S = 30 * 86400.0
 """No step or download takes this long. Longer times are refused."""
-LEAST_STEP_S = 1e-9
+MIN_STEP_S = 1e-9
 """No step is faster. Below this, the tokens per second of a few learners could overflow a float."""
-MOST_CUTS = 16
+MAX_CUTS = 16
 """Cuts per fragment that a learner may mention. It has one or two, and each of them is looked at
 after every event that concerns the learner."""
 MISCOUNTED = "miscounted"
@@ -169,7 +169,7 @@ def contribution_of(cut: Cut, version: int, settings: ProtocolSettings) -> Contr
     assert cut.steps > 0 and cut.tokens > 0
     period = settings.period_steps(version)
     weight = weight_of(min(cut.steps, period), cut.tokens / cut.steps)
-    share = min(1.0, max(LEAST_SHARE, MANY_ROUNDS * period / cut.steps))
+    share = min(1.0, max(MIN_SHARE, MANY_ROUNDS * period / cut.steps))
     return Contribution(cut, weight, min(share, scale_of(cut, version, settings)))
 
 

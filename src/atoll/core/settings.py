@@ -157,7 +157,7 @@ class RunSettings:
     """The run ends when this many tokens are merged, counted over all learners."""
     budget_steps: int = 0
     """Or this many optimizer steps."""
-    lease_s: float = 120.0
+    max_away_s: float = 120.0
     """How long an away learner keeps its place, cuts and data."""
     dataset_items: int = 0
     """Size of a data set that the learners share; 0: none."""
@@ -297,8 +297,8 @@ def _check_run(s: RunSettings) -> None:
             f"a budget of {s.budget:,} {s.unit} is too large: set it to at most "
             f"{LARGEST_BUDGET:,}, and end the run with `atoll stop`"
         )
-    if not 0 < s.lease_s < math.inf:
-        raise SettingsError(f"lease_s = {s.lease_s!r} must be a number of seconds above 0")
+    if not 0 < s.max_away_s < math.inf:
+        raise SettingsError(f"max_away_s = {s.max_away_s!r} must be a number of seconds above 0")
     if s.dataset_items and s.num_streams:
         raise SettingsError("dataset_items and num_streams are both set: use only one of them")
     if s.dataset_items and not s.lease_items:

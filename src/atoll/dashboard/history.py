@@ -21,7 +21,7 @@ from atoll.core.roster import AWAY, BUSY, LIVE
 from atoll.run_log import documents
 
 KEEP_EVERY_S = 10.0
-MOST_FIGURES = 2000
+MAX_FIGURES = 2000
 RECENT_FIGURES = 600
 """The newest figures are not thinned out."""
 LONGEST_GAP_S = 60.0
@@ -29,8 +29,8 @@ LONGEST_GAP_S = 60.0
 the run was paused on purpose."""
 BRIEF_S = 5.0
 """If merging resumes within this time, no event is recorded for the stop."""
-MOST_EVENTS = 1000
-MOST_CHANGES = 5000
+MAX_EVENTS = 1000
+MAX_CHANGES = 5000
 
 JUMP = 1.25
 """A held-out loss more than this many times the best one is too large to be noise."""
@@ -131,7 +131,7 @@ class History:
     """
 
     def __init__(self, blobs: Blobs) -> None:
-        self.past = kept_history(blobs)
+        self.past = load_history(blobs)
         self._blobs = blobs
         self._wall_s = max(time.time(), self.past.at) - time.monotonic()
         self._kept_at = self.past.at
@@ -186,13 +186,13 @@ class History:
         elif past.figures and past.figures[-1].held_out != self.held_out:  # measured after the end
             past.figures.append(past.figures[-1]._replace(at=now, held_out=self.held_out))
         self._note_health(now, status)
-        if len(past.figures) > MOST_FIGURES:
+        if len(past.figures) > MAX_FIGURES:
             past.figures = thinned(past.figures)
-        del past.events[:-MOST_EVENTS], past.changes[:-MOST_CHANGES]
+        del past.events[:-MAX_EVENTS], past.changes[:-MAX_CHANGES]
         past.at, past.status = now, status
 
     @property
-    def is_to_keep(self) -> bool:
+    def needs_saving(self) -> bool:
         """Whether it is time to save the history."""
         return self.past.at >= self._kept_at + KEEP_EVERY_S
 
@@ -200,7 +200,7 @@ class History:
         """Save the history next to the run's log. Failures are ignored: the run doesn't need it."""
         self._kept_at = self.past.at
         try:
-            documents.keep(self._blobs, documents.HISTORY, msgspec.json.encode(self.past))
+            documents.save(self._blobs, documents.HISTORY, msgspec.json.encode(self.past))
         except StoreError as error:
             log.debug("can't save the history for the run's page: %s", error)
 
@@ -393,7 +393,7 @@ def at_the_end(learners: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]
 def thinned(figures: list[Sample]) -> list[Sample]:
     """Keep the recent figures, and up to half of the older ones, evenly spaced."""
     old, recent = figures[:-RECENT_FIGURES], figures[-RECENT_FIGURES:]
-    apart_s = (old[-1].at - old[0].at) * 2 / (MOST_FIGURES - RECENT_FIGURES)
+    apart_s = (old[-1].at - old[0].at) * 2 / (MAX_FIGURES - RECENT_FIGURES)
     kept = old[:1]
     for each in old:
         if each.at >= kept[-1].at + apart_s:
@@ -401,9 +401,9 @@ def thinned(figures: list[Sample]) -> list[Sample]:
     return kept + recent
 
 
-def kept_history(blobs: Blobs) -> Past:
+def load_history(blobs: Blobs) -> Past:
     """The saved history; an empty one if there is none, or if it can't be read."""
     try:
-        return msgspec.json.decode(documents.kept(blobs, documents.HISTORY), type=Past)
+        return msgspec.json.decode(documents.load(blobs, documents.HISTORY), type=Past)
     except msgspec.MsgspecError:
         return Past()

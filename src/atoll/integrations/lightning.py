@@ -15,7 +15,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.utils.data import DataLoader
 
 from atoll.access.invite import Invite
-from atoll.integrations.trainers import check_invite, draw_own_order, with_default_checkpoint
+from atoll.integrations.trainers import check_invite, shuffle_per_learner, with_default_checkpoint
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
 from atoll.learner.attach import num_tokens
 
@@ -54,7 +54,7 @@ class AtollCallback(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and shuffle the data with our own seed."""
         if isinstance(trainer.train_dataloader, DataLoader):
-            draw_own_order(trainer.train_dataloader, self.learner.data_seed)
+            shuffle_per_learner(trainer.train_dataloader, self.learner.data_seed)
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
             num_steps = trainer.estimated_stepping_batches if by_step else trainer.max_epochs

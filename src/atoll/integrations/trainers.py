@@ -37,7 +37,7 @@ def with_default_checkpoint(folder: str, name: str, options: IslandOptions) -> I
     return replace(options, checkpoint=path)
 
 
-def draw_own_order(loader: DataLoader[Any], seed: int) -> None:
+def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:
     """Give a loader a different order at each learner, or warn if that is impossible.
 
     Most samplers use torch's global random numbers, which `join` has seeded. But some have their

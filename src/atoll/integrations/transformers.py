@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from atoll.access.invite import Invite
-from atoll.integrations.trainers import check_invite, draw_own_order, with_default_checkpoint
+from atoll.integrations.trainers import check_invite, shuffle_per_learner, with_default_checkpoint
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
 from atoll.learner.attach import Forwards
 
@@ -63,7 +63,7 @@ class AtollCallback(TrainerCallback):
         self.learner = self._join(model, optimizer, tokenizer=processing_class, options=options)
         self._forwards = Forwards(self.learner)
         self._forwards.watch(model)
-        draw_own_order(train_dataloader, self.learner.data_seed)
+        shuffle_per_learner(train_dataloader, self.learner.data_seed)
         lr_by_progress(lr_scheduler, state.max_steps)
 
     def on_step_end(

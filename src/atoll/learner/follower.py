@@ -19,7 +19,7 @@ from atoll.blobs.places import store_at
 from atoll.learner.run_terms import FirstContact, RunTerms
 from atoll.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of
-from atoll.links.over_network import NetworkWay
+from atoll.links.over_network import NetworkTransport
 from atoll.run_log.versions import Following
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
@@ -85,8 +85,10 @@ class _SyncerFollower(Follower):
     def __init__(self, endpoint: Endpoint, terms: RunTerms, layout: Layout):
         super().__init__(layout)
         self._crashes: list[BaseException] = []
-        self._way = NetworkWay(endpoint, self._crashes.append, num_connections=NUM_CONNECTIONS)
-        self._own = self._way.connect()
+        self._transport = NetworkTransport(
+            endpoint, self._crashes.append, num_connections=NUM_CONNECTIONS
+        )
+        self._own = self._transport.connect()
         self._codec = terms.codecs.downlink
 
     def _fetch(self) -> None:
@@ -95,16 +97,16 @@ class _SyncerFollower(Follower):
                 raise LinkError("a transfer failed unexpectedly") from self._crashes[0]
             base = self._held.get(fragment)
             try:
-                newest = self._way.download(self._own, fragment, whole, self._codec, base)
+                newest = self._transport.download(self._own, fragment, whole, self._codec, base)
             except BadCopyError:
                 if base is None:
                     raise
-                newest = self._way.download(self._own, fragment, whole, self._codec, None)
+                newest = self._transport.download(self._own, fragment, whole, self._codec, None)
             self._held[fragment] = newest
 
     def close(self) -> None:
         """See `Follower`."""
-        self._way.workers.stop(CLOSE_S)
+        self._transport.workers.stop(CLOSE_S)
         self._own.close()
 
 
@@ -134,7 +136,7 @@ def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Foll
             return _LogFollower(invite.store)
         except StoreError as error:
             raise LinkError(f"run {invite.run!r} in {invite.store}: {error}") from error
-    endpoint = endpoint_of(invite.looking(), proxy)
+    endpoint = endpoint_of(invite.watch_only(), proxy)
     with closing(FirstContact(endpoint, time.monotonic() + timeout_s)) as syncer:
         terms, layout = syncer.terms(), syncer.layout()
     if layout is None:

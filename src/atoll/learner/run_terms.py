@@ -18,7 +18,7 @@ import msgspec
 from atoll.core.settings import ProtocolSettings, SettingsError, from_mapping
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Request
-from atoll.links.choice import way_to
+from atoll.links.choice import transport_for
 from atoll.links.endpoint import Endpoint
 from atoll.tensors import Layout, Strategy, first_difference
 from atoll.tensors.settings import Codec
@@ -47,13 +47,13 @@ class FirstContact:
     def __init__(self, endpoint: Endpoint, until_s: float):
         self.endpoint = endpoint
         self.until_s = until_s
-        self._way = way_to(endpoint)
-        self._connection = self._way.connect()
+        self._transport = transport_for(endpoint)
+        self._connection = self._transport.connect()
 
     def close(self) -> None:
         """Close the connection."""
         self._connection.close()
-        self._way.close()
+        self._transport.close()
 
     def terms(self) -> RunTerms:
         """The run's settings."""

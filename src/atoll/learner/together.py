@@ -51,7 +51,7 @@ from atoll.tensors import Layout
 from atoll.tensors.published import Published
 from atoll.tensors.shares import Boxes, givers, local_layout, put_share, share_of
 
-LEAST_PATIENCE_S = 5.0
+MIN_PATIENCE_S = 5.0
 """When leaving, wait at least this long for the other processes to end their loops."""
 PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
@@ -191,7 +191,7 @@ class Together:
             is_over = mailbox.over is not None and self._is_idle(driver)
             return is_over or mailbox.cause is not None or time.monotonic() > until_s
 
-        self.ranks.patience_s = max(limit_s, LEAST_PATIENCE_S)
+        self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)
         report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
         self.cross_until(report, should_stop, is_closing=True)
 

@@ -24,7 +24,7 @@ from atoll.learner.run_terms import RunTerms
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.links.bulk_connection import Uplink
 from atoll.links.transfer_threads import Connection
-from atoll.links.way import Way, parcel_of
+from atoll.links.transport import Transport, parcel_of
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.published import Published, digest_of
 from atoll.tensors.sizes import encoded_bytes
@@ -46,15 +46,19 @@ class Transfers:
     """Uploads and downloads for the driver. `tell` gets the results."""
 
     def __init__(
-        self, way: Way, terms: RunTerms, model: DriversModel, tell: Callable[[object], None]
+        self,
+        transport: Transport,
+        terms: RunTerms,
+        model: DriversModel,
+        tell: Callable[[object], None],
     ):
         self.terms = terms
         self.model = model
         self._tell = tell
         self._stopped = threading.Event()
         self._uplink = Uplink()
-        self.way = way
-        self.workers = way.workers
+        self.transport = transport
+        self.workers = transport.workers
 
     def stop(self, limit_s: float) -> None:
         """Stop the threads."""
@@ -79,7 +83,7 @@ class Transfers:
                 again, taken.tried = taken.tried, True
             parcel = parcel_of(cut.fragment, self.terms.codecs.uplink, payload, cut)
             began_s = time.monotonic()
-            self.way.upload(own, parcel, lambda: taken.wanted, again)
+            self.transport.upload(own, parcel, lambda: taken.wanted, again)
             self._uplink.sent(parcel.body.nbytes, began_s, time.monotonic())
         except ValueError as error:  # a garbled answer, not a broken model
             return ev.UploadFailed(cut.id, f"not sent: {error}", False)
@@ -145,7 +149,9 @@ class Transfers:
                 return FetchedVersion(fragment, Published(0, values, order.digest))
         try:
             whole, codec = self.model.layout.fragments[fragment], self.terms.codecs.downlink
-            found = self.way.download(own, fragment, whole, codec, base, (version, order.digest))
+            found = self.transport.download(
+                own, fragment, whole, codec, base, (version, order.digest)
+            )
         except LinkError as error:
             is_bad = isinstance(error, BadCopyError)
             full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
@@ -177,7 +183,9 @@ class Transfers:
             parcel = parcel_of(fragment, "fp32", encode("fp32", values))
             while True:
                 try:
-                    self.way.upload(own, parcel, lambda: not self._stopped.is_set(), again=True)
+                    self.transport.upload(
+                        own, parcel, lambda: not self._stopped.is_set(), again=True
+                    )
                     break
                 except LinkError as error:
                     if is_final(error):

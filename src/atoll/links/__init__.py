@@ -1,9 +1,9 @@
 """How learners and the syncer talk: over the network, or through a store such as a bucket.
 
-There are two transports. Each is a subclass of `Way` (`way.py`), and `choice.py` picks one.
+There are two subclasses of `Transport` (`transport.py`), and `choice.py` picks one.
 
                           over the network       through a store
-    the `Way`             over_network.py        over_store.py
+    the `Transport`       over_network.py        over_store.py
     requests              bulk_connection.py     conversation.py
     control messages      control_link.py        conversation.py
     format                atoll.wire             letters.py
@@ -15,10 +15,10 @@ and `Answer` of `bulk_connection.py`, and the errors in this file.
 
 A third transport needs:
 
-1. A `Way` with `connect`, `control`, `upload` and `download`. The first two return a
-   `transfer_threads.Connection` and a `way.Control`.
-2. A field in `Endpoint` and the invite that selects it, and a case in `choice.way_to`. Watchers
-   and followers don't use `way_to`, so add a case to `run/watcher.py` and `learner/follower.py`.
+1. A `Transport` with `connect`, `control`, `upload` and `download`. The first two return a
+   `transfer_threads.Connection` and a `transport.Control`.
+2. A field in `Endpoint` and the invite that selects it, and a case in `choice.transport_for`.
+   Watchers and followers don't use that: add a case to `run/watcher.py` and `learner/follower.py`.
 3. Something on the syncer's machine that forwards to its HTTP server, as `relay.py` does. That
    keeps all checks of untrusted input in one place.
 """

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from atoll.links.endpoint import Endpoint
-from atoll.links.over_network import NetworkWay
-from atoll.links.over_store import StoreWay
-from atoll.links.way import Way
+from atoll.links.over_network import NetworkTransport
+from atoll.links.over_store import StoreTransport
+from atoll.links.transport import Transport
 
 
-def way_to(
+def transport_for(
     endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None, max_up_mbit_s: float = 0.0
-) -> Way:
-    """The transport for this endpoint. See `Way` for the arguments."""
-    return (StoreWay if endpoint.store else NetworkWay)(endpoint, tell, max_up_mbit_s)
+) -> Transport:
+    """The transport for this endpoint. See `Transport` for the arguments."""
+    return (StoreTransport if endpoint.store else NetworkTransport)(endpoint, tell, max_up_mbit_s)

@@ -46,7 +46,7 @@ _websocket_log.setLevel(logging.CRITICAL)
 
 
 class ControlLink:
-    """The network's `way.Control`. See there for what `tell` gets."""
+    """The network's `transport.Control`. See there for what `tell` gets."""
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None]):
         self.endpoint = endpoint

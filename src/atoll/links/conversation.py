@@ -31,7 +31,7 @@ SILENT_S = 20.0
 
 
 class Conversation:
-    """Sends requests, and is the store's `way.Control`. Its threads start on first use."""
+    """Sends requests, and is the store's `transport.Control`. Its threads start on first use."""
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint

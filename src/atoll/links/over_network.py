@@ -17,7 +17,7 @@ from atoll.links import RESEND, BadCopyError, GivenUpError, LinkBrokenError, Ref
 from atoll.links.bulk_connection import Answer, BulkConnection, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.transfer_threads import Connection
-from atoll.links.way import Announced, Parcel, Way
+from atoll.links.transport import Announced, Parcel, Transport
 from atoll.tensors import FragmentLayout
 from atoll.tensors.published import DigestMismatchError, Published, Update, apply_update
 from atoll.tensors.settings import Codec
@@ -38,7 +38,7 @@ TRIES = 3
 """How many attempts are made back to back. After that, the core decides when to retry."""
 
 
-class NetworkWay(Way):
+class NetworkTransport(Transport):
     """Talks to the syncer directly."""
 
     def __post_init__(self) -> None:
@@ -47,11 +47,11 @@ class NetworkWay(Way):
         """The buffers of finished downloads, for reuse."""
 
     def connect(self) -> BulkConnection:
-        """See `Way`."""
+        """See `Transport`."""
         return BulkConnection(self.endpoint, self.pace)
 
     def control(self) -> ControlLink:
-        """See `Way`."""
+        """See `Transport`."""
         return ControlLink(self.endpoint, self.tell)
 
     # ------------------------------------------------------------ uploads
@@ -59,7 +59,7 @@ class NetworkWay(Way):
     def upload(
         self, own: Connection, parcel: Parcel, wanted: Callable[[], bool], again: bool
     ) -> None:
-        """See `Way`."""
+        """See `Transport`."""
         for attempt in range(1, TRIES + 1):
             missing = self._missing(own, parcel) if again else range(num_parts(parcel.body.nbytes))
             try:
@@ -105,7 +105,7 @@ class NetworkWay(Way):
         base: Published | None,
         announced: Announced | None = None,
     ) -> Published:
-        """See `Way`. The syncer always sends its newest version, so `announced` isn't needed."""
+        """See `Transport`. The syncer always sends its newest version, so `announced` is unused."""
         for _ in range(TRIES - 1):
             try:
                 return self._download(own, fragment, whole, codec, base)

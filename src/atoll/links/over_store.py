@@ -16,7 +16,7 @@ from atoll.links.bulk_connection import Answer, Request
 from atoll.links.conversation import Conversation
 from atoll.links.letters import LONGEST_BYTES
 from atoll.links.transfer_threads import Connection
-from atoll.links.way import Announced, Parcel, Way
+from atoll.links.transport import Announced, Parcel, Transport
 from atoll.run_log.names import ALL, VERSIONS, read_name, steps_to
 from atoll.tensors import FragmentLayout
 from atoll.tensors.published import DigestMismatchError, Published, Update, apply_update
@@ -37,14 +37,14 @@ class StoreConnection:
         return self._talk.ask(request)
 
     def close(self) -> None:
-        """Nothing to do: `StoreWay.close` ends the conversation, and the store stays the same
+        """Nothing to do: `StoreTransport.close` ends the conversation, and the store stays the same
         when another syncer takes over.
         """
 
     abort = reconnect = close
 
 
-class StoreWay(Way):
+class StoreTransport(Transport):
     """Talks to the syncer through a store."""
 
     def __post_init__(self) -> None:
@@ -52,21 +52,21 @@ class StoreWay(Way):
         self._talk = Conversation(self.endpoint, self.tell)
 
     def connect(self) -> StoreConnection:
-        """See `Way`."""
+        """See `Transport`."""
         return StoreConnection(self._talk)
 
     def control(self) -> Conversation:
-        """See `Way`."""
+        """See `Transport`."""
         return self._talk
 
     def close(self) -> None:
-        """See `Way`."""
+        """See `Transport`."""
         self._talk.close(2.0)
 
     def upload(
         self, own: Connection, parcel: Parcel, wanted: Callable[[], bool], again: bool
     ) -> None:
-        """See `Way`. Writes the parts to the store, and sends their names with the commit."""
+        """See `Transport`. Writes the parts to the store, and sends their names with the commit."""
         store, place = self._talk.store(), self._talk.place
         folder = place.parts(parcel.place)
         starts = range(0, max(1, parcel.body.nbytes), LONGEST_BYTES)
@@ -95,7 +95,7 @@ class StoreWay(Way):
         base: Published | None,
         announced: Announced,
     ) -> Published:
-        """See `Way`. Reads exactly the announced version from the run's files."""
+        """See `Transport`. Reads exactly the announced version from the run's files."""
         version, digest = announced
         store = self._talk.store()
         with _as_link_errors():

@@ -25,7 +25,7 @@ has to stay below `STALL_S` (30 s), after which both ends close the connection.
 LOSSY_SHARE = 0.1
 """A link is lossy if more than this share of packets had to be sent again. On the internet, the
 share is usually below 1%."""
-LEAST_PACKETS = 100
+MIN_PACKETS = 100
 RECENT_PACKETS = 5000
 """After this many packets, the weight of earlier ones is halved."""
 
@@ -70,7 +70,7 @@ class Packets:
         for each, since_s in self._waits_since_s.items():
             if min(now_s - since_s, now[each].unheard_ms / 1000) >= UNHEARD_S:
                 return {UNSENT: True}  # until an upload succeeds
-        if self._sent < LEAST_PACKETS:
+        if self._sent < MIN_PACKETS:
             return {}
         if self._sent > RECENT_PACKETS:
             self._again, self._sent = self._again / 2, self._sent / 2

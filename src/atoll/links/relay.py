@@ -25,7 +25,7 @@ wakes the writer. It is never held while waiting for the store or the syncer.
 
 Anybody who can write to the store can send letters, so the relay treats them as hostile. It checks
 their signatures, lets a postbox use only one pass, reads and deletes only the sender's own parts,
-and limits the work that a sender can cause (the `MOST_` constants).
+and limits the work that a sender can cause (the `MAX_` constants).
 """
 
 from __future__ import annotations
@@ -73,18 +73,18 @@ SILENT_S = 30.0
 """A process that hasn't written for this long is disconnected by the next sweep."""
 GOODBYE_S = 2.0
 """How long a closing control connection gets to send its last frame."""
-MOST_DELETED = 1000
+MAX_DELETED = 1000
 """The maximum number of replies to delete because of one letter. Without a limit, a letter with a
 false number could keep the relay busy forever.
 """
-MOST_PROCESSES = 50
+MAX_PROCESSES = 50
 """The maximum number of processes with the same learner name. Each needs a connection and threads
 here. At the limit, a new process evicts the one that has been silent longest.
 """
 SWEEP_S = 60.0
 RETRY_S = 1.0
 NUM_THREADS = 8
-MOST_ASKED = 16
+MAX_ASKED = 16
 """The limit for open requests per process. An honest learner has one per transfer thread."""
 
 log = logging.getLogger("atoll.syncer")
@@ -156,7 +156,7 @@ class Relay:
 
     def _read_letter(self, place: Postbox, name: str) -> None:
         """Verify a letter, and hand it to its sender's caller."""
-        body = self.store.get(name, most_bytes=LONGEST_BYTES) or b""
+        body = self.store.get(name, max_bytes=LONGEST_BYTES) or b""
         pass_ = claimed(claim_in(body), self._secret)
         letter = None if pass_ is None else open_letter(pass_, name, body, Letter)
         caller = self._callers.get(place)
@@ -170,7 +170,7 @@ class Relay:
 
     def _new_caller(self, place: Postbox, pass_: Pass) -> _Caller:
         theirs = [each for each in self._callers if each.learner == place.learner]
-        if len(theirs) >= MOST_PROCESSES:
+        if len(theirs) >= MAX_PROCESSES:
             oldest = min(theirs, key=lambda each: self._callers[each].seen_s)
             self._callers.pop(oldest).close()
         learner = "" if place.learner == NOBODY else place.learner
@@ -230,7 +230,7 @@ class _Caller:
         """The numbers of the requests in its newest letter that are running or answered."""
         self._requests = ThreadPoolExecutor(2, "atoll-relay")
         """Not shared with other callers, because the syncer may make a guest's requests wait."""
-        self._free_slots = threading.Semaphore(MOST_ASKED)
+        self._free_slots = threading.Semaphore(MAX_ASKED)
 
         # Its control connection.
         self._link = 0
@@ -258,7 +258,7 @@ class _Caller:
             self._start_requests(letter.asked)
             self._update_control(letter)
         # Delete the replies that it has read.
-        read = range(max(self._last_deleted, letter.heard - MOST_DELETED) + 1, letter.heard + 1)
+        read = range(max(self._last_deleted, letter.heard - MAX_DELETED) + 1, letter.heard + 1)
         self._relay.store.delete(self._place.reply(number) for number in read)
         self._last_deleted = max(self._last_deleted, letter.heard)
 
@@ -357,7 +357,7 @@ class _Caller:
         """Read a request's parts from the store, and upload them to the syncer."""
         place, index = asked.path.removesuffix(f"/{COMMIT}"), 0
         for name in asked.parts:
-            body = self._relay.store.get(name, most_bytes=LONGEST_BYTES)
+            body = self._relay.store.get(name, max_bytes=LONGEST_BYTES)
             if body is None:
                 raise RefusedError(409, "missing", f"{name} is not in the store: send it again")
             for start in range(0, max(1, len(body)), PART_BYTES):

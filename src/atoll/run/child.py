@@ -91,7 +91,7 @@ class Child:
         self.again_at_s = now_s + pause_s
         return self.status
 
-    def why_give_up(self, most_deaths: int) -> str:
+    def why_give_up(self, max_deaths: int) -> str:
         """The reason not to restart the process, or empty if it should be restarted."""
         num_deaths, last_error = len(self._deaths_s), self.last_error()
         if self.status == USER_ERROR and self.starts == 1:
@@ -102,10 +102,10 @@ class Child:
                 f"{self.name} failed {self._quick_deaths} times within {HEALTHY_S:.0f} s of "
                 f"starting: {last_error} (see {self.log})"
             )
-        if num_deaths > most_deaths or self._quick_deaths > most_deaths:
+        if num_deaths > max_deaths or self._quick_deaths > max_deaths:
             return (
                 f"{self.name} died {max(num_deaths, self._quick_deaths)} times within "
-                f"{WINDOW_S / 60:.0f} minutes, but only {most_deaths} restarts are allowed: "
+                f"{WINDOW_S / 60:.0f} minutes, but only {max_deaths} restarts are allowed: "
                 f"{last_error} (see {self.log})"
             )
         return ""

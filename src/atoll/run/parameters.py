@@ -30,7 +30,7 @@ from atoll.run.watcher import fetch_status, store_of
 from atoll.run_log.reader import read_run, read_run_in
 from atoll.run_log.snapshots import read_snapshot, snapshot_name
 from atoll.run_log.versions import read_full, read_parameters
-from atoll.syncer.model_files import kept_model_files
+from atoll.syncer.model_files import load_model_files
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
@@ -92,7 +92,7 @@ def from_syncer(invite: Invite) -> Parameters:
             layout = follower.layout
             parts = [follower.published(fragment) for fragment in range(layout.num_fragments)]
         until_s = time.monotonic() + FOLLOW_S
-        with closing(FirstContact(endpoint_of(invite.looking()), until_s)) as contact:
+        with closing(FirstContact(endpoint_of(invite.watch_only()), until_s)) as contact:
             return _assemble(invite.run, layout, parts, "syncer", contact.model_files())
     except LinkError as error:
         status = error.status if isinstance(error, RefusedError) else 0
@@ -114,7 +114,7 @@ def from_store(name: str, run: Path, blobs: Blobs) -> Parameters:
             "has to join first"
         )
     parts = [held[fragment].published for fragment in range(len(held))]
-    return _assemble(name, found.layout, parts, "store", kept_model_files(blobs))
+    return _assemble(name, found.layout, parts, "store", load_model_files(blobs))
 
 
 def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
@@ -152,7 +152,7 @@ def from_snapshot(folder: RunFolder, number: int) -> Parameters:
     except StoreError as error:
         text = f"can't read snapshot {number} of run {name!r}: {error}"
         raise NotPublishedError(text) from error
-    return _assemble(name, layout, parts, "snapshot", kept_model_files(blobs))
+    return _assemble(name, layout, parts, "snapshot", load_model_files(blobs))
 
 
 def _settings(folder: RunFolder) -> SyncerSettings:

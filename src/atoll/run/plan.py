@@ -419,7 +419,7 @@ PRECISIONS: Final[tuple[tuple[Codec, Codec], ...]] = (
 ROUNDS: Final = (12, 24, 48, 96, 192)
 USUAL_P: Final = ProtocolSettings().P
 """The default number of fragments. If merging one takes too long, `choose` tries P = H."""
-MOST_FRAGMENTS: Final = 96
+MAX_FRAGMENTS: Final = 96
 SMALLEST_FRAGMENT: Final = 5_000
 """In parameters. Below this, control messages would make up most of the traffic."""
 
@@ -428,7 +428,7 @@ def choose(setup: Setup) -> Plan:
     """Find the best settings that work. A site whose link is too slow for all of them is left out.
     If nothing works even then, the plan's `trouble` says why.
     """
-    most = max(1, min(MOST_FRAGMENTS, setup.params // SMALLEST_FRAGMENT))
+    most = max(1, min(MAX_FRAGMENTS, setup.params // SMALLEST_FRAGMENT))
     rounds = [H for H in ROUNDS if usual_H(len(setup.sites)) <= H]
     instead_of = ""
     for H in rounds:

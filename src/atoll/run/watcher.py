@@ -21,13 +21,13 @@ import msgspec
 from atoll.access.invite import Invite
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import store_at
-from atoll.dashboard.history import KEEP_EVERY_S, Past, kept_history
+from atoll.dashboard.history import KEEP_EVERY_S, Past, load_history
 from atoll.links import LinkError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.run.run_folder import RunFolder, invite_at
-from atoll.syncer.status import kept_status
+from atoll.syncer.status import load_status
 from atoll.wire.protocol import EVALUATION, HISTORY, RETIRE, REVOKE, ROOT, STATUS, STOP
 
 STATUS_S = 2.0
@@ -94,7 +94,7 @@ class Watcher:
     def _status_in_store(self) -> tuple[dict[str, Any], str]:
         """Read the status that the syncer saves in the store every few seconds, if it is recent."""
         assert self.blobs is not None, "a run in a store can be read"
-        past, now_s = kept_history(self.blobs), time.monotonic()
+        past, now_s = load_history(self.blobs), time.monotonic()
         if self._written_at and past.at != self._written_at:
             self._changed_s = now_s
         self._written_at = past.at
@@ -105,7 +105,7 @@ class Watcher:
 
     def _final_status(self) -> dict[str, Any]:
         """The final status, if the run has ended and its log can be read."""
-        kept = {} if self.blobs is None else kept_status(self.blobs)
+        kept = {} if self.blobs is None else load_status(self.blobs)
         return kept if kept.get("phase") == "ended" else {}
 
     def look(self) -> Look:
@@ -143,7 +143,7 @@ def page_address(invite: Invite) -> str:
     address = invite.addresses[0]
     if not invite.has_tls:
         return f"http://{address}/"
-    return f"https://{address}/#{invite.pass_.looking().text}"
+    return f"https://{address}/#{invite.pass_.watch_only().text}"
 
 
 def history_of(watcher: Watcher) -> Past:
@@ -151,7 +151,7 @@ def history_of(watcher: Watcher) -> Past:
     document, why = watcher.ask(HISTORY)
     if document:
         return msgspec.convert(document, Past)
-    past = kept_history(watcher.blobs) if watcher.blobs is not None else Past()
+    past = load_history(watcher.blobs) if watcher.blobs is not None else Past()
     if not past.status:
         raise UnreachableError(
             f"the syncer of run {watcher.invite.run!r} doesn't answer ({why}), and this "

@@ -13,7 +13,7 @@ from atoll.run_log.entries import number_in
 STATUS, HISTORY, MODEL_FILES, RUN_FILE = "status", "history", "model-files", "run-file"
 
 
-def keep(blobs: Blobs, name: str, body: Body) -> None:
+def save(blobs: Blobs, name: str, body: Body) -> None:
     """Write a new version of a document. Raises `StoreError`."""
     older = blobs.names(f"doc/{name}")
     number = number_in(older[-1]) + 1 if older else 1
@@ -21,7 +21,7 @@ def keep(blobs: Blobs, name: str, body: Body) -> None:
     blobs.delete(older)
 
 
-def kept(blobs: Blobs, name: str) -> bytes:
+def load(blobs: Blobs, name: str) -> bytes:
     """The newest version of a document. Empty if there is none, or it can't be read."""
     try:
         for _ in range(2):  # the first one may have just been replaced and deleted

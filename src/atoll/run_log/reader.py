@@ -121,7 +121,7 @@ def _read(blobs: Blobs, before: int = 0) -> Recovered:
         end = Cursor(blobs, snapshot.entry, snapshot.digest, snapshot.epoch)
         owners = snapshot.owners
     try:
-        entries, owners = _read_on(end, owners)
+        entries, owners = _read_further(end, owners)
     except Trimmed:
         if damage is not None:
             raise damage from None  # the log after older snapshots is already deleted
@@ -135,7 +135,7 @@ def _read(blobs: Blobs, before: int = 0) -> Recovered:
     return Recovered(snapshot, entries, end, owners, notes)
 
 
-def _read_on(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
+def _read_further(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
     """Read all entries after a position. Returns them, and the updated list of owners."""
     entries: list[Entry] = []
     while True:

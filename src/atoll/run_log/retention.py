@@ -26,7 +26,7 @@ KEEP_LAST = 2
 class Retention:
     """Which snapshots to keep: the newest, and permanent ones spread evenly over the budget."""
 
-    for_good: int = 0
+    num_permanent: int = 0
     """How many to keep permanently. With 4, the first one after each quarter of the budget."""
     budget: int = 1
 
@@ -43,8 +43,8 @@ class Retention:
 
     def mark(self, spent_before: int, spent: int) -> str:
         """A share of the budget such as "25%", if passing it calls for a permanent snapshot."""
-        before, now = (self.for_good * each // self.budget for each in (spent_before, spent))
-        return f"{now / self.for_good:.0%}" if now > before else ""
+        before, now = (self.num_permanent * each // self.budget for each in (spent_before, spent))
+        return f"{now / self.num_permanent:.0%}" if now > before else ""
 
 
 def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:

@@ -27,14 +27,14 @@ HEAD_S = 10.0
 """How long a new connection may take to show a pass."""
 IDLE_S = 30.0
 """An idle connection is closed after this. Clients open another one when they need it."""
-MOST_NEW = 256
+MAX_NEW = 256
 """The limit on concurrent new connections per address. A whole site may share one address."""
-MOST_NEW_IN_ALL = 16384
+MAX_NEW_IN_ALL = 16384
 """The limit for all addresses together. Each connection may fill buffers of about 1 MB. With a
 limit of 2048, a flood from 50 addresses cost honest learners 2% of their work
 (`benchmarks/flood.py`)."""
 FEW_NEW = 8
-"""The limit per address once `MOST_NEW_IN_ALL` is reached. It isn't 0, so that learners can still
+"""The limit per address once `MAX_NEW_IN_ALL` is reached. It isn't 0, so that learners can still
 connect during a flood."""
 LOG_AGAIN_S = 60.0
 PAUSE_S = 0.1
@@ -42,7 +42,7 @@ PAUSE_S = 0.1
 BACKLOG = 512
 HEAD_BYTES = 16 << 10
 """How many bytes a request's line and headers may have."""
-MOST_HELD_BYTES = 4 << 20
+MAX_HELD_BYTES = 4 << 20
 """The limit on unparsed bytes per connection. It is several times what one read can return."""
 
 
@@ -86,7 +86,7 @@ class MeteredHandler(web.RequestHandler):
         self.room -= len(data)
         if self._held and self.transport is not None:
             self.transport.pause_reading()
-            if len(self._held) > MOST_HELD_BYTES:  # aiohttp has resumed reading again and again
+            if len(self._held) > MAX_HELD_BYTES:  # aiohttp has resumed reading again and again
                 self.transport.abort()
         return super().data_received(data) if data else None
 
@@ -128,7 +128,7 @@ class Connections:
     """
 
     def __init__(self) -> None:
-        self._most = min(MOST_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
+        self._most = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._new: dict[web.RequestHandler, str] = {}
         self._num_new: Counter[str] = Counter()
         self._arriving: set[asyncio.Task[None]] = set()
@@ -205,7 +205,7 @@ class Connections:
         share = self._most // len({*self._num_new, host})
         if len(self._new) >= self._most:  # earlier addresses still have their larger shares
             share = min(share, FEW_NEW)
-        if self._num_new[host] >= max(1, min(MOST_NEW, share)):
+        if self._num_new[host] >= max(1, min(MAX_NEW, share)):
             return False
         self._num_new[host] += 1
         self._new[protocol] = host

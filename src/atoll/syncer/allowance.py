@@ -16,7 +16,7 @@ import time
 from atoll.access.passes import Pass
 from atoll.syncer import Refusal
 
-MOST_CONNECTIONS = 32
+MAX_CONNECTIONS = 32
 """The limit per learner. A learner needs seven, and seven more after a link failure."""
 MANY_LEARNERS = 1024
 """How many learners to assume for an invite that has a name pattern and no limit."""
@@ -59,7 +59,7 @@ class Allowance:
         self.requests = Budget(num_learners)
         self.messages = Budget(num_learners)
         """Separate, so that a busy `atoll watch` doesn't make its site look silent."""
-        self._most = MOST_CONNECTIONS * num_learners
+        self._most = MAX_CONNECTIONS * num_learners
         self._connections: list[asyncio.Transport] = []
 
     async def admit(self, connection: asyncio.Transport | None, price_s: float) -> None:

@@ -38,7 +38,7 @@ merge, and that was more than `LEFT_BEHIND_S` ago.
 """
 LEFT_BEHIND_S = 60.0
 """Twice the longest first round."""
-RISE, LEAST_RISE = 1.25, 0.5
+RISE, MIN_RISE = 1.25, 0.5
 """A warning needs the training loss to exceed its best by this factor, and by this amount. The
 amount matters in reinforcement learning, where the loss is always close to 0."""
 NOISE_FACTOR = 3
@@ -144,7 +144,7 @@ class Health:
                 now = median(losses)
                 self._best[name] = best = min(self._best.get(name, now), now)
                 noise = median([abs(each - now) for each in losses])
-                if now > max(RISE * best, best + LEAST_RISE + NOISE_FACTOR * noise):
+                if now > max(RISE * best, best + MIN_RISE + NOISE_FACTOR * noise):
                     found.append(f"{name} rose from {best:.3g} to {now:.3g}")
         if not found:
             return ""
@@ -203,7 +203,7 @@ BUSY_SHARE = 0.8
 for a thread than the merge itself takes."""
 CALM_SHARE = 0.5
 """The warning clears below this share. With a single threshold, it would keep going on and off."""
-FEWEST, MOST = 8, 64
+MIN_MERGES, MAX_MERGES = 8, 64
 """The load is measured over at least and at most this many merges."""
 
 
@@ -219,7 +219,7 @@ class MergeLoad:
         self.is_too_high = False
         """Whether the merge threads have recently been busy most of the time."""
         self._num_threads = num_threads
-        self._merges: deque[tuple[float, float]] = deque(maxlen=MOST)
+        self._merges: deque[tuple[float, float]] = deque(maxlen=MAX_MERGES)
         """When each ended, and how long it took."""
 
     def merged(self, now_s: float, took_s: float) -> None:
@@ -228,7 +228,7 @@ class MergeLoad:
         (first_s, _), *others = self._merges
         busy_s = sum(took_s for _, took_s in others)
         limit_s = (CALM_SHARE if self.is_too_high else BUSY_SHARE) * (now_s - first_s)
-        self.is_too_high = len(others) >= FEWEST and busy_s > limit_s * self._num_threads
+        self.is_too_high = len(others) >= MIN_MERGES and busy_s > limit_s * self._num_threads
 
     def advice(self, settings: MergeSettings) -> str:
         """What is wrong, and what to do."""

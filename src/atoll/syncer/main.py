@@ -40,15 +40,21 @@ STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
 log = logging.getLogger("atoll.syncer")
 
 
-def serve_run(settings: SyncerSettings, options: SyncerOptions, manner: Manner) -> int:
+def serve_run(
+    settings: SyncerSettings, options: SyncerOptions, process_options: ProcessOptions
+) -> int:
     """Run a syncer until it is told to stop. Raises errors that the user has to fix."""
     _raise_descriptor_limit()
-    process = _Process(settings, options, manner)
+    process = _Process(settings, options, process_options)
     process.stop_on_signals()
-    if manner.watches_stdin:
+    if process_options.watches_stdin:
         threading.Thread(target=process.watch_stdin, name="atoll-parent", daemon=True).start()
     try:
-        return process.stand_by() if manner.takeover_after_s else process.serve_when_possible()
+        return (
+            process.stand_by()
+            if process_options.takeover_after_s
+            else process.serve_when_possible()
+        )
     except (LogDamaged, OtherVersion, RunExists, RunNotFound, SettingsError, SyncerError):
         raise  # a restart wouldn't help
     except Fenced as error:
@@ -60,7 +66,7 @@ def serve_run(settings: SyncerSettings, options: SyncerOptions, manner: Manner) 
 
 
 @dataclass(frozen=True)
-class Manner:
+class ProcessOptions:
     """How the process behaves."""
 
     speaks_json: bool = False
@@ -76,10 +82,12 @@ class Manner:
 class _Process:
     """One process: it serves the run, perhaps after waiting as a standby."""
 
-    def __init__(self, settings: SyncerSettings, options: SyncerOptions, manner: Manner) -> None:
+    def __init__(
+        self, settings: SyncerSettings, options: SyncerOptions, process_options: ProcessOptions
+    ) -> None:
         self._settings = settings
         self._options = options
-        self._manner = manner
+        self._process_options = process_options
         self._stopping = threading.Event()
         self._service: SyncerService | None = None
         self._said = ""
@@ -155,8 +163,8 @@ class _Process:
                 return
         log.info("the run is over; this syncer will exit when all learners have left")
         while service.num_learners() and not service.wait(LOOK_S):
-            pass  # a learner that is away counts for up to `lease_s`
-        service.wait(self._manner.linger_s)  # so that an open page can show the end
+            pass  # a learner that is away counts for up to `max_away_s`
+        service.wait(self._process_options.linger_s)  # so that an open page can show the end
         self.stop()
 
     def _resume_after_rollback(self) -> int:
@@ -171,7 +179,7 @@ class _Process:
         """Wait until the other syncer is gone, take over, and wait again if the run is lost."""
         self._check_address()
         blobs = blobs_of(self._options.root, self._settings.run.run)
-        watch = OwnerWatch(blobs, self._manner.takeover_after_s)
+        watch = OwnerWatch(blobs, self._process_options.takeover_after_s)
         while not self._stopping.is_set():
             turn = watch.look()
             self._say(turn)
@@ -209,7 +217,7 @@ class _Process:
         if turn.why == self._said:
             return
         self._said = turn.why
-        if self._manner.speaks_json:
+        if self._process_options.speaks_json:
             event = {WAIT: "standby", TRY: "takeover", OVER: "ended"}[turn.do]
             line = {"event": event, "run": self._settings.run.run, "why": turn.why}
             print(json.dumps({**line, "after_entry": turn.entry, "pid": os.getpid()}), flush=True)
@@ -219,7 +227,7 @@ class _Process:
 
     def _say_ready(self, service: SyncerService) -> None:
         address = service.address
-        if not self._manner.speaks_json:
+        if not self._process_options.speaks_json:
             where = f"is served at {address}"
             if self._options.letters:
                 where = (

@@ -13,15 +13,15 @@ from atoll.wire import WireError
 from atoll.wire.model_files import ModelFiles, model_files_in
 
 
-def kept_model_files(blobs: Blobs) -> ModelFiles:
+def load_model_files(blobs: Blobs) -> ModelFiles:
     """The saved files; empty if there are none, or they can't be read."""
     try:
-        return model_files_in(documents.kept(blobs, documents.MODEL_FILES))
+        return model_files_in(documents.load(blobs, documents.MODEL_FILES))
     except WireError:
         return ModelFiles()
 
 
-class KeptFiles:
+class SavedFiles:
     """The run's model files, read only once: a large tokenizer takes seconds. For workers."""
 
     def __init__(self, blobs: Blobs) -> None:
@@ -33,7 +33,7 @@ class KeptFiles:
         """The files as JSON, and their `conventions`, which are None if there are no files."""
         with self._lock:
             if self._kept[1] is None:
-                files = kept_model_files(self._blobs)
+                files = load_model_files(self._blobs)
                 self._kept = msgspec.json.encode(files), files.conventions if files.texts else None
             return self._kept
 
@@ -46,7 +46,7 @@ class KeptFiles:
         with self._lock:
             _, conventions = self.read()
             if conventions is None:
-                documents.keep(self._blobs, documents.MODEL_FILES, body)
+                documents.save(self._blobs, documents.MODEL_FILES, body)
                 return True
         if wrong := files.misfit(conventions):
             raise Refusal(409, "conventions", wrong)

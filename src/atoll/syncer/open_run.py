@@ -60,7 +60,7 @@ class OpenRun:
 
     def names_in_use(self) -> list[str]:
         """Learners that are joining, take part, or have just left with work still to be merged."""
-        since_s, members = self.clock() - self.core.run.lease_s, self.state.roster.members
+        since_s, members = self.clock() - self.core.run.max_away_s, self.state.roster.members
         present = [name for name, m in members.items() if m.state != LEFT or m.since_s > since_s]
         return [*present, *self.state.asking]
 

@@ -28,7 +28,7 @@ from atoll.syncer import Refusal
 from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.metrics import StatusCollector
-from atoll.syncer.model_files import KeptFiles
+from atoll.syncer.model_files import SavedFiles
 from atoll.syncer.recovery import layout_refusal
 from atoll.syncer.status import status_of
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
@@ -79,7 +79,7 @@ class Pages:
         self._context = driver.context
         self._work = driver.context.workers.work
         self._control = driver.context.control
-        self._files = KeptFiles(driver.context.log.blobs)
+        self._files = SavedFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
         self._looking: Future[dict[str, Any]] | None = None
         self._next_s: dict[tuple[str, str], float] = {}

@@ -47,7 +47,7 @@ from atoll.syncer.pages import Pages
 from atoll.syncer.recovery import layout_refusal, recover
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.status import kept_status, status_of
+from atoll.syncer.status import load_status, status_of
 from atoll.syncer.threads import ControlThread, LogThread, Workers
 from atoll.syncer.transfers import FragmentHandlers
 from atoll.syncer.upload_memory import UploadMemory
@@ -211,9 +211,9 @@ class SyncerService:
         """Create the driver, with the run's state from its log."""
         options, blobs, control = self.options, context.log.blobs, context.control
         found = recovered and recover(context, recovered)
-        if documents.kept(blobs, documents.RUN_FILE).decode() != options.run_file:
-            documents.keep(blobs, documents.RUN_FILE, options.run_file.encode())
-        times = kept_status(blobs).get("times", {})
+        if documents.load(blobs, documents.RUN_FILE).decode() != options.run_file:
+            documents.save(blobs, documents.RUN_FILE, options.run_file.encode())
+        times = load_status(blobs).get("times", {})
         self.driver = SyncerDriver(context, times, recovered.snapshot if recovered else None)
         control.start(self.driver.next_deadline_s, self.driver.tick)
         if found:
@@ -283,7 +283,7 @@ class SyncerService:
             self._log_health(status["health"])
             if status["phase"] == TRAINING and (why := self.driver.over_limit()):
                 context.control.ask(self.driver.stop_asked, why)
-            if self._history.is_to_keep:
+            if self._history.needs_saving:
                 await context.workers.work(self._history.keep)
             for place in context.memory.forget_idle(time.monotonic() - idle_s):
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *place)

@@ -147,7 +147,7 @@ class SyncerSettings:
     @property
     def retention(self) -> Retention:
         """Which snapshots to keep."""
-        return Retention(for_good=self.service.keep_snapshots, budget=self.run.budget)
+        return Retention(num_permanent=self.service.keep_snapshots, budget=self.run.budget)
 
     def numbers(self) -> dict[str, Any]:
         """The settings that can't change during a run, because its log depends on them."""

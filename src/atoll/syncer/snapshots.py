@@ -30,7 +30,7 @@ from atoll.wire.records import pack
 
 log = logging.getLogger("atoll.syncer")
 
-MOST_ENTRIES = 2000
+MAX_ENTRIES = 2000
 """The most log entries between two snapshots. A restart reads them all, and even an idle syncer
 writes one per second."""
 
@@ -87,7 +87,7 @@ class Snapshots:
         is_due = (
             self._num_merges >= service.snapshot_every_merges
             or (self._num_merges > 0 and now_s >= self._last_s + service.snapshot_every_s)
-            or place.entry >= self._last_entry + MOST_ENTRIES
+            or place.entry >= self._last_entry + MAX_ENTRIES
             or self._context.settings.retention.mark(self._last_spent, run.state.spent) != ""
             or (run.state.spent < self._last_spent and not self.trouble)  # after a rollback
         )
@@ -148,7 +148,7 @@ class Snapshots:
 
     def _write_files(self, taken: _Taken) -> Snapshot:
         """Write the fragments that have changed, then the snapshot that names them."""
-        context, keep = self._context, self._context.log.keep_body
+        context, keep = self._context, self._context.log.save_body
         versions = {}
         for fragment, state in taken.states.items():
             full, published = self._full[fragment], state.published

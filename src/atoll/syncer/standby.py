@@ -48,7 +48,7 @@ class OwnerWatch:
     def look(self) -> Turn:
         """Read what is new, and decide. Blocks while the store is slow."""
         try:
-            self._read_on()
+            self._read_further()
         except RunNotFound:
             return Turn(WAIT, 0, "the run hasn't started yet")
         except StoreError as error:
@@ -56,7 +56,7 @@ class OwnerWatch:
             return Turn(WAIT, 0, f"can't read the run's log: {error}")
         return self._judge()
 
-    def _read_on(self) -> None:
+    def _read_further(self) -> None:
         if self._at is None:
             run = read_run(self.blobs)
             self._at, self._since_s = run.end, self.clock()
@@ -66,7 +66,7 @@ class OwnerWatch:
                 self._last, self._since_s = entry, self.clock()
         except Trimmed:
             self._at = None  # these entries are gone: start again at the newest snapshot
-            self._read_on()
+            self._read_further()
 
     def _judge(self) -> Turn:
         assert self._at is not None, "the log was read"

@@ -277,7 +277,7 @@ class LogThread:
         if self._late is not None:
             self.wait_for(self._late)
 
-    def keep_body(self, fragment: int, published: Published, form: str, body: Body) -> str:
+    def save_body(self, fragment: int, published: Published, form: str, body: Body) -> str:
         """Store the bytes of a version, and return their name for a fact. Raises StoreError."""
         which = (published.version, self.epoch, next(self._numbers), published.digest)
         name = str(VersionName(fragment, *which, form))

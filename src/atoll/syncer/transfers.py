@@ -217,7 +217,7 @@ class FragmentHandlers:
                 raise Refusal(422, "non_finite", str(error)) from error
             try:
                 states = parameters.states() | {fragment: state}
-                run_log.wait_for(self._driver.keep_initial_now(fragment, states))
+                run_log.wait_for(self._driver.save_initial_now(fragment, states))
             except StoreError as error:
                 raise Refusal(507, "disk", str(error), 5) from error
 

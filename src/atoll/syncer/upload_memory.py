@@ -27,7 +27,7 @@ from atoll.wire.protocol import part_at
 
 FATES_KEPT = 4096
 MERGED = "merged"
-MOST_PARTS = 16
+MAX_PARTS = 16
 """How many parts one learner may send at once. It normally sends six, but may resend them after a
 lost connection."""
 
@@ -101,8 +101,8 @@ class UploadMemory:
     def scratch(self, learner: str, num_bytes: int, guest: str = "") -> Iterator[memoryview]:
         """Memory for one part, taken before it arrives. `guest` is the name in its invite."""
         with self._lock:
-            if self._num_parts[learner] >= MOST_PARTS:
-                text = f"{learner} is already sending {MOST_PARTS} parts, the limit per learner"
+            if self._num_parts[learner] >= MAX_PARTS:
+                text = f"{learner} is already sending {MAX_PARTS} parts, the limit per learner"
                 raise Refusal(503, "share", f"{text}: finish them first", 1)
             if guest and self._guests_scratch[guest] > self.limit_bytes / 8:
                 raise Refusal(503, "share", f"{guest} is sending too many parts: try again", 1)

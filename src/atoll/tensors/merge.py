@@ -39,7 +39,7 @@ FADING = 0.75**0.5
 """The mean of values that fall evenly to zero, relative to their root mean square."""
 WEAKEST = 0.01
 """Directions weaker than this, relative to the root mean square, are rounding errors. Keep them."""
-MOST = 0.75
+NEARLY_ALL = 0.75
 """If more directions than this are used, count all: any square matrix has a few weak ones."""
 
 
@@ -236,7 +236,7 @@ def isotropic(matrix: Tensor, num_leading: int = 0) -> Tensor:
     num_left = num_rows - count
     typical = (max(0.0, whole - float(squares.sum())) / max(1, num_left)) ** 0.5
     num_used = int((strengths > floor).sum()) + (num_left if typical > floor else 0)
-    num_used = num_rows if num_used > MOST * num_rows else num_used
+    num_used = num_rows if num_used > NEARLY_ALL * num_rows else num_used
     mean = (float(strengths.sum()) + FADING * typical * num_left) / num_used
     rest = mean / typical if typical > floor else 1.0
     gains = torch.where(strengths > floor, mean / strengths, 1.0)

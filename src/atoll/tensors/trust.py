@@ -59,18 +59,18 @@ ROOM = 20.0
 """Work that agrees completely with the others may be this much stronger."""
 GUEST_ROOM = 1.5
 """The same for a guest. It needs some room, because late work has the steps of two rounds."""
-RECENT, LEAST_AGREEMENT = 8, 1 / 3
+RECENT, MIN_AGREEMENT = 8, 1 / 3
 """Averaged over its last 8 merges, a guest needs a third of the usual agreement."""
 ABSURD = 1e15
 """Stronger work is left out even if it is the majority, because its squares would overflow."""
-MOST_GUESTS = 4096
+MAX_GUESTS = 4096
 """How many guests' agreements are remembered."""
 BOLD = 4
 """Work with more than this many times the usual weight has to agree with the others."""
 NOISE = 0.1
 """Agreement up to this may be chance. If sites with very different data agree no more than that,
 nobody can tell whose work is wrong."""
-FEWEST = 3
+MIN_LEARNERS = 3
 """With two learners, nobody can tell which one is wrong."""
 LOOKS = 8
 """One in this many chunks of a large fragment is compared."""
@@ -108,12 +108,10 @@ class Strengths:
         """Note a guest's agreement, and say whether it was too low in its recent merges."""
         recent = [*self._agreements.pop(guest, ()), (agreement, expected)][-RECENT:]
         self._agreements[guest] = recent
-        if (
-            len(self._agreements) > MOST_GUESTS
-        ):  # an invite for a pattern allows any number of names
+        if len(self._agreements) > MAX_GUESTS:  # an invite for a pattern allows any number of names
             del self._agreements[next(iter(self._agreements))]
         own, usual = (fsum(each) / len(recent) for each in zip(*recent, strict=True))
-        return usual > NOISE and own < LEAST_AGREEMENT * usual
+        return usual > NOISE and own < MIN_AGREEMENT * usual
 
     def keep(self, fragment: FragmentLayout, usual: float, sizes: dict[str, float]) -> None:
         """Remember the usual strength in a merge, and how much of each learner's counted."""
@@ -206,7 +204,7 @@ class _Others:
         self._fragment, self._lately = fragment, lately
         self._usual, self._typical, self._backed = median_low(strengths), typical, backed
         self._usual_weight = usual_weight
-        self._are_enough = len(kept) >= FEWEST
+        self._are_enough = len(kept) >= MIN_LEARNERS
         trusted = [each for each in kept if not each.is_guest]
         self._partner = trusted[0] if len(kept) == 2 and len(trusted) == 1 else None
         """The trusted learner, if the merge has just that one and a guest."""

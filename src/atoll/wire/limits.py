@@ -17,8 +17,8 @@ from atoll.core.ids import is_name
 LARGEST = (1 << 53) - 1
 """The largest integer that every JSON reader holds exactly."""
 LONGEST_TEXT = 2000
-MOST_ITEMS = 1 << 16
-MOST_FIGURES = 32
+MAX_ITEMS = 1 << 16
+MAX_FIGURES = 32
 """How many figures (values such as the loss) a training loop may report."""
 
 Limit = Callable[[Any], object]
@@ -39,7 +39,7 @@ _is_finite = _from(-sys.float_info.max, sys.float_info.max)
 
 def _are_figures(value: dict[str, float]) -> bool:
     named = all(map(is_figure, value))
-    return len(value) <= MOST_FIGURES and named and all(map(_is_finite, value.values()))
+    return len(value) <= MAX_FIGURES and named and all(map(_is_finite, value.values()))
 
 
 _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
@@ -69,7 +69,7 @@ def check_limits(message: Any) -> None:
     for each in fields(message):
         value = getattr(message, each.name)
         items = value if isinstance(value, tuple) else (value,)
-        if len(items) > MOST_ITEMS:
+        if len(items) > MAX_ITEMS:
             raise ValueError(f"{each.name} has {len(items)} items")
         for item in items:
             if is_dataclass(item):

@@ -19,7 +19,7 @@ from atoll.wire import WireError
 
 T = TypeVar("T")
 MODEL_FILES_BYTES = 64 << 20
-MOST_FILES = 32
+MAX_FILES = 32
 ANY = "AutoModel"
 CODE = (
     "auto_map",
@@ -166,10 +166,10 @@ def model_files_in(body: bytes) -> ModelFiles:
     if len({*files.names.values()}) < len(files.names):
         raise WireError("malformed", "two tensors of the model would have the same name")
     bad = next((name for name in files.texts if _NAME.match(name) is None), "")
-    if bad or len(files.texts) > MOST_FILES:
+    if bad or len(files.texts) > MAX_FILES:
         what = f"{bad[:80]!r} isn't a valid name" if bad else f"{len(files.texts)} files"
         raise WireError(
             "malformed",
-            f"{what}: a model has up to {MOST_FILES} files, whose names end in json, txt or jinja",
+            f"{what}: a model has up to {MAX_FILES} files, whose names end in json, txt or jinja",
         )
     return files

@@ -1,4 +1,4 @@
-"""`Way`: what a learner needs from a transport, and the uploads that it hands to one."""
+"""`Transport`: what a learner needs from a transport, and the uploads that it hands to one."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def parcel_of(fragment: int, codec: Codec, payload: Tensor, cut: Cut | None = No
 
 
 class Control(Protocol):
-    """Carries control messages. Its own threads pass everything that happens to `Way.tell`.
+    """Carries control messages. Its own threads pass everything that happens to `Transport.tell`.
 
     LinkUp             connected
     LinkDown           the connection was lost, or couldn't be made
@@ -79,7 +79,7 @@ class Control(Protocol):
 
 
 @dataclass(eq=False, repr=False)
-class Way(ABC):
+class Transport(ABC):
     """A transport between one process and the syncer. It opens nothing until it is used.
 
     `tell` gets what the control link receives, and the exception if a transfer thread crashes.
