@@ -269,7 +269,7 @@ def test_away_learner_resumes_its_session_before_the_lease_ends() -> None:
     assert syncer.core.status()["registered"] == 1
 
 
-def test_learner_away_for_longer_than_lease_s_gets_a_new_life() -> None:
+def test_learner_away_for_longer_than_max_away_s_gets_a_new_life() -> None:
     syncer = begun()
     a = syncer.join("a", "p1")
     syncer.lose("a")
@@ -695,7 +695,7 @@ def test_session_continues_after_a_restart_without_a_snapshot() -> None:
     assert syncer.join("c") > b
 
 
-def test_learners_have_lease_s_to_return_after_a_restart() -> None:
+def test_learners_have_max_away_s_to_return_after_a_restart() -> None:
     syncer = begun(**DATA)
     syncer.join("a")
     want(syncer, "a", 1)

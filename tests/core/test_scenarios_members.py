@@ -128,7 +128,7 @@ def test_session_continues_after_the_link_was_cut(apart_s: float) -> None:
         assert 0.3 < fates["too_old"] < 0.6, "longer work on an old base is dropped"
 
 
-def test_learner_disconnected_for_longer_than_lease_s_gets_a_new_life() -> None:
+def test_learner_disconnected_for_longer_than_max_away_s_gets_a_new_life() -> None:
     run = sail([1.0, 1.0], run={"max_away_s": 20.0})
     run.steps(30)
     before = run["b"].core.state.incarnation
