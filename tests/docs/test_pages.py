@@ -1,7 +1,7 @@
 """Every command, setting and snippet of the docs works.
 
-Commands are parsed, but not run. Python snippets are run with a real syncer. Names that they don't
-define (`model`, `loader`, ...) come from `given`.
+Commands are parsed here, and `test_commands.py` runs them. Python snippets are run with a real
+syncer. Names that they don't define (`model`, `loader`, ...) come from `given`.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ def test_run_with_slow_merges_is_degraded(tmp_path: Path, monkeypatch: pytest.Mo
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)
         merger = Merger(client)
-        for _ in range(health.FEWEST + 1):
+        for _ in range(health.MIN_MERGES + 1):
             merger.round()
         status = client.http.status()
         client.leave()

@@ -157,7 +157,7 @@ def test_syncer_that_fails_to_start_stops_writing_the_log(
     def full(*_: object) -> None:
         raise DiskFull(tmp_path, 1, 0)
 
-    monkeypatch.setattr(documents, "keep", full)
+    monkeypatch.setattr(documents, "save", full)
     before = set(threading.enumerate())
     with pytest.raises(DiskFull):
         SyncerService(settings_of(), SyncerOptions(tmp_path, SECRET, run_file="# changed")).start()

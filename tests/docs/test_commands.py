@@ -1,0 +1,192 @@
+"""Runs the commands in the users' pages, page by page and in order, as a reader would.
+
+Only what can't exist here is replaced: host names, ports, the bucket (by a shared folder), and the
+number of GPUs. If a page assumes that a run is under way, the test starts one first.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import nn
+
+import atoll
+import forked
+from atoll.run.starter import Process
+from atoll.run.watcher import watcher_at
+from cli.served import LIMIT_S, free_port
+from docs.test_pages import ROOT, blocks
+
+NOT_RUN = {
+    "make": "CI runs these targets",
+    "pip": "`make release` installs the package",
+    "hf": "it needs an account",
+    "python": "the examples have their own tests, in tests/examples",
+    "sbatch": "tests/examples/test_schedulers.py runs that script under Slurm",
+}
+"""`test_pages.py` still checks the options of our own scripts and targets."""
+KEEP_RUNNING = ("syncer", "learner", "watch")
+BLOCKS = [each for each in blocks("sh") if each.page.parent in (ROOT, ROOT / "docs")]
+
+
+class Reader:
+    """Types commands in the current folder. Those that keep running get their own terminal."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._running: dict[str, Process] = {}
+        self._run = ""
+
+    def type(self, line: str) -> None:
+        """Type a line from a page."""
+        line = re.sub(r"HOST|127.0.0.1:7420|\S+\.example\.org", lambda _: _address(), line)
+        line = line.replace("s3://my-bucket", str(Path("bucket").resolve()))
+        line = line.replace("examples/", f"{ROOT}/examples/")
+        match shlex.split(line, comments=True):
+            case ["atoll", "init", run, *options]:
+                self._init(run, options)
+            case ["atoll", "plan" | "doctor", *_] as words:
+                self._finish(*words[1:])
+            case ["atoll", "move", *_] as words:
+                self._prepare(words[1:])
+                self._finish(*words[1:])
+                assert self._running.pop("syncer reef").wait(LIMIT_S) == 3, "the old syncer stops"
+                self._start("syncer", "reef")
+            case ["atoll", *words]:
+                self._prepare(words)
+                (self._start if words[0] in KEEP_RUNNING else self._finish)(*words)
+            case ["torchrun", *words]:
+                self._prepare(["learner"])
+                shutil.copy("reef/run.invite", ".")
+                words[words.index("--nproc-per-node") + 1] = "2"
+                self._start(*words, program="torch.distributed.run")
+                self._wait_for_merge_of("site-a")
+            case ["for" | "export", *_]:
+                subprocess.run(line, shell=True, check=True)
+            case words:
+                assert not words or words[0] in NOT_RUN, f"don't know how to run: {line}"
+
+    def _init(self, run: str, options: list[str]) -> None:
+        self.stop()
+        for folder in (run, f"bucket/{run}"):
+            shutil.rmtree(folder, ignore_errors=True)
+        if not {"--address", "--at"} & {*options}:
+            options += ["--address", _address()]
+        self._finish("init", run, *options)
+        self._run = run
+
+    def _prepare(self, words: list[str]) -> None:
+        """Bring about the situation that the page describes before this command."""
+        command = words[0]
+        if command == "move" or not self._run:
+            self._init("reef", ["--tokens", "1000000"])
+            self._start("syncer", "reef")
+        if command == "retire":
+            self._start_learner("site-b")
+            self._running.pop(self._key("site-b")).kill()
+            self._wait(lambda status: status["learners"]["site-b"]["state"] == "away")
+        if "--may-sync" in words:
+            self._stop(self._key("site-a"))
+        if command in ("export", "move") and not self._status().get("tally", {}).get("merges"):
+            self._train()
+        if "19" in words:
+            self._wait(lambda _: bool(self._snapshots()))
+            words[words.index("19")] = str(self._snapshots()[0]["number"])
+
+    def _train(self) -> None:
+        if "[train" in Path(self._run, f"{self._run}.toml").read_text():
+            self._start_learner("site-c")
+        else:  # the reader brings a model
+            model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(8)))
+            with atoll.join(model, invite=f"{self._run}/run.invite", name="site-c") as learner:
+                learner.step(tokens=1)
+
+    def _start_learner(self, name: str) -> None:
+        self._start("learner", "--invite", f"{self._run}/run.invite", "--name", name)
+
+    def _snapshots(self) -> Any:
+        return json.loads(self._finish("export", self._run, "--list", "--json"))["snapshots"]
+
+    def _finish(self, *words: str) -> str:
+        done = forked.run(["-m", "atoll", *words], LIMIT_S)
+        assert done.returncode == 0, f"atoll {' '.join(words)}: {done.stderr}"
+        return done.stdout
+
+    def _start(self, *words: str, program: str = "atoll") -> None:
+        log = self._stack.enter_context(Path("terminals.log").open("ab"))
+        process = self._stack.enter_context(forked.python(["-m", program, *words], log, log))
+        self._stack.callback(process.terminate)
+        self._running[" ".join(words)] = process
+        if words[0] == "learner":
+            self._wait_for_merge_of(words[words.index("--name") + 1])
+        elif words[0] == "syncer":
+            self._wait(lambda status: bool(status))
+
+    def _key(self, name: str) -> str:
+        return next(key for key in self._running if f"--name {name}" in key)
+
+    def _status(self) -> dict[str, Any]:
+        look = watcher_at(Path(self._run)).look()
+        return look.status if look.answers or look.status.get("phase") == "ended" else {}
+
+    def _wait_for_merge_of(self, name: str) -> None:
+        self._wait(lambda status: status.get("learners", {}).get(name, {}).get("merged_in", 0) > 0)
+
+    def _wait(self, is_there: Callable[[dict[str, Any]], bool]) -> None:
+        until_s = time.monotonic() + LIMIT_S
+        while not is_there(self._status()):
+            self._check()
+            assert time.monotonic() < until_s, Path("terminals.log").read_text()
+            time.sleep(0.2)
+
+    def _check(self) -> None:
+        for command, process in self._running.items():
+            assert not process.poll(), f"{command}: {Path('terminals.log').read_text()}"
+
+    def _stop(self, key: str) -> None:
+        process = self._running.pop(key)
+        process.terminate()
+        process.wait(LIMIT_S)
+
+    def stop(self) -> None:
+        """Check that no command has failed, and stop them, the newest first."""
+        self._check()
+        for key in reversed([*self._running]):
+            self._stop(key)
+
+
+def _address() -> str:
+    return f"127.0.0.1:{free_port()}"
+
+
+@pytest.fixture
+def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
+    monkeypatch.chdir(tmp_path)
+    Path("bucket").mkdir()
+    with ExitStack() as stack:
+        yield Reader(stack)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", sorted({each.page for each in BLOCKS}), ids=lambda page: page.name)
+def test_commands_in_the_docs_run(page: Path, reader: Reader) -> None:
+    lacks_rsync = False
+    for block in (each for each in BLOCKS if each.page == page):
+        for line in block.text.replace("\\\n", " ").splitlines():
+            if "rsync" in line and not shutil.which("rsync"):
+                lacks_rsync = True
+            else:
+                reader.type(line)
+    reader.stop()
+    if lacks_rsync:
+        pytest.skip("the other commands work, but rsync isn't installed")
