@@ -88,7 +88,7 @@ def test_a_bad_invite_is_refused_and_its_pass_not_shown(
 
 
 def test_missing_or_invalid_file_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(AccessError, match=r"/none doesn't exist: pass the file"):
+    with pytest.raises(AccessError, match=r"/none doesn't exist: pass the run\.invite"):
         read_invite(tmp_path / "none")
     large = tmp_path / "large"
     large.touch(0o600)

@@ -61,7 +61,7 @@ def test_run_file_as_plan_means_the_default_storm() -> None:
         ({"run": "a"}, r"add a \[storm\]"),
         ({"storm": {}}, "name the run file"),
         ({"run": "a", "fault": [{"kind": "kill", "who": "x"}]}, "missing required field `at_s`"),
-        ({"run": "a", "fault": [{"at_s": 1, "kind": "kill"}]}, "needs who"),
+        ({"run": "a", "fault": [{"at_s": 1, "kind": "kill"}]}, "needs a target"),
         ({"run": "a", "fault": [{"at_s": 1, "kind": "kill_syncer", "who": "x"}]}, "remove who"),
         ({"run": "a", "fault": [{"at_s": 1, "kind": "cut", "who": "x"}]}, "needs for_s"),
         (

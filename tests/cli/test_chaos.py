@@ -107,7 +107,7 @@ def test_a_small_storm_heals_and_its_report_says_so(plan: Path, tmp_path: Path) 
     assert set(kinds) == {"kill", "kill_syncer", "cut", "disk_full"}
     assert kinds["cut"]["over_s"] >= kinds["cut"]["at_s"] + 2
     assert json.loads((folder / "report.json").read_text()) == report
-    assert "island-1 has a fault: kill" in err and "island-1 is back" in err
+    assert "island-1 was hit by a fault: kill" in err and "island-1 is back" in err
     assert processes_of(folder) == []
 
 

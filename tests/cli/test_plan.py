@@ -22,7 +22,7 @@ def plan(*options: object) -> int:
 def test_printed_settings_are_a_valid_run_file(capsys):
     assert plan(EXAMPLE) == 0
     said = capsys.readouterr().out
-    lines = said.partition("run file:")[2].partition("The next")[0]
+    lines = said.partition("run file:")[2].partition("One step up")[0]
     run = parse(tomllib.loads(f"{lines}\n[run]\nrun = 'a'\nbudget_tokens = 1"))
     assert plan(EXAMPLE, "--json") == 0
     settings = json.loads(capsys.readouterr().out)["settings"]
@@ -41,7 +41,7 @@ def test_options_describe_equal_sites(capsys):
 def test_a_plan_that_cannot_work_says_so_and_exits_with_one(capsys):
     assert plan("--params", "1B", "--step-s", 1, "--sites", 2, "--up-mbit-s", 5, "--json") == 1
     document = json.loads(capsys.readouterr().out)
-    assert "the link of site-1 would be" in document["trouble"]
+    assert "site-1's link would be" in document["trouble"]
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_more_bits_than_the_default_are_explained(capsys):
     assert plan(*SMALL) == 0
     said = " ".join(capsys.readouterr().out.split())
     assert 'uplink = "bf16"' in said and "Runs use int4 by default" in said
-    assert "With int4, the traffic would be 27% of the figures below" in said
+    assert "With int4, traffic would be 27% of the figures below" in said
     assert plan(*SMALL, "--up-mbit-s", 0.1) == 1
     said = capsys.readouterr().out
     assert 'downlink_codec = "int4"' in said and "by default" not in said

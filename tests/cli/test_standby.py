@@ -101,7 +101,7 @@ def test_syncer_needs_the_folder_that_init_made(tmp_path, capsys):
     assert command("init", tmp_path / "reef") == 0
     assert command("syncer", file, "--dir", misspelt) == 2
     said = " ".join(capsys.readouterr().err.split())
-    assert f"{misspelt} has no run, but {file.parent} does: remove --dir" in said
+    assert f"the run is in {file.parent}, not {misspelt}: remove --dir" in said
     file.rename(tmp_path / "reef.toml")
     assert command("syncer", tmp_path / "reef.toml") == 2
     assert "prepare one with `atoll init FOLDER`" in capsys.readouterr().err

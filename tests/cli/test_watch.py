@@ -150,7 +150,7 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
         assert "doesn't accept this invite" in capsys.readouterr().err
     assert watcher.look().silent_s == 0.0 < watcher.look().silent_s
     assert watch(folder.invite, "--once") == 1
-    assert "no syncer answers" in capsys.readouterr().out
+    assert "no syncer is responding" in capsys.readouterr().out
     with served(run_file, folder.root):
         look = watcher.look()
         assert look.answers and look.silent_s == 0.0
@@ -158,7 +158,7 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
 
 def test_folder_without_an_invite_names_the_fix(tmp_path, capsys):
     assert watch(tmp_path, "--once") == 2
-    assert "pass the file run.invite, or the run's folder" in capsys.readouterr().err
+    assert "pass the run.invite file or the run's folder" in capsys.readouterr().err
 
 
 def test_finished_run_is_shown_even_if_another_has_its_port(tmp_path, capsys):
@@ -199,7 +199,7 @@ def test_run_is_no_longer_finished_once_its_budget_is_raised(tmp_path, capsys):
         said = " ".join(capsys.readouterr().out.split())
         assert ("run 'reef' finished" in said) == (code == 0)
     assert f"the budget in {folder.written_file} was raised to 2,000 steps" in said
-    assert "start it if none is running" in said
+    assert "start one if none is running" in said
 
 
 def test_page_of_a_run_in_a_store_opens_from_an_invite(tmp_path, monkeypatch):

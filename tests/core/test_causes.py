@@ -50,13 +50,13 @@ def test_report_names_unmerged_and_missing_learners() -> None:
     solo = fragments(("a",), ("a",))
     assert merged_in(solo) == {"a": 2}
     said = degraded(state_of(LIVE, LIVE, AWAY, merged=solo))
-    assert said.startswith("b is training, but none of that work is being merged")
+    assert said.startswith("b is training, but none of its work is being merged")
     assert "missing c (since 90: its connection was lost)" in said
 
 
 def test_live_learner_that_is_never_merged_is_named() -> None:
     said = degraded(state_of(LIVE, LIVE, LIVE, merged=fragments(("a", "b"), ("b",))))
-    assert said.startswith("c is training, but none of that work is being merged")
+    assert said.startswith("c is training, but none of its work is being merged")
 
 
 def test_healthy_or_new_run_is_not_degraded() -> None:

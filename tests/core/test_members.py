@@ -412,7 +412,9 @@ def test_run_ends_after_last_rounds_at_the_budget() -> None:
     assert sends(syncer.out, words.Finishing) == [(("a",), words.Finishing(1))]
     assert len(said(syncer.out, words.Call)) == 1, "one more round"
     syncer.wait(31.0)  # no cut arrives
-    assert said(syncer.out, words.Ended) == [words.Ended(1, "the budget of 1,000 tokens is merged")]
+    assert said(syncer.out, words.Ended) == [
+        words.Ended(1, "the budget of 1,000 tokens was reached")
+    ]
     assert syncer.core.status()["phase"] == "ended"
     syncer.wait(1000.0)
     assert syncer.core.next_deadline_s() == NEVER
@@ -476,7 +478,7 @@ def test_cut_with_far_too_many_tokens_is_dropped_with_the_reason() -> None:
     (dropped,) = said(syncer.out, words.Dropped)
     assert dropped.code == "miscounted"
     assert "125,000,000 tokens per step, but 100 is typical" in dropped.sentence
-    assert "not the total so far" in dropped.sentence
+    assert "not a running total" in dropped.sentence
     syncer.arrive("a")
     syncer.close()
     assert [part.cut.id.learner for part in syncer.fragment().merge.parts] == ["a"]

@@ -220,7 +220,7 @@ def test_full_disk_stops_merges_until_there_is_space() -> None:
     run.go(40.0)
     assert versions(run) == before
     said = [text for _, code, text in run.notes if code == "disk_full"]
-    assert len(said) > 3 and "next try in" in said[-1]
+    assert len(said) > 3 and "retrying in" in said[-1]
     run.world.syncer.disk_full = False
     run.go(120.0)
     assert gained(run, before) >= 3

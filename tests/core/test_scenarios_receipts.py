@@ -210,7 +210,7 @@ def test_a_learner_that_is_back_after_the_others_says_how_much_is_lost_and_why()
     learner.boundary()
     (note,) = of(learner.out, fx.Note)
     assert str(note.reason) == (
-        "up to 2,800 tokens of training are lost: they came too late, after 7 more merges of "
+        "up to 2,800 tokens of training were lost: they arrived too late, after 7 more merges of "
         "fragment 0"
     )
     learner.publish(0, 8, learner.cut())

@@ -51,7 +51,7 @@ def test_status_names_the_learners_in_a_merge() -> None:
     syncer.arrive("a")
     syncer.arrive("b")
     state = syncer.core.state
-    assert doing(state.fragments[0], state) == "merging the work of a, b"
+    assert doing(state.fragments[0], state) == "merging work from a, b"
 
 
 @pytest.mark.parametrize("pace_s", [0.001, 1.0, 600.0])
@@ -593,7 +593,7 @@ def test_status_names_the_learner_that_a_round_waits_for() -> None:
     syncer.now_s += 9.0
     for name in "ab":
         syncer.beat(name)
-    assert syncer.core.status()["waiting"] == "fragment 0 is waiting for b, at most 11 s more"
+    assert syncer.core.status()["waiting"] == "fragment 0 is waiting for b (up to 11 s more)"
     syncer.arrive("b")
     assert syncer.core.status()["waiting"] == ""
 

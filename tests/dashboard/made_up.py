@@ -122,4 +122,4 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
         }
 
 
-IN_GRACE = "2 of 3 learners have sent their work; waiting for island-2, at most 1 s more"
+IN_GRACE = "2 of 3 learners have sent their work; waiting up to 1 s more for island-2"

@@ -25,7 +25,7 @@ def test_lost_learner_is_away_then_joins_then_is_merged_again(tmp_path: Path) ->
     ]
     events = [each for each in past.events if each.learner == "island-1"]
     assert [each.kind for each in events] == ["joined", "lost", "healed"]
-    assert events[2].text == "merged again after 25 s, restarted; 23 s of training lost"
+    assert events[2].text == "merged again after 25 s (restarted; 23 s of training lost)"
     assert [each.kind for each in past.events if each.learner == "island-2"] == ["joined"]
 
 
@@ -43,7 +43,7 @@ def test_cost_of_a_loss_is_the_time_without_steps(tmp_path: Path, steps: int, co
         for each in seconds:
             history.look(last | {"learners": {"island-0": each}})
     told = history.past.events[-1].text
-    assert told == f"merged again after 20 s, it {cost}"
+    assert told == f"merged again after 20 s (it {cost})"
 
 
 @pytest.mark.parametrize("merged", ["island-0", "island-1"])
@@ -138,7 +138,7 @@ def test_learner_lost_without_a_syncer_is_reported_when_it_is_back(tmp_path: Pat
         history.look(last | {"epoch": 2, "learners": back})
     healed = [each for each in history.past.events if each.kind == "healed"]
     assert [each.learner for each in healed] == ["island-1"], "the other one was there all the time"
-    assert healed[0].text.startswith("merged again after 120 s, restarted; ")
+    assert healed[0].text.startswith("merged again after 120 s (restarted; ")
     doing = [each.doing for each in history.past.changes if each.learner == "island-0"]
     assert doing == ["training", "gone", "away", "training"], "nothing is known of the time between"
 

@@ -107,12 +107,12 @@ def test_slurm_job_sends_its_work_and_is_requeued(tmp_path: Path) -> None:
         wait_until(lambda: log.exists() and "step 50 " in log.read_text(), tmp_path / "slurm/log")
         said("scancel", "--batch", "--signal=TERM", job)  # as Slurm does before time is up
         wait_until(lambda: "Restarts=1" in said("scontrol", "show", "job", job), log)
-        assert "this learner has left: it got SIGTERM" in log.read_text()
+        assert "this learner has left: it received SIGTERM" in log.read_text()
         # Not in two minutes, as Slurm has it, nor at once: the node still ends the first life.
         said("scontrol", "update", f"JobId={job}", "StartTime=now+10")
         wait_until(lambda: "JobState=COMPLETED" in said("scontrol", "show", "job", job), log)
     assert log.read_text().count("site-a joined run") == 2
-    assert "the budget of 400,000 tokens is merged" in log.read_text()
+    assert "the budget of 400,000 tokens was reached" in log.read_text()
 
 
 @pytest.mark.heavy

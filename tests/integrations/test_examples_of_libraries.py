@@ -95,7 +95,7 @@ def test_killed_trainer_comes_back_and_all_save_the_same_model(tmp_path: Path) -
         before = len(bob.log.read_text())
         bob = start("bob")
         wait_until(lambda: "'loss'" in bob.log.read_text()[before:])
-        assert "the optimizer's state is from out-bob/_atoll/bob.optimizer" in bob.log.read_text()
+        assert "state was restored from out-bob/_atoll/bob.optimizer" in bob.log.read_text()
         assert command("stop", folder.root) == 0
         assert all("the run is over: stopped" in each.ended() for each in (ann, bob))
     models = [(tmp_path / f"out-{name}/model.safetensors").read_bytes() for name in ("ann", "bob")]
@@ -239,7 +239,7 @@ def test_library_loop_ends_with_the_run(
         options = ("--invite", str(folder.invite), "--name", "ann", *options)
         learner = Example(tmp_path, script, "ann", *options)
         said = learner.ended()
-    assert "the run is over: the budget of 60,000 tokens is merged" in said
+    assert "the run is over: the budget of 60,000 tokens was reached" in said
     assert float(said.rpartition("loss ")[2].split()[0].rstrip(",")) < 4.5, "of 5.5 or more"
 
 

@@ -73,5 +73,5 @@ def test_jax_learner_joins_sends_its_work_and_gets_the_final_model(
     ids=["leaves some out", "computes"],
 )
 def test_mapping_that_changes_values_is_refused(syncer: ScriptedSyncer, to_run: Any) -> None:
-    with pytest.raises(JoinError, match="changes values"):
+    with pytest.raises(JoinError, match="modifies the values"):
         integration.join(made(1.0), invite=syncer.invite, name="ann", to_run=to_run)

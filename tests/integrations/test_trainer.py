@@ -66,7 +66,7 @@ def test_interrupted_training_can_restart_in_the_same_process(
     trainer.train()
     assert callback.learner is not first and first.is_closed
     assert (first.state_dict()["step"], callback.learner.state_dict()["step"]) == (3, 5)
-    assert f"saved in {tmp_path}/_atoll/ann.optimizer" in caplog.text
+    assert f"saved to {tmp_path}/_atoll/ann.optimizer" in caplog.text
 
 
 def test_model_with_other_labels_is_refused(tmp_path: Path) -> None:
@@ -128,7 +128,7 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
     )
     trainer.train()
     assert callback.learner.state_dict()["step"] == 4
-    assert "the best merged one, from" in caplog.text
+    assert "the best merged model, from" in caplog.text
     reports = [each for each in syncer.heard if isinstance(each, words.Report)]
     assert {*reports[-1].figures} == {"loss", "grad_norm", "learning_rate", "eval_loss"}
     assert "the Trainer stopped after 4 steps" in caplog.text

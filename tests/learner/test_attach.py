@@ -289,7 +289,7 @@ def test_schedule_follows_the_progress_of_the_run(
         (rate,) = {group["lr"] for group in optimizer.param_groups}
         assert rate == pytest.approx(0.001 * (1 - int(100 * learner.progress) / 100))
         atoll.lr_by_progress(torch.optim.lr_scheduler.StepLR(optimizer, 10), 100)
-    assert "StepLR follows this process's steps" in caplog.text
+    assert "StepLR counts this process's steps" in caplog.text
 
 
 @pytest.mark.parametrize("num_steps", [-1, math.inf])
@@ -302,7 +302,7 @@ def test_schedule_without_a_number_of_steps_is_unchanged(
     optimizer.step()
     schedule.step()
     assert schedule.get_last_lr() == [0.2]
-    assert "LambdaLR follows this process's steps" in caplog.text
+    assert "LambdaLR counts this process's steps" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -721,7 +721,7 @@ def test_first_steps_need_tokens(
 ) -> None:
     _, _, learner = joined
     learner.step(tokens=0, applied=False)
-    with pytest.raises(ValueError, match="tokens of all micro-batches"):
+    with pytest.raises(ValueError, match="token count across micro-batches"):
         learner.step(tokens=0)
     learner.step(tokens=10)
     assert learner.step(tokens=0), "a batch may be masked as a whole"

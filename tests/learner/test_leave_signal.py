@@ -47,7 +47,7 @@ def test_step_returns_false_after_sigterm_and_the_last_work_is_sent(
         assert not learner.step(tokens=10)
     assert {said["cut"]["end_token"] for said in syncer.commits.values()} == {20}
     left = syncer.heard[-1]
-    assert isinstance(left, words.Leave) and left.why == "it got SIGUSR1"
+    assert isinstance(left, words.Leave) and left.why == "it received SIGUSR1"
     assert learner.why_over.startswith(left.why)
     assert signal.getsignal(signal.SIGUSR1) is before, "the handler is as it was"
 

@@ -137,7 +137,7 @@ def is_finite_after(num_steps: int, make: Make, dtype: torch.dtype) -> bool:
 def test_optimizer_that_would_make_fp16_parameters_nan_is_refused() -> None:
     fp16, sound = torch.float16, lambda p: torch.optim.AdamW(p, eps=1e-4)
     assert not is_finite_after(5, torch.optim.AdamW, fp16)
-    with pytest.raises(OptimizerError, match=r"AdamW divides by 0 .*model\.bfloat16\(\)"):
+    with pytest.raises(OptimizerError, match=r"AdamW would divide by 0 .*model\.bfloat16\(\)"):
         refuse_fp16([torch.optim.AdamW(model_of(fp16).parameters())])
     for make, dtype in ((sound, fp16), (HONEST["sgd"], fp16), (HONEST["adamw"], torch.bfloat16)):
         refuse_fp16([make(model_of(dtype).parameters())])

@@ -137,7 +137,7 @@ def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
         said.setdefault(reason, set()).add(text)
     assert all(len(texts) == 1 for texts in said.values()), said
     for reason, part in {
-        "another_name": "need the same name",
+        "another_name": "must use the same name",
         "no_name": "process 1: a multi-process learner needs a name",
         "another_width": "process 1: this process has a different model than rank 0: 0.weight has",
         "another_dtype": "2.bias is torch.bfloat16 in this process and torch.float32 in rank 0",
@@ -147,7 +147,7 @@ def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
         "optimizer_from_before": "made after fully_shard",
         "optimizer_of_another": "AdamW trains none of the model's tensors",
         "no_invite": "nowhere doesn't exist",
-        "one_call_more": "after [7, 6] steps of their optimizers: every process of a learner",
+        "one_call_more": "(optimizer steps taken: [7, 6]): every process of a learner",
     }.items():
         assert part in said[reason].pop(), reason
 

@@ -101,10 +101,10 @@ def test_real_s3_server_passes_the_store_check(
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", GUEST["secretKey"])
     assert store_at("s3://runs/reef").create("in/site-b/1", b"its own")
     for name in ("in/site-a/1", "log/1"):
-        with pytest.raises(BucketFailed, match="keys on this machine need"):
+        with pytest.raises(BucketFailed, match="machine's credentials need"):
             store_at("s3://runs/reef").create(name, b"")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-    with pytest.raises(BucketFailed, match="keys on this machine need"):
+    with pytest.raises(BucketFailed, match="machine's credentials need"):
         store_at("s3://runs/promises").create("log/1", b"")
 
 

@@ -110,7 +110,7 @@ def test_all_commands_refuse_a_folder_of_another_version(
     ):
         assert main([str(each) for each in command]) == 2
         said = " ".join(capsys.readouterr().err.split())
-        assert "another version of Atoll (format 1, this one has" in said
+        assert "another version of Atoll (format 1; this version uses" in said
         assert "start a new run in another folder" in said
 
 

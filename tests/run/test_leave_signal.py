@@ -56,7 +56,7 @@ def test_learner_sends_its_last_work_and_lease_after_sigterm(real_run: RealRun) 
     real_run.signal("ann", signal.SIGTERM)
     assert real_run.end_of("ann") == 0
     assert time.monotonic() - asked_s < LEAVE_S
-    assert "this learner has left: it got SIGTERM; " in real_run.said("ann")
+    assert "this learner has left: it received SIGTERM; " in real_run.said("ann")
     real_run.merging()
     held = real_run.wait(
         "the return of its leases",
@@ -84,7 +84,7 @@ def test_learner_without_a_syncer_exits_in_time_after_sigterm(
     real_run.kill("syncer")
     for name in ("ann", "bob"):
         real_run.signal(name, signal.SIGTERM)
-    real_run.wait("the notice", lambda: "it got SIGTERM; 600 s" in real_run.said("bob"))
+    real_run.wait("the notice", lambda: "it received SIGTERM; 600 s" in real_run.said("bob"))
     real_run.signal("bob", signal.SIGTERM)
     assert real_run.end_of("bob") == -signal.SIGTERM, "and not when its time is over"
     assert real_run.end_of("ann") == 0

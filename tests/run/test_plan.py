@@ -50,7 +50,7 @@ def test_site_with_a_hopeless_link_is_left_out_by_name() -> None:
     found = choose(replace(setup, sites=(*setup.sites, thin)))
     assert found.left_out == ("hut",) and not found.trouble
     assert len(found.setup.sites) == 4
-    assert "the link of hut would be" in choose(replace(setup, sites=(thin,))).trouble
+    assert "hut's link would be" in choose(replace(setup, sites=(thin,))).trouble
 
 
 def test_expensive_egress_leads_to_fewer_bits() -> None:

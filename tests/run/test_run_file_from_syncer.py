@@ -56,6 +56,6 @@ def test_run_cannot_choose_files_on_a_learners_machine(tmp_path: Path) -> None:
         done = atoll("learner", "--invite", folder, "--data", own)
     assert done.returncode == 0, done.stderr
     said = done.stderr
-    assert f"this learner trains on {own} (0.03 MB" in said
+    assert f"training data: {own} (0.03 MB" in said
     assert "the run shares 368 items, but this data set has 191" in said
-    assert said.index("trains on") < said.index("joined run")
+    assert said.index("training data:") < said.index("joined run")

@@ -89,7 +89,7 @@ def test_standby_takes_over_at_once_if_the_syncer_stops(
     again = real_run.events("standby")[3]
     assert again["event"] == "standby"
     assert "another syncer has taken over this run" in real_run.said("standby")
-    assert "this standby is waiting again" in real_run.said("standby")
+    assert "this syncer is back on standby" in real_run.said("standby")
     assert real_run.status()["epoch"] == 3
     for name in ("standby", "syncer"):
         real_run.signal(name, signal.SIGTERM)

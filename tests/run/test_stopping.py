@@ -177,7 +177,7 @@ def test_sigterm_stops_all_processes_of_a_run(tmp_path: Path) -> None:
     assert run.returncode == 128 + signal.SIGTERM, err
     assert processes_of(run_dir) == []
     logs = [(run_dir / "logs" / f"island-{n}.log").read_text() for n in range(2)]
-    assert any("it got SIGTERM" in log for log in logs)
+    assert any("it received SIGTERM" in log for log in logs)
 
     changed = tmp_path / "changed.toml"
     changed.write_text(file.read_text().replace("batch_size = 4", "batch_size = 8"))

@@ -108,7 +108,7 @@ def test_finished_run_is_still_served_and_can_get_a_larger_budget(
         assert late.fetch(0).status == 200
         process.popen.send_signal(signal.SIGTERM)
         assert process.code() == 0
-        assert "still serves its model until you stop it" in process.errors()
+        assert "will keep serving the model until you stop it" in process.errors()
         late.http.close()
     with running(syncer(tmp_path, settings_of(budget_tokens=10**6))) as process:
         late = Client(process.ready()["port"])

@@ -46,11 +46,11 @@ def test_run_without_merges_has_no_progress_and_soon_counts_as_stopped() -> None
     found = health.look(16.0, status(4, 20_000))
     assert (found["state"], found["why"]) == (
         "stopped",
-        "learners are training, but nothing is merged",
+        "learners are training, but nothing is being merged",
     )
     assert (found["progress"], found["left_s"], found["last_merge_s"]) == (0.2, None, 11.0)
     refused = health.look(17.0, status(4, 20_000, fragments=fragments(2, 2, refused="it is stale")))
-    assert refused["why"] == "learners are training, but nothing is merged: it is stale"
+    assert refused["why"] == "learners are training, but nothing is being merged: it is stale"
     assert health.look(20.0, status(4, 20_000))["for_s"] == 4.0
     found = health.look(21.0, status(5, 81_000))
     assert (found["state"], found["for_s"], found["progress"]) == ("healthy", 0.0, 0.81)
@@ -80,7 +80,7 @@ def test_rising_loss_is_noticed() -> None:
     found = [look(second, 7.2) for second in range(60, 90)]
     assert found[0] == ""
     assert found[-1].startswith(
-        "the training loss at a rose from 4.01 to 7.2: check the learning rate"
+        "the training loss at a rose from 4.01 to 7.2: check each site's learning rate"
     )
     assert [look(second, 4.0) for second in range(90, 120)][-1] == ""
 

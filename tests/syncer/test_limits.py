@@ -73,7 +73,7 @@ def test_pass_limits_name_and_tokens(tmp_path: Path) -> None:
         reply = poor.commit(place, "bf16", body, cut)
         assert (reply.status, reply.code) == (422, "miscounted")
         assert "its invite allows 1" in reply.plain["sentence"]
-        until(lambda: "nothing is merged from" in client.http.status()["degraded"], "a word of it")
+        until(lambda: "no work is being merged" in client.http.status()["degraded"], "a word of it")
         poor.close()
         client.leave()
 
@@ -81,7 +81,7 @@ def test_pass_limits_name_and_tokens(tmp_path: Path) -> None:
 def test_unfinished_uploads_of_one_learner_leave_room_for_others() -> None:
     memory = UploadMemory(1000)
     memory.open((CutId("a", 1, 1), 0), 400)
-    with pytest.raises(Refusal, match="which is its share"):
+    with pytest.raises(Refusal, match="has reached its limit"):
         memory.open((CutId("a", 1, 1), 1), 400)
     memory.open((CutId("b", 1, 1), 1), 400)
     with pytest.raises(Refusal, match="800 of 1000 bytes for uploads are in use"):
@@ -96,7 +96,7 @@ def test_run_ends_at_its_cost_limit(tmp_path: Path) -> None:
         Merger(client).round()
         client.fetch(0)
         ended = client.expect(words.Ended)
-        assert "has cost" in ended.why and "max_cost = 0.5" in ended.why
+        assert "traffic cost" in ended.why and "max_cost = 0.5" in ended.why
         assert client.http.status()["cost"] >= 0.5
         client.leave()
 
@@ -250,7 +250,7 @@ def test_all_names_of_an_invite_have_one_share_of_the_memory() -> None:
     first = memory.open((CutId("gpu-1", 1, 1), 0), 30, "gpu-*")
     with memory.pinned(first):
         memory.drop_unfinished("gpu-*")
-        with pytest.raises(Refusal, match="its share"):  # a stalled part still holds the memory
+        with pytest.raises(Refusal, match="its limit"):  # a stalled part still holds the memory
             memory.open((CutId("gpu-2", 2, 1), 0), 30, "gpu-*")
     assert memory.used_bytes == 0
     with memory.scratch("gpu-1", 20, "gpu-*"), pytest.raises(Refusal, match="too many parts"):

@@ -61,5 +61,5 @@ def test_run_with_slow_merges_is_degraded(tmp_path: Path, monkeypatch: pytest.Mo
         status = client.http.status()
         client.leave()
     assert status["health"]["state"] == "degraded"
-    assert status["health"]["why"].startswith("merges are late, because the syncer is busy")
+    assert status["health"]["why"].startswith("merges are late because the syncer can't keep up")
     assert [note for note in status["notes"] if note.startswith("merges are late")]

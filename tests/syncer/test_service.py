@@ -163,7 +163,9 @@ def test_missing_room_for_a_snapshot_is_reported_until_it_is_written(tmp_path: P
             merger.round()
             rounds += 1
             assert rounds < 20
-        said = "can't write a snapshot. Nothing is lost, because the log has it all: disk full"
+        said = (
+            "can't write a snapshot. Nothing is lost, because everything is in the log: disk full"
+        )
         assert status()["trouble"].startswith(said)
         merger.round()
         assert status()["trouble"].startswith(said), "a merge does not take it back"

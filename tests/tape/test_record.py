@@ -90,5 +90,5 @@ def test_entry_that_cannot_be_encoded_ends_the_tape(tmp_path: Path) -> None:
 def test_no_tape_is_an_error_that_says_what_to_name(tmp_path: Path) -> None:
     with pytest.raises(TapeError, match="no folder"):
         read_tapes(tmp_path / "nowhere")
-    with pytest.raises(TapeError, match="give a run's folder"):
+    with pytest.raises(TapeError, match="pass a run's folder"):
         read_tapes(tmp_path)

@@ -197,7 +197,7 @@ def test_a_ledger_that_loses_a_token_is_found(
 def test_missing_tapes_are_accepted_with_a_note(storm: Path, tmp_path: Path) -> None:
     tape = copy(storm, tmp_path)
     for party, says in (
-        ("l1", "there is no tape of l1"),
+        ("l1", "there is no tape for l1"),
         ("syncer", "the syncer's tapes don't have fragments [0, 1, 2, 3, 4, 5]"),
     ):
         shutil.rmtree(tape / party)

@@ -102,7 +102,7 @@ def read_invite(path: Path) -> Invite:
     """Read an invite from its file, or from the run's folder. Raises AccessError with the fix."""
     path = path / INVITE if path.is_dir() else path
     if not path.exists():
-        raise AccessError(f"{path} doesn't exist: pass the file run.invite, or the run's folder")
+        raise AccessError(f"{path} doesn't exist: pass the run.invite file or the run's folder")
     return read_private(path, lambda raw: invite_in(raw, path))
 
 

@@ -59,8 +59,9 @@ class Secret:
     def __post_init__(self) -> None:
         if not _SECRET.match(self._text):
             raise AccessError(
-                f"a run's secret has 43 URL-safe characters ({SECRET_BYTES} bytes), but this has "
-                f"{len(self._text)}: copy it again from the machine where the run was made"
+                f"a run's secret must be 43 URL-safe characters ({SECRET_BYTES} bytes), but this "
+                f"one has {len(self._text)}: copy it again from the machine where the run was "
+                "created"
             )
 
     def reveal(self) -> str:

@@ -46,7 +46,7 @@ def read_private(path: Path, check: Callable[[bytes], T]) -> T:
     except OSError as error:
         raise AccessError(f"can't read {path}: {error.strerror}") from error
     if len(data) > MAX_BYTES:
-        raise AccessError(f"{path} is too large for one of Atoll's files")
+        raise AccessError(f"{path} is too large to be an Atoll file")
     found = check(data)
     refuse_if_open(path, status)
     return found

@@ -53,16 +53,16 @@ class BucketFailed(StoreError):
         said = " ".join(str(error).split())
         if "169.254.169.254" in said:  # with no keys, the client tries this metadata service
             why = (
-                "this machine has no keys for it: log in with the provider's tool, or set "
-                "its variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+                "this machine has no credentials for this bucket: log in with the provider's CLI, "
+                "or set environment variables such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
         elif "403 Forbidden" in said or type(error).__name__ in DENIED:
             why = (
-                "the keys on this machine need permission to create, read, list and delete "
-                "files there"
+                "this machine's credentials need permission to create, read, list and delete files "
+                "in this bucket"
             )
             if "Skewed" in said:
-                why = "this machine's clock is wrong, so its signature is refused: set the clock"
+                why = "this machine's clock is wrong, so its requests are rejected: set the clock"
         else:
             # Leave out the server's HTML page and the client's debug output.
             short = said.partition(" - Server returned")[0].partition(" Debug source")[0][:300]

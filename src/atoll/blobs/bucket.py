@@ -80,7 +80,7 @@ def _open(address: str) -> Any:
         from obstore.exceptions import BaseError
         from obstore.store import from_url
     except ImportError as error:
-        raise StoreError(f"{address}: for buckets, pip install 'atoll[bucket]'") from error
+        raise StoreError(f"{address}: to use buckets, run pip install 'atoll[bucket]'") from error
     try:
         return from_url(
             address,

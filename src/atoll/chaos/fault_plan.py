@@ -51,7 +51,7 @@ class PlannedFault:
                 f"fault '{self.kind}' always hits the syncer: remove who = '{self.who}'"
             )
         if kind.aim == "learner" and self.who == SYNCER:
-            raise SettingsError(f"fault '{self.kind}' needs who, such as who = 'island-0'")
+            raise SettingsError(f"fault '{self.kind}' needs a target, such as who = 'island-0'")
         if self.for_s and not kind.lasts:
             raise SettingsError(f"fault '{self.kind}' has no duration: remove for_s")
         if kind.lasts and not self.for_s:
@@ -110,11 +110,11 @@ class FaultPlan:
         late = [each for each in self.fault if each.at_s + each.for_s > 60 * self.minutes]
         if late:
             raise SettingsError(
-                f"fault '{late[0].kind}' at {late[0].at_s:g} s ends after the plan: increase "
-                f"minutes = {self.minutes:g}, or make the fault earlier"
+                f"fault '{late[0].kind}' at {late[0].at_s:g} s would outlast the plan: increase "
+                f"minutes (currently {self.minutes:g}), or schedule the fault earlier"
             )
         if self.storm is None and not self.fault:
-            raise SettingsError("the plan has no fault: add a [storm] or a [[fault]]")
+            raise SettingsError("the plan contains no faults: add a [storm] or a [[fault]]")
 
 
 def read_plan(path: Path) -> FaultPlan:

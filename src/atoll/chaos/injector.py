@@ -135,7 +135,7 @@ class Injector:
             return False
         self.struck.append(struck)
         lasts = f" for {fault.for_s:g} s" if fault.for_s else ""
-        self.say(fault.who, f"has a fault: {fault.kind}{lasts}{note and f' ({note})'}")
+        self.say(fault.who, f"was hit by a fault: {fault.kind}{lasts}{note and f' ({note})'}")
         if not fault.for_s:
             struck.lifted_s = self.clock()
         return True

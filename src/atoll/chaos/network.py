@@ -100,5 +100,5 @@ class Links:
         ready = wait([self._process.stdout.fileno()], ANSWER_S)
         line = self._process.stdout.readline() if ready else ""
         if not line:
-            raise LinksError("the link proxy process doesn't answer: see its output above")
+            raise LinksError("the link proxy process isn't responding: see its output above")
         return line

@@ -37,7 +37,7 @@ COMMANDS: Final[dict[str, str]] = {
     "demo": "Train on three learners, kill one, and watch the run heal.",
     "train": "Run a syncer and learners on this machine, and restart any that die.",
     "init": "Prepare a run: run file, certificates, invite.",
-    "syncer": "Start the syncer of a run.",
+    "syncer": "Start a run's syncer.",
     "learner": "Train a built-in model as one learner of a run.",
     "watch": "Show how a run is doing, and what to do if something is wrong.",
     "export": "Save the merged model in a folder that from_pretrained can load.",
@@ -50,7 +50,7 @@ COMMANDS: Final[dict[str, str]] = {
     "rm": "Delete a run: its folder, and its files in a bucket.",
     "plan": "Suggest settings for a run on several machines, and estimate its cost.",
     "doctor": "Check whether this machine is ready.",
-    "verify": "Check a run's recordings for wrong decisions and work merged twice.",
+    "verify": "Check a run's recordings for wrong decisions and double-counted work.",
     "chaos": "Break a run on purpose, and check that it recovers.",
 }
 """Every command and its line in `atoll --help`, in the order of the help."""

@@ -119,7 +119,10 @@ def show_report(console: Console, report: Report) -> None:
         ("ledger", "balanced" if report.ledger_balanced else "NOT BALANCED"),
         ("tapes", "verified" if report.verified else f"FAILED: {', '.join(report.checks_failed)}"),
         ("bytes", f"{mega(report.bytes_up)} up, {mega(report.bytes_down)} down"),
-        ("data-parallel", f"{mega(report.bytes_data_parallel)} each way: {ratio:.0f} times more"),
+        (
+            "data-parallel",
+            f"{mega(report.bytes_data_parallel)} each way: {ratio:.0f} times as much",
+        ),
         ("run folder", report.run_dir),
     ]
     for name, text in rows:

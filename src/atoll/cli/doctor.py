@@ -150,7 +150,7 @@ def examine_congestion_control() -> Finding:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
     except (OSError, AttributeError):  # AttributeError: not on this system
         note = (
-            "BBR speeds up links that lose packets. To enable it on Linux, run as root: "
+            "BBR improves throughput on lossy links. To enable it on Linux, run as root: "
             "modprobe tcp_bbr && "
             "sysctl -w net.ipv4.tcp_allowed_congestion_control='reno cubic bbr'"
         )

@@ -82,7 +82,7 @@ def export(
     print(f"{bucket or out}: {count:,} parameters of run {parameters.run!r}, ", end="")
     print(f"read from the {parameters.source}, versions {low} to {high}")
     if loader:
-        print(f"  {loader}(...) loads it; see its README.md")
+        print(f"  load it with {loader}(...); see its README.md")
         print(f"  to push it to the Hugging Face Hub: hf upload YOU/NAME {out}")
     elif parameters.layout.frozen_digests:
         print("  the frozen parameters aren't included; its README.md shows how to load it")
@@ -95,10 +95,10 @@ def _show(run: Path, kept: list[KeptSnapshot], as_json: bool) -> None:
         print_json({"command": "export", "snapshots": [asdict(each) for each in kept]})
         return
     if not kept:
-        print(f"{run} has no snapshot yet: omit --snapshot to export the newest model")
+        print(f"{run} has no snapshots yet: omit --snapshot to export the newest model")
         return
     table = Table(box=None, pad_edge=False)
-    for heading in ("snapshot", "tokens", "size", "written", "kept because"):
+    for heading in ("snapshot", "tokens", "size", "written", "why kept"):
         right = heading in ("snapshot", "tokens", "size")
         table.add_column(heading, justify="right" if right else "left")
     for each in kept:

@@ -138,7 +138,7 @@ def _print_next_steps(
         address = store or str(addresses[0])
         print_json({**document, "address": address, "tls": has_tls, "next": lines})
         return
-    print(f"run {name!r} is prepared in {folder}")
+    print(f"run {name!r} is ready in {folder}")
     print(f"  {run_file}  the settings: check them before you start")
     print(f"  {invite}  lets any learner join: keep it private")
     if store:
@@ -151,7 +151,7 @@ def _print_next_steps(
         print(f"\nStart the syncer on the machine at {addresses[0]}:\n\n  {lines['syncer']}")
         if addresses[1:]:
             print(
-                f"\nStart the standby on the machine at {addresses[1]}, with the same shared disk:"
+                f"\nStart the standby on the machine at {addresses[1]}, using the same shared disk:"
             )
             print(f"\n  {lines['standby']}")
         intro = "Copy the invite to each site"

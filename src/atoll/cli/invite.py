@@ -45,11 +45,11 @@ def invite(
     days: Annotated[float, typer.Option(help="Days until it expires; 0: never.")] = 0,
     step_tokens: Annotated[
         int,
-        typer.Option(metavar="N", help="Limit on its tokens per step; 0: same as the others."),
+        typer.Option(metavar="N", help="Maximum tokens per step; 0: same as other learners."),
     ] = 0,
     learners: Annotated[
         int,
-        typer.Option(metavar="N", help="With a pattern: maximum learners at once; 0: no limit."),
+        typer.Option(metavar="N", help="Maximum concurrent learners for a pattern; 0: no limit."),
     ] = LEARNERS,
     out: Annotated[
         Path | None, typer.Option(help="File to write. Default: NAME.invite in the run's folder.")
@@ -60,8 +60,8 @@ def invite(
 
     Use this for sites that you don't fully trust, because `run.invite` lets anyone join under any
     name. A learner with its own invite is a guest: Atoll doesn't trust the speed it reports, and
-    gives it no more weight than your best trusted learner or the majority. `atoll revoke` cancels
-    an invite.
+    caps its weight at the level of your best trusted learner or the level most learners reach,
+    whichever is higher. `atoll revoke` cancels an invite.
     """
     folder = RunFolder(run)
     expires = int(time.time() + days * DAY_S) if days else 0
@@ -81,5 +81,5 @@ def invite(
         print_json({**document, "learners": limit})
         return
     print(file)
-    note = f". It works for {limit} learners at a time (--learners)" if limit else ""
+    note = f". Up to {limit} learners can use it at once (--learners)" if limit else ""
     print(f"give it to {name} instead of {INVITE}, and keep it private{note}", file=sys.stderr)

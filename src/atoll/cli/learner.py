@@ -61,9 +61,9 @@ def learner(
         float,
         typer.Option(metavar="MBIT", min=0.0, help="Upload speed limit; 0: no limit."),
     ] = 0.0,
-    proxy: Annotated[str, typer.Option(metavar="URL", help="Use the proxy http://HOST:PORT.")] = "",
+    proxy: Annotated[str, typer.Option(metavar="URL", help="Proxy, as http://HOST:PORT.")] = "",
     tapes: Annotated[
-        Path | None, typer.Option(help="Folder for a recording of this learner's decisions.")
+        Path | None, typer.Option(help="Record this learner's decisions in this folder.")
     ] = None,
     watch_stdin: Annotated[
         bool, typer.Option("--watch-stdin", help="Stop when standard input closes.")
@@ -80,7 +80,7 @@ def learner(
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="Take over if the syncer dies, using this copy of the run's folder.",
+            help="If the syncer dies, take over using this copy of the run's folder.",
         ),
     ] = None,
     shard: Annotated[

@@ -34,21 +34,19 @@ def plan(
         float, typer.Option(help="One-way delay from a site to the syncer.")
     ] = 40,
     interruptions: Annotated[
-        float, typer.Option(help="How often per hour a site is interrupted (spot machines).")
+        float, typer.Option(help="Interruptions per site per hour (spot machines).")
     ] = 0.0,
     return_s: Annotated[
-        float, typer.Option(help="Seconds until an interrupted site is back.")
+        float, typer.Option(help="Seconds until an interrupted site comes back.")
     ] = 600,
-    price: Annotated[float, typer.Option(help="Price of a site per hour.")] = 0.0,
+    price: Annotated[float, typer.Option(help="Hourly price per site.")] = 0.0,
     egress: Annotated[float, typer.Option(help="Price per GB of outgoing traffic.")] = 0.0,
     bucket: Annotated[
         float | None,
-        typer.Option(
-            metavar="PRICE", help="Plan for a bucket that charges this per GB downloaded."
-        ),
+        typer.Option(metavar="PRICE", help="Plan for a bucket with this price per GB downloaded."),
     ] = None,
     tokens: Annotated[
-        str, typer.Option(help="Tokens to train, such as 1T. Default: 20 per parameter.")
+        str, typer.Option(help="Tokens to train on, such as 1T. Default: 20 per parameter.")
     ] = "",
     budget: Annotated[float, typer.Option(help="Money to spend, instead of --tokens.")] = 0.0,
     as_json: AsJson = False,
@@ -61,8 +59,8 @@ def plan(
         for option, value in (("--params 12B", params), ("--step-s 3", step_s)):
             if not value:
                 raise SettingsError(
-                    f"{option.split()[0]} is missing: pass it, as in {option}, or a TOML file "
-                    "with [[site]] tables (examples/plan has one)"
+                    f"{option.split()[0]} is missing: pass it (for example, {option}), or pass a "
+                    "TOML file with [[site]] tables (see examples/plan)"
                 )
         site = {
             "step_s": step_s,
@@ -143,12 +141,12 @@ def _show(plan: Plan) -> None:
     memory_bytes = max(ServiceSettings().memory_bytes, 2 * plan.waiting_bytes)
     print(RUN_FILE.format(plan=plan, M=len(setup.sites), memory_bytes=memory_bytes))
     if plan.instead_of:
-        print(f"The next better settings are {plan.instead_of}.\n")
+        print(f"One step up would be {plan.instead_of}.\n")
     if (plan.uplink, plan.downlink) != ("int4", "int4"):
         with_int4 = replace(plan, uplink="int4", downlink="int4")
         share = 2 * with_int4.up_bytes_s / (plan.up_bytes_s + plan.down_bytes_s)
-        print("Runs use int4 by default. This plan has room for more bits, which lose less to")
-        print(f"rounding. With int4, the traffic would be {share:.0%} of the figures below.\n")
+        print("Runs use int4 by default. This plan has room for higher precision, which reduces")
+        print(f"rounding error. With int4, traffic would be {share:.0%} of the figures below.\n")
     fullest = max(setup.sites, key=plan.fullness)
     worst = min(setup.sites, key=plan.goodput_of)
     slowest = max(setup.sites, key=plan.join_s)
@@ -168,7 +166,7 @@ def _show(plan: Plan) -> None:
         ),
         "traffic per learner": (
             _rates(plan.up_bytes_s, plan.down_bytes_s),
-            f"up / down; fills {plan.fullness(fullest):.0%} of {fullest.name}'s link",
+            f"up / down; uses {plan.fullness(fullest):.0%} of {fullest.name}'s link",
         ),
         "syncer traffic": (
             _rates(len(setup.sites) * plan.down_bytes_s, len(setup.sites) * plan.up_bytes_s),

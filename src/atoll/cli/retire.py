@@ -16,7 +16,8 @@ from atoll.run.watcher import ask_to_retire, watcher_at
 def retire(
     run: Operated,
     sites: Annotated[
-        list[str], typer.Argument(metavar="SITE...", help="The site's name in `atoll watch`.")
+        list[str],
+        typer.Argument(metavar="SITE...", help="The site's name, as shown by `atoll watch`."),
     ],
     as_json: AsJson = False,
 ) -> None:

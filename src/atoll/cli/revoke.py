@@ -59,7 +59,7 @@ def _note_on_rejoining(run: Path, name: str) -> str:
     if name in joined:
         return (
             f", but {name} can join again under another name if it has run.invite. To prevent "
-            f"that, give each other site its own invite, and then run `atoll revoke {run} '*'`"
+            f"that, give each remaining site its own invite, then run `atoll revoke {run} '*'`"
         )
     invited = {path.stem for path in run.glob("*.invite")} - {"run"}
     known = sorted({*joined, *invited})
@@ -67,5 +67,5 @@ def _note_on_rejoining(run: Path, name: str) -> str:
     hint = f"Did you mean {near[0]!r}? " if near else ""
     raise SettingsError(
         f"nobody called {name!r} has joined or has an invite here. {hint}Known names: "
-        f"{', '.join(known) or 'none'}. If the name is correct, its invites have been revoked"
+        f"{', '.join(known) or 'none'}. Any invites issued under that name have been revoked anyway"
     )

@@ -14,13 +14,13 @@ from atoll.run.run_folder import RunFolder
 def rollback(
     run: OwnFolder,
     to: Annotated[
-        int, typer.Option(metavar="N", help="A snapshot's number in `atoll export --list`.")
+        int, typer.Option(metavar="N", help="Snapshot number, from `atoll export --list`.")
     ],
     as_json: AsJson = False,
 ) -> None:
     """Return to an earlier snapshot of the model.
 
-    Use it if the model was damaged. The syncer and learners can keep running: they all continue
+    Use this if the model is damaged. The syncer and learners can keep running: they all continue
     from the snapshot. Work merged since then no longer counts towards the budget.
     """
     from atoll.run_log.rollback import roll_back  # deferred: importing torch takes seconds
@@ -32,4 +32,4 @@ def rollback(
         print_json({"snapshot": to, "merged": tokens})
         return
     print(f"the run is back at snapshot {to}, with {short_count(tokens)} tokens merged")
-    print("a running syncer and its learners continue from there automatically")
+    print("if the syncer is running, it and its learners will continue from there automatically")

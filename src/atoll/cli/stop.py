@@ -33,7 +33,10 @@ def stop(run: Operated, as_json: AsJson = False) -> None:
             time.sleep(POLL_S)
     except KeyboardInterrupt:
         if shown:
-            print(f"run {watcher.invite.run!r} is still ending: atoll watch {run}", file=sys.stderr)
+            print(
+                f"run {watcher.invite.run!r} is still finishing; to follow it: atoll watch {run}",
+                file=sys.stderr,
+            )
         raise
     if as_json:
         print_json(summary(look, watcher.invite.run))

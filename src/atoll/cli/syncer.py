@@ -39,7 +39,7 @@ def syncer(
     watch_stdin: Annotated[bool, typer.Option("--watch-stdin", hidden=True)] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines.")] = False,
 ) -> None:
-    """Start the syncer of a run.
+    """Start a run's syncer.
 
     First prepare the run with `atoll init`. Learners need `run.invite` from the run's folder. To
     resume a run, start the syncer again with the same command.
@@ -89,7 +89,7 @@ def syncer(
     if kept.get("phase") == "ended" and not as_json:
         print(f"run {run.name!r} {headline(kept)}; {next_step(folder.root)}", file=sys.stderr)
     elif code == STOPPED and not (as_json or standby):
-        print(f"run {run.name!r} isn't over: the same command resumes it", file=sys.stderr)
+        print(f"run {run.name!r} isn't over: use the same command to resume it", file=sys.stderr)
     raise typer.Exit(code)
 
 
@@ -98,9 +98,10 @@ def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
     if RunFolder(directory).invite.exists():
         return RunFolder(directory)
     if RunFolder(run_file.parent).invite.exists():
-        raise SettingsError(f"{directory} has no run, but {run_file.parent} does: remove --dir")
+        raise SettingsError(f"the run is in {run_file.parent}, not {directory}: remove --dir")
     raise SettingsError(
-        f"{directory} has no run: prepare one with `atoll init FOLDER`, and use the run file there"
+        f"there is no run in {directory}: prepare one with `atoll init FOLDER`, and use the run "
+        "file there"
     )
 
 
@@ -141,9 +142,9 @@ def _check_invite(folder: RunFolder, run: RunFile, host: str) -> None:
     first, *others = invite.addresses
     if service.standby and parse_address(service.standby) not in others:
         raise SettingsError(
-            f"{folder.invite} doesn't contain the standby {service.standby}, so learners wouldn't "
-            "find it: remove it from the run file, or prepare a new run with "
-            f"`atoll init OTHER_FOLDER --standby {service.standby}`"
+            f"{folder.invite} doesn't list the standby {service.standby}, so learners wouldn't "
+            "find it: remove the standby from the run file, or prepare a new run with `atoll init "
+            f"OTHER_FOLDER --standby {service.standby}`"
         )
     if service.port not in (0, first.port):
         first = replace(first, port=service.port)

@@ -34,7 +34,7 @@ def train(
 ) -> None:
     """Run a syncer and learners on this machine, and restart any that die.
 
-    Stop the run with Ctrl-C. The same command resumes it.
+    Stop the run with Ctrl-C. Use the same command to resume it.
     """
     run = read_run_file(run_file)
     finish(run_here(run, directory or Path("runs") / run.name, as_json, opens), as_json)

@@ -62,7 +62,7 @@ def with_site_options(
         what = "a data set" if kind == "huggingface" else "a file or folder"
         raise SettingsError(
             f"run {run.name!r} trains on {kind} data: add --data with {what}. For safety, "
-            "a run file can't choose what is read on this machine (it suggests "
+            "Atoll ignores the path in the run file (it suggests "
             f"{train.data.path!r})"
         )
     train = replace(train, data=replace(train.data, path=data))
@@ -91,7 +91,7 @@ def take_part(
     optimizer = build_optimizer(model, run.train.optimizer)
     sources = load_sources(run.train.data, run.train.model.context)
     if is_first():
-        log.info("this learner trains on %s", sources.train.description)
+        log.info("training data: %s", sources.train.description)
     with join(model, optimizer, invite=invite, name=name, options=options) as me:
         out.write({"event": "joined", "incarnation": me.incarnation, "data": me.data_seed})
         out.write({"event": "restored", **asdict(me.restored)})

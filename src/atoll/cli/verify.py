@@ -17,7 +17,7 @@ def verify(
     run_dir: Annotated[Path, typer.Argument(help="A run's folder, or a folder with recordings.")],
     as_json: AsJson = False,
 ) -> None:
-    """Check a run's recordings for wrong decisions and work merged twice.
+    """Check a run's recordings for wrong decisions and double-counted work.
 
     This replays the recorded run and checks that every decision comes out the same. The exit code
     is 1 if a check fails.

@@ -35,7 +35,8 @@ FILE_COLUMNS = 200
 def watch(
     run: Watched,
     once: Annotated[
-        bool, typer.Option("--once", help="Check once. Exit code 1 if the syncer doesn't answer.")
+        bool,
+        typer.Option("--once", help="Check once. Exits with code 1 if the syncer doesn't respond."),
     ] = False,
     every_s: Annotated[float, typer.Option("--every", help="Seconds between updates.")] = 1.0,
     as_json: Annotated[
@@ -176,7 +177,10 @@ def first_line(look: Look, run: str) -> str:
     if look.answers or is_over(look):
         return f"run '{run}' {headline(look.status)}"
     if not look.silent_s:  # this command has never reached it
-        return f"run '{run}' unknown: no syncer answers ({look.why}); start it if none is running"
+        return (
+            f"run '{run}' unknown: no syncer is responding ({look.why}); start one if none is "
+            "running"
+        )
     fix = "the run may be over. If not, its learners are still training: restart the syncer"
     since = f"its syncer hasn't answered for {short_duration(look.silent_s)}"
     return f"run '{run}' unknown: {since} ({look.why}); {fix}"

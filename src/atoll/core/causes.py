@@ -19,22 +19,23 @@ DISPUTED, STRAY, UNSENT, LOSSY = "disputed", "stray", "unsent", "lossy"
 UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
 
 CAUSES = {
-    OLD_COPY: "the syncer has an old copy of the run: {who} already saw a newer one. If that copy "
-    "still exists, start the syncer from it. If you restored a backup, restart the learners",
+    OLD_COPY: "the syncer has an old copy of the run: {who} already saw a newer one. If the newer "
+    "copy still exists, start the syncer from it. If you restored a backup, restart the learners",
     DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
     "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
-    STRAY: "the work of {who} disagrees with the others' work, so almost none of it is merged. "
+    STRAY: "work from {who} is out of line with the rest, so almost none of it is merged. "
     "Check the GPU, learning rate and data there. A guest with unusual data needs an invite with "
     "`--role trusted`",
-    MISCOUNTED: "nothing is merged from {who}",
+    MISCOUNTED: "no work is being merged from {who}",
     ANOTHER_MODEL: "can't join: {who}",
-    UNSENT: "nothing is merged from {who}, because large packets are getting lost. The cause is "
-    "usually a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280` there",
+    UNSENT: "no work is being merged from {who}, because large packets are being dropped. The "
+    "cause is usually a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280` "
+    "there",
     LOSSY: "the link to {who} is losing more than one packet in ten, so work arrives late or not "
     "at all. Check the cable, Wi-Fi or VPN there",
-    UNMERGED: "{who} is training, but none of that work is being merged. The log there says why",
-    MISSING: "missing {who}. Check the log and the machine there. If it won't come back: "
-    "atoll retire RUN {first}",
+    UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",
+    MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
+    "back: atoll retire RUN {first}",
     DISK: "{who} can't save the optimizer's state, so a restart would lose it. Free some "
     "disk space there, or use another disk (--checkpoint)",
 }

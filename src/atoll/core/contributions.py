@@ -70,7 +70,7 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
     if not good or min(cut.base, cut.call) < 0 or cut.id.number <= 0:
         return Reason("malformed", f"the counters of {cut.id} contradict each other")
     if cut.id.incarnation != member.incarnation:
-        return Reason(LIFE_OVER, f"{cut.id} is from an earlier start of this learner")
+        return Reason(LIFE_OVER, f"{cut.id} is from before this learner rejoined")
     if fragment.final:
         return Reason("closed", f"fragment {fragment.number} is finished")
     version, staleness = fragment.version, fragment.version - cut.base
@@ -102,7 +102,7 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
         return Reason("too_old", text)
     # The learner knows that it was dropped, and sends its work again in a later cut.
     if cut.id.number <= member.dropped[fragment.number]:
-        return Reason("dropped", f"{cut.id} or a newer cut was dropped before")
+        return Reason("dropped", f"{cut.id} or a newer cut was already dropped")
     return ADMISSIBLE
 
 
@@ -135,14 +135,14 @@ def why_implausible(cut: Cut, member: Member, usual: tuple[float, float], now_s:
     if credible_tokens(cut.tokens, cut.steps, usual_tokens) < cut.tokens:
         text = (
             f"it claims {cut.tokens / cut.steps:,.0f} tokens per step, but {usual_tokens:,.0f} is "
-            "typical in this run: pass step() the tokens of this step, not the total so far"
+            "typical in this run: pass step() this step's token count, not a running total"
         )
         return Reason(MISCOUNTED, text)
     there_s = now_s - member.began_s
     if usual_s > 0 and cut.at_step > UNDOUBTED_STEPS + UNUSUAL * there_s / usual_s:
         text = (
             f"it claims {cut.at_step:,} steps in {there_s:,.0f} s, but a step takes {usual_s:.3g} "
-            "s in this run: call step() once after each step of the optimizer"
+            "s in this run: call step() once after each optimizer step"
         )
         return Reason(MISCOUNTED, text)
     return ADMISSIBLE

@@ -127,7 +127,7 @@ class Round:
         if self.enough_s == NEVER:
             text = f"{here} of {self.needed} required learners have sent their work"
             if is_over:
-                return Reason(ABANDONED, f"a round ends without a merge: {text}")
+                return Reason(ABANDONED, f"a round ended without a merge: {text}")
             return Reason("below_quorum", text)
         if not self.missing:
             return Reason("all_in", f"all {here} learners have sent their work")

@@ -259,7 +259,7 @@ def _check_protocol(s: ProtocolSettings) -> None:
         _whole("K", s.K, least=1, word="all")
         if s.K > s.M:
             raise SettingsError(
-                f"K = {s.K} is more than the M = {s.M} learners that are expected: set K "
+                f"K = {s.K} exceeds the expected number of learners, M = {s.M}: set K "
                 f"to at most {s.M}, or M to at least {s.K}"
             )
     _one_of("on_quorum_loss", s.on_quorum_loss, ("wait", "degrade"))
@@ -276,7 +276,7 @@ def _whole(name: str, value: object, least: int, word: str = "") -> None:
 def _one_of(name: str, value: object, choices: tuple[str, ...], also: str = "") -> None:
     if value not in choices:
         text = ", ".join(f"'{choice}'" for choice in choices) + (f" or {also}" if also else "")
-        raise SettingsError(f"{name} = {value!r} is not known: choose one of {text}")
+        raise SettingsError(f"{name} = {value!r} isn't valid: choose one of {text}")
 
 
 def _check_run(s: RunSettings) -> None:
@@ -314,6 +314,6 @@ def check_together(settings: ProtocolSettings, run: RunSettings) -> None:
     """Refuse run settings that conflict with the protocol settings."""
     if run.fragment_sizes and len(run.fragment_sizes) != settings.P:
         raise SettingsError(
-            f"fragment_sizes names {len(run.fragment_sizes)} fragments, but P = {settings.P}: "
+            f"fragment_sizes lists {len(run.fragment_sizes)} fragments, but P = {settings.P}: "
             "give one size for each fragment, or none"
         )

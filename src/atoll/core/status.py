@@ -91,7 +91,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         durable = len([1 for fragment in state.fragments if fragment.version >= 0])
         ready = f"{durable} of {len(state.fragments)} fragments are saved"
         if run.initial == "file":
-            return f"reading the initial weights from their file: {ready}"
+            return f"reading the initial weights from a file: {ready}"
         if not state.initialiser_life:
             return f"waiting for a learner to send the initial weights: {ready}"
         return f"{state.initialiser} is sending the initial weights: {ready}"
@@ -99,8 +99,8 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     if not state.roster.everybody() and not state.missing and state.processes:
         share = state.spent / max(1, run.budget)
         return (
-            f"all loops have ended, but only {share:.0%} of the budget is merged: start learners "
-            "again, or end the run with `atoll stop`"
+            f"all training loops have ended, but only {share:.0%} of the budget has been merged: "
+            "restart the learners, or end the run with `atoll stop`"
         )
     if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
         return f"{live} of {settings.quorum} required learners are live"
@@ -118,7 +118,7 @@ def _why_delayed(state: SyncerState, settings: ProtocolSettings) -> str:
         if state.now_s > since_s + max(settings.silence_s, 2 * round.longest_grace_s):
             left_s = max(0.0, round.over_s() - state.now_s)
             who = awaited(round) or "learners"
-            return f"fragment {fragment.number} is waiting for {who}, at most {left_s:.0f} s more"
+            return f"fragment {fragment.number} is waiting for {who} (up to {left_s:.0f} s more)"
     return ""
 
 
@@ -129,12 +129,12 @@ def doing(fragment: Fragment, state: SyncerState) -> str:
         why = round.why(state.now_s)
         left_s = max(0.0, round.over_s() - state.now_s)
         who = awaited(round) or "learners"
-        return f"{why}; waiting for {who}, at most {left_s:.0f} s more"
+        return f"{why}; waiting up to {left_s:.0f} s more for {who}"
     if merge is not None:
         again_s = fragment.retry_at_s - state.now_s
-        late = f" failed; next try in {again_s:.0f} s" if again_s < NEVER else ""
+        late = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
         who = enumerated([part.cut.id.learner for part in merge.parts])
-        return f"merging the work of {who}{late}"
+        return f"merging work from {who}{late}"
     return "finished" if fragment.final else ""
 
 

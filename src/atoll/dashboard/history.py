@@ -379,7 +379,7 @@ def _healed(lost: Lost, learner: dict[str, Any], now: float) -> str:
         how = f"restarted; {cost_s} s of training lost" if cost_s > 0 else "restarted"
     else:
         how = f"it took no steps for {cost_s} s" if cost_s > 0 else "it kept training"
-    return f"merged again after {now - lost.at:.0f} s, {how}"
+    return f"merged again after {now - lost.at:.0f} s ({how})"
 
 
 def at_the_end(learners: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:

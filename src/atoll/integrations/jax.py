@@ -53,7 +53,8 @@ def join(
         jnp.array_equal(a, b) for a, b in zip(*map(jax.tree.leaves, (params, back)), strict=True)
     ):
         raise JoinError(
-            "to_run changes values: it may only rearrange them, and has to return each exactly once"
+            "to_run modifies the values: it may only rearrange them, and must return each one "
+            "exactly once"
         )
     copies = {key: _to_torch(array) for key, array in arrays.items()}
     options = options or IslandOptions()

@@ -119,11 +119,9 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Send the remaining work, and leave."""
         if not self.learner.why_over:
-            text = "%s: the Trainer stopped after %d steps, but the run is only at %.0f %%"
+            text = "%s: the Trainer stopped after %d steps, but the run is only %.0f%% complete"
             if state.global_step >= state.max_steps:  # otherwise it was stopped on purpose
-                text += (
-                    ". To train until its end, raise num_train_epochs or max_steps and start again"
-                )
+                text += ". To finish the run, raise num_train_epochs or max_steps and start again"
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
         # The Trainer has loaded its best model, but `close` has to send this learner's own work.
@@ -132,7 +130,7 @@ class AtollCallback(TrainerCallback):
             self._merged.close()
             self.learner.close()
         if best:
-            text = "%s: the model is now the best merged one, from %s"
+            text = "%s: loaded the best merged model, from %s"
             log.info(text, self.learner.name, best)
 
 

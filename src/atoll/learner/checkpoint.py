@@ -112,7 +112,7 @@ def restore(
         text = f"the optimizer starts fresh, with a warm-up of {REWARM_STEPS} steps"
         return Restored("fresh", f"{text} ({why})")
     checkpoint.install(found)
-    return Restored("checkpoint", f"the optimizer's state is from {checkpoint.path}")
+    return Restored("checkpoint", f"the optimizer's state was restored from {checkpoint.path}")
 
 
 def warm_up(optimizer: torch.optim.Optimizer) -> None:

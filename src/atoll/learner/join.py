@@ -129,7 +129,7 @@ def join(
     name = ranks.agreed(lambda: _check_setup(local, copies, name, ranks.size))
     if len(names := set(ranks.exchange(name))) > 1:
         said = ", ".join(sorted(names))
-        raise JoinError(f"the processes of one learner need the same name, not {said}")
+        raise JoinError(f"all of a learner's processes must use the same name, but got {said}")
     if ranks.size > 1:
         reshard(model)
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
@@ -181,7 +181,7 @@ def join(
             text = "%s joined run %r at %s; %s; Python, NumPy and torch were reseeded"
             log.info(text, name, run.name, run.endpoint, restored)
             if checkpoint is not None:
-                log.info("%s: the optimizer's state is saved in %s", name, checkpoint.path)
+                log.info("%s: the optimizer's state will be saved to %s", name, checkpoint.path)
             same = (  # allowing for the rounding of the dtypes
                 torch.allclose(access.tensors[key], norm, rtol=0.01)
                 for key, norm in own_norms.items()
@@ -303,7 +303,7 @@ def _refuse_different_model(
     if difference is not None:
         raise JoinError(
             f"this process has a different model than rank 0: {difference}. Every process needs "
-            "the whole model, as a copy or sharded. Pipeline parallelism isn't supported"
+            "the whole model, either replicated or sharded. Pipeline parallelism isn't supported"
         )
 
 

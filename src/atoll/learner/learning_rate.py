@@ -46,7 +46,7 @@ def lr_by_progress(scheduler: Any, num_steps: float) -> None:
     scheduler = getattr(scheduler, "scheduler", scheduler)  # accelerate wraps it
     if not isinstance(scheduler, LambdaLR) or not 0 < num_steps < math.inf:
         log.warning(
-            "%s follows this process's steps, so it starts again after a restart. To follow the "
+            "%s counts this process's steps, so its schedule resets after a restart. To follow the "
             "run's progress, use LambdaLR(optimizer, atoll.lr_lambda(...))",
             type(scheduler).__name__,
         )

@@ -42,7 +42,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
             raise OptimizerError(
                 f"{type(optimizer).__name__} trains none of the model's tensors: it belongs to "
                 "another model, trains fp32 copies, or was made before the model was sharded. Pass "
-                "this model's optimizer, made after fully_shard, or name the copies with "
+                "this model's optimizer, made after fully_shard, or pass the copies as "
                 "params={name: tensor}"
             )
         own = [
@@ -78,9 +78,10 @@ def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:
             in_fp16 = any(each.dtype == torch.float16 for each in group["params"])
             if is_ruinous and in_fp16 and type(optimizer).__module__.startswith("torch.optim."):
                 raise OptimizerError(
-                    f"the parameters are in fp16, where {type(optimizer).__name__} divides by 0 "
-                    f"(eps={eps:g}) and makes them NaN: train in bf16 (model.bfloat16()), or in "
-                    "fp32 (model.float()) under torch.autocast. Other learners needn't change"
+                    f"the parameters are in fp16, so {type(optimizer).__name__} would divide by 0 "
+                    f"(eps={eps:g} underflows) and produce NaNs: train in bf16 (model.bfloat16()), "
+                    "or in fp32 (model.float()) under torch.autocast. Other learners can stay as "
+                    "they are"
                 )
 
 
@@ -120,10 +121,10 @@ class CopySearch:
         for what, distance in ((key, each) for group in found for key, each in group.items()):
             if distance < NEAR:
                 raise OptimizerError(
-                    f"{what}, and would overwrite the merged ones with them. Instead of a "
+                    f"{what}, and those would overwrite the merged values. Instead of a "
                     "schedule-free optimizer, use AdamW with atoll.lr_lambda; instead of fp32 "
-                    "copies, use fp32 parameters under autocast. If it never writes the copies "
-                    "back, join without passing it"
+                    "copies, use fp32 parameters under autocast. If your optimizer never writes "
+                    "its copies back, join without passing the optimizer"
                 )
 
 

@@ -117,8 +117,9 @@ class Ranks:
         except RuntimeError as error:
             why = str(error).partition("\n")[0]
             raise JoinError(
-                f"the processes of this learner didn't find each other: {why}. "
-                f"{self._who_is_late()}. If torchrun restarted them, set {OWN_STORE}=1 for it"
+                f"this learner's processes couldn't reach each other: {why}. "
+                f"{self._who_is_late()}. If torchrun restarted them, set {OWN_STORE}=1 in its "
+                "environment"
             ) from error
         finally:
             warning.cancel()
@@ -251,4 +252,4 @@ def _explain_lost_connection() -> Iterator[None]:
         yield
     except RuntimeError as error:
         why = str(error).partition(". ")[0]
-        raise LinkError(f"another process of this learner has died: {why}") from error
+        raise LinkError(f"another of this learner's processes has died: {why}") from error

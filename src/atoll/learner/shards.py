@@ -85,8 +85,8 @@ class Shard:
         """Report the position that will be reached once the next step has been taken."""
         if len(position) > LONGEST_POSITION:
             raise DataError(
-                f"a position of {len(position)} characters is too long: acknowledge one of at most "
-                f"{LONGEST_POSITION}"
+                f"the position passed to acknowledge() is too long: {len(position)} characters "
+                f"(the limit is {LONGEST_POSITION})"
             )
         self.position = position
 

@@ -230,8 +230,8 @@ class Together:
         trained = [row.trained for row in rows if not row.is_closing]
         if len(set(trained)) > 1 and not self._out_of_step:
             self._out_of_step = (
-                f"the processes of this learner are out of step, after {trained} steps of their "
-                f"optimizers: {EVERY_PROCESS}"
+                f"this learner's processes are out of step (optimizer steps taken: {trained}): "
+                f"{EVERY_PROCESS}"
             )
             self._raise_at_step = max(trained) + 1
         self._raise_if_out_of_step()
@@ -440,7 +440,7 @@ class Courier:
             is_at_work = torch.distributed.is_initialized()  # a script may destroy it on exit
             if not self._stopped and is_at_work:
                 trace = None if isinstance(error, LinkError) else error
-                log.error("the processes of this learner lost contact: %s", error, exc_info=trace)
+                log.error("this learner's processes lost contact: %s", error, exc_info=trace)
                 self._on_crash(error)
 
     # ------------------------------------------------------------ in the training thread
@@ -555,7 +555,7 @@ class Courier:
                         share = self._ranks.receive(empty, rank, self._ranks.cuts)
                     put_share(self._whole, fragment, self._boxes[rank], share, gathered.host)
             except Exception as error:
-                gathered.complete(f"a process of this learner has died: {error}")
+                gathered.complete(f"one of this learner's processes has died: {error}")
                 raise
             self._model.give_back(staging)
             gathered.complete()

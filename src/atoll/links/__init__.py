@@ -57,8 +57,8 @@ def describe_failure(error: Exception) -> str:
     """Describe why a connection failed, for an error message."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
-            "a server answered, but not this run's syncer. The invite may be old or from another "
-            "run, or a proxy may be inspecting the traffic"
+            "a server responded, but it is not this run's syncer. The invite may be old or from "
+            "another run, or a proxy may be inspecting the traffic"
         )
     plain = None if isinstance(error, ssl.SSLError) else getattr(error, "strerror", None)
     return plain or str(error) or type(error).__name__

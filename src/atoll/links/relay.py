@@ -343,7 +343,7 @@ class _Caller:
                 with suppress(StoreError):
                     self._relay.store.delete(asked.parts)
         except (LinkError, StoreError) as error:
-            text = "a request from %s failed; its next message will retry it: %s"
+            text = "a request from %s failed; will retry on its next message: %s"
             log.info(text, self._place.learner, error)
             with self._relay.changed:
                 self._asked.discard(asked.number)

@@ -49,7 +49,7 @@ def begin(
     ready = json.loads(syncer.stdout.readline() or b"{}")
     if ready.get("event") != "ready":
         why = ready.get("error", {}).get("message", "see its output above")
-        raise SettingsError(f"the syncer of the run in {path} didn't start: {why}")
+        raise SettingsError(f"the syncer for the run in {path} didn't start: {why}")
     return f"{run.place}/{path.resolve().name}" if run.is_shared else str(run.invite)
 
 

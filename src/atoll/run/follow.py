@@ -123,11 +123,11 @@ class FollowedRun:
         look, invite = self._watcher.look(), self._watcher.invite
         if look.silent_s > LONGEST_SILENCE_S:
             raise LinkError(
-                f"the syncer of run {invite.run!r} hasn't answered for {look.silent_s:.0f} s "
+                f"the syncer for run {invite.run!r} hasn't answered for {look.silent_s:.0f} s "
                 f"({look.why}): restart the syncer, then this script"
             )
         if look.why and not look.silent_s:
-            text = "the syncer doesn't answer; waiting up to %.0f s for run %r: %s"
+            text = "the syncer isn't responding; waiting up to %.0f s for run %r: %s"
             log.warning(text, LONGEST_SILENCE_S, invite.run, look.why)
         phase = str(look.status.get("phase", ""))
         if self._wants_stop and phase == "training":

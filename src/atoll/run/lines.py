@@ -28,7 +28,7 @@ class Lines:
             append_line(self.path, json.dumps(record))
         except OSError as error:
             if not self._is_lost:
-                log.warning("can't write to %s for now: %s", self.path, error)
+                log.warning("can't write to %s right now: %s", self.path, error)
             self._is_lost = True
         else:
             self._is_lost = False

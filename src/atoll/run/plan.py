@@ -382,7 +382,7 @@ class Plan:
         syncer, num = self.setup.syncer, len(self.setup.sites)
         for site in self.setup.sites:
             if (share := self.fullness(site)) > BUSY:
-                return f"the link of {site.name} would be {share:.0%} full"
+                return f"{site.name}'s link would be at {share:.0%} of capacity"
         first_H = ProtocolSettings(P=self.P, H=self.H).shortest_H
         if self.tau > (limit := max(2, min(self.H // 4, first_H // 2))):
             return f"a merge would take {self.tau} steps (the limit is {limit})"
@@ -391,7 +391,7 @@ class Plan:
             (self.down_bytes_s, syncer.up_mbit_s),
         ):
             if (share := _share(num * bytes_s, mbit_s)) > BUSY:
-                return f"the syncer's link would be {share:.0%} full"
+                return f"the syncer's link would be at {share:.0%} of capacity"
         if self.cores > syncer.cores:
             return f"merging would need {self.cores} cores, but the syncer has {syncer.cores}"
         if (share := self.disk_bytes_s / 1e6 / syncer.disk_mb_s) > BUSY:

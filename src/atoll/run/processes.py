@@ -116,7 +116,7 @@ class LocalRun:
         """Start the syncer, wait until it listens, start the learners."""
         self.began_s = time.monotonic()
         self._start_syncer()
-        self.say("run", f"is shown at {page_address(read_invite(self.folder.invite))}")
+        self.say("run", f"can be viewed at {page_address(read_invite(self.folder.invite))}")
         for child in self.learners.values():
             child.start()
 

@@ -259,8 +259,8 @@ class RunFolder:
         if changes:
             raise SettingsError(
                 f"the run in {self.root} has different settings from the run file: "
-                f"{'; '.join(map(str, changes))}. These are fixed once a run has started: change "
-                "them back, or start a new run in another folder"
+                f"{'; '.join(map(str, changes))}. These can't change once a run has started: "
+                "restore them, or start a new run in another folder"
             )
         return self._with_changes(kept, asked)
 

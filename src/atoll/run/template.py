@@ -56,8 +56,8 @@ TEXT = """\
 # the rest, and run.toml lists them all once the run has started. Don't edit run.toml.
 #
 # The syncer reads this file and passes it on to the learners. Once the run has started, you can
-# only raise the budget, and change K, on_quorum_loss and [service] (except host, port and standby).
-# Changes take effect when you restart the syncer.
+# still raise the budget and change K, on_quorum_loss and [service] (except host, port and standby),
+# but nothing else. Changes take effect when you restart the syncer.
 
 # How learners encode what they send: int4 (smallest), int8, bf16 or fp32.
 # uplink = "int4"
@@ -75,7 +75,7 @@ run = "{run}"
 M = {learners}
 # How many learners a merge needs: a number, or "all".
 K = 1
-# Steps between two merges of a fragment.
+# Steps between merges of each fragment.
 # H = {H}
 # What a learner does with the steps it takes during a merge: overwrite or keep. "auto" overwrites
 # them for new models, and keeps them for pretrained ones.
@@ -86,7 +86,7 @@ K = 1
 host = "{host}"
 port = {port}
 # host:port of a second syncer that can take over.
-# `atoll init --standby` also puts it into the invite.
+# `atoll init --standby` also adds it to the invite.
 {standby}
 """
 TRAINER = """\
@@ -94,13 +94,13 @@ TRAINER = """\
 # Everything below is for the built-in trainer: `atoll learner` and `atoll train`.
 
 [train]
-# Sequences per step, each model.context tokens long. `atoll learner` can override this at a site.
+# Sequences per step, each model.context tokens long. `atoll learner` can override this per site.
 batch_size = 8
 # cpu, cuda, cuda:1 or mps.
 device = "cpu"
 
 [train.model]
-# tiny (0.1 million parameters), micro (0.4) or small (1).
+# tiny (0.1 million parameters), micro (0.4 million) or small (1 million).
 preset = "{preset}"
 
 [train.data]

@@ -154,7 +154,7 @@ def history_of(watcher: Watcher) -> Past:
     past = load_history(watcher.blobs) if watcher.blobs is not None else Past()
     if not past.status:
         raise UnreachableError(
-            f"the syncer of run {watcher.invite.run!r} doesn't answer ({why}), and this "
+            f"the syncer for run {watcher.invite.run!r} isn't responding ({why}), and this "
             "machine has no copy of the run: start the syncer, or use the run's own "
             "folder"
         )
@@ -187,7 +187,7 @@ def _order(invite: Invite, path: str, action: str) -> None:
     _, why = _ask(invite, "POST", f"{ROOT}/{invite.run}/{path}", STOP_S)
     if why:
         raise UnreachableError(
-            f"can't {action}, because the syncer of run {invite.run!r} doesn't answer ({why}): "
+            f"can't {action}, because the syncer for run {invite.run!r} isn't responding ({why}): "
             "restart the syncer, then try again"
         )
 
@@ -222,7 +222,7 @@ def _ask(
                 ) from error
             if error.code and not error.retryable:
                 raise RefusedHereError(error.sentence) from error
-            no_syncer = f"it answered {error.status}, so it isn't a syncer"
+            no_syncer = f"it returned HTTP {error.status}, so it isn't a syncer"
             whys.append(f"{endpoint}: {error.sentence if error.code else no_syncer}")
         except (LinkError, ValueError) as error:
             whys.append(str(error) if isinstance(error, LinkError) else f"{endpoint}: {error}")

@@ -112,7 +112,7 @@ def checked_name(run: str) -> str:
     """Returns the name of a run. Raises ValueError if it can't be the name of a folder."""
     if not _RUN_NAME.match(run):
         raise ValueError(
-            f"run name {run!r}: use 1 to 64 letters, digits, '.', '_' or '-', but start with a "
+            f"run name {run!r}: use 1 to 64 letters, digits, '.', '_' or '-', starting with a "
             "letter or digit"
         )
     return run

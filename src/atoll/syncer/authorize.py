@@ -146,9 +146,8 @@ def _check(request: web.Request, pass_: Pass, run: str) -> None:
 _MAY_NOT = {
     Role.LEARNER: "this invite only allows watching",
     Role.OPERATOR: (
-        "only the run's operator can do that: use the run's own folder, where `atoll "
-        "init` made it, or create an operator's invite there with `atoll invite FOLDER "
-        "NAME --role operator`"
+        "only the run's operator can do that: use the folder that `atoll init` created, or create "
+        "an operator's invite there with `atoll invite FOLDER NAME --role operator`"
     ),
 }
 
@@ -166,7 +165,7 @@ def learner_of(request: web.Request) -> str:
 def check_name(request: web.Request, learner: str) -> None:
     """Raise Refusal if the pass isn't for this learner."""
     if not request[PASS].admits(learner):
-        text = f"this invite is for {request[PASS].name}, so it can't speak for {learner}"
+        text = f"this invite is for {request[PASS].name}, so it can't be used by {learner}"
         raise Refusal(403, "name", text)
 
 

@@ -148,10 +148,10 @@ class Health:
                     found.append(f"{name} rose from {best:.3g} to {now:.3g}")
         if not found:
             return ""
-        more = f" (and at {len(found) - 1} more)" if len(found) > 1 else ""
+        more = f" (also rising at {len(found) - 1} more)" if len(found) > 1 else ""
         return (
-            f"the training loss at {found[0]}{more}: check the learning rate and data of each "
-            "site. `atoll rollback` brings back an earlier model"
+            f"the training loss at {found[0]}{more}: check each site's learning rate and data. "
+            "`atoll rollback` restores an earlier model"
         )
 
     def _participation(self) -> float:
@@ -172,7 +172,9 @@ class Health:
         is_late = now_s - max(self._merged_s, self._excused_s) > self._late_s(status)
         if waiting or is_late:
             refused = next((f["refused"] for f in status.get("fragments", []) if f["refused"]), "")
-            late = "learners are training, but nothing is merged" + (refused and f": {refused}")
+            late = "learners are training, but nothing is being merged" + (
+                refused and f": {refused}"
+            )
             return STOPPED, "\n".join(filter(None, [waiting or late, status["degraded"]]))
         risen = self._risen_loss(status)
         why = self._left_behind(now_s, status) or status["degraded"] or status["trouble"] or risen
@@ -235,11 +237,9 @@ class MergeLoad:
         cores = os.cpu_count() or 1
         more = "use a faster, dedicated machine"
         if self._num_threads < cores:
-            more = (
-                f"raise [service] merge_threads to at most {cores}, the number of cores, or {more}"
-            )
+            more = f"raise [service] merge_threads (up to {cores}, the number of cores), or {more}"
         cheaper = ' or [merge] rule = "mean"' if settings.rule != "mean" else ""
         return (
-            f"merges are late, because the syncer is busy merging all the time: {more}. In "
-            f"a new run, a larger H{cheaper} would help"
+            f"merges are late because the syncer can't keep up: {more}. In a new run, a larger "
+            f"H{cheaper} would help"
         )

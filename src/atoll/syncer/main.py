@@ -153,8 +153,8 @@ class _Process:
         """Wait until the service is stopped, or until the run is over and its learners are gone."""
         if service.ended.is_set() and not service.num_learners():
             log.info(
-                "the run is over; this syncer still serves its model until you stop it. To train "
-                "longer, raise the budget in the run file first"
+                "the run is over; this syncer will keep serving the model until you stop it. To "
+                "train longer, raise the budget in the run file first"
             )
             service.wait()
             return
@@ -198,7 +198,7 @@ class _Process:
             log.warning("%s", error)
             code = FENCED
         if code == FENCED:
-            print("this standby is waiting again", file=sys.stderr)
+            print("this syncer is back on standby", file=sys.stderr)
         return code
 
     def _check_address(self) -> None:
@@ -209,7 +209,9 @@ class _Process:
         try:
             listen(service.host, service.port).close()
         except OSError as error:
-            text = "A standby needs its own address, listed in the invite with the syncer's"
+            text = (
+                "A standby needs its own address, listed in the invite alongside the first syncer's"
+            )
             raise SyncerError(f"{error}. {text}") from error
 
     def _say(self, turn: Turn) -> None:
@@ -228,7 +230,7 @@ class _Process:
     def _say_ready(self, service: SyncerService) -> None:
         address = service.address
         if not self._process_options.speaks_json:
-            where = f"is served at {address}"
+            where = f"is being served at {address}"
             if self._options.letters:
                 where = (
                     f"is in {self._options.root}; its page is at http://{address}/ on this machine"

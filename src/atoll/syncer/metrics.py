@@ -43,24 +43,24 @@ class StatusCollector(Collector):
         merges, merge_s = counts["merges"], counts["merge_s"]
         text = "Seconds from the end of a round until its merge is saved"
         yield SummaryMetricFamily("atoll_merge_seconds", text, merges, merge_s)
-        yield CounterMetricFamily("atoll_bytes_in", "Bytes of parts received", counts["bytes_in"])
-        yield CounterMetricFamily("atoll_bytes_out", "Bytes of versions sent", counts["bytes_out"])
+        yield CounterMetricFamily("atoll_bytes_in", "Bytes received in uploads", counts["bytes_in"])
+        yield CounterMetricFamily("atoll_bytes_out", "Bytes sent in downloads", counts["bytes_out"])
         yield CounterMetricFamily("atoll_snapshots", "Snapshots written", counts["snapshots"])
         refused = CounterMetricFamily("atoll_refused", "Refusals by code", labels=["code"])
         for code, count in sorted(counts["refused"].items()):
             refused.add_metric([code], count)
         yield refused
-        text = "Memory for uploads that are not merged yet"
+        text = "Memory used by uploads waiting to be merged"
         yield GaugeMetricFamily("atoll_contribution_bytes", text, memory["used_bytes"])
         text = "Control connections"
         yield GaugeMetricFamily("atoll_connections", text, self._status["connections"])
         yield GaugeMetricFamily("atoll_epoch", "Epoch of this syncer", self._status["epoch"])
-        text = "1 while nothing can be merged, see /api/status"
+        text = "1 while nothing can be merged; see /api/status"
         yield GaugeMetricFamily("atoll_waiting", text, int(bool(self._status["waiting"])))
-        text = "1 while a learner is missing or not merged, see degraded in /api/status"
+        text = "1 while a learner is missing or isn't being merged; see 'degraded' in /api/status"
         yield GaugeMetricFamily("atoll_degraded", text, int(bool(self._status["degraded"])))
         health = self._status["health"]
-        text = "1 for the run's current state, see health in /api/status for the reason"
+        text = "1 for the run's current state; see 'health' in /api/status for the reason"
         yield _by("state", "atoll_health", text, {e: e == health["state"] for e in STATES})
         if health["last_merge_s"] is not None:
             text = "Seconds since the last merge"
@@ -79,16 +79,16 @@ class StatusCollector(Collector):
             yield GaugeMetricFamily(f"atoll_learners_{name}", text, status[name])
         text = "Sites that are connected or missing"
         yield GaugeMetricFamily("atoll_sites_expected", text, status["expected"])
-        text = "Missing sites, see missing in /api/status"
+        text = "Missing sites; see 'missing' in /api/status"
         yield GaugeMetricFamily("atoll_sites_missing", text, len(status["missing"]))
         for name in ("trained", "merged", "budget"):
-            text = f"Tokens of the run: {name}"
+            text = f"Token count: {name}"
             yield GaugeMetricFamily(f"atoll_tokens_{name}", text, status[name])
         for name in ("items", "streams"):
-            text = f"Shared {name} that were trained more than once"
+            text = f"Shared {name} that were trained on more than once"
             count = status[f"repeated_{name}"]
             yield CounterMetricFamily(f"atoll_repeated_{name}", text, count)
-        text = "Ranges of shared data that learners have"
+        text = "Ranges of shared data currently leased to learners"
         yield GaugeMetricFamily("atoll_leases_held", text, status["leases_held"])
         text = "Current pass over the shared data"
         yield GaugeMetricFamily("atoll_data_pass", text, status["data_pass"])

@@ -184,7 +184,10 @@ class Pages:
         try:
             await self._work(self._context.log.wait_for, saved)
         except Refusal as why:
-            text = f"{name} is locked out, but that won't survive a restart until it is saved"
+            text = (
+                f"{name} is locked out, but the revocation isn't saved yet, so a restart would "
+                "undo it"
+            )
             raise Refusal(409, "disk", f"{text}: {why.sentence}") from None
         return web.Response(status=202)
 

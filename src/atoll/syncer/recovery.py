@@ -40,7 +40,7 @@ def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
     needed = settings.protocol.quorum * largest + min(largest, PART_BYTES)  # plus one arriving part
     if needed > settings.service.memory_bytes:
         return (
-            f"merging its largest fragment takes {needed} bytes, and the syncer may use "
+            f"merging its largest fragment takes {needed} bytes, but the syncer is limited to "
             f"{settings.service.memory_bytes}: set service.memory_bytes to {2 * needed}"
         )
     return ""

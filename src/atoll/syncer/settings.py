@@ -167,7 +167,7 @@ class SyncerSettings:
             "new": "the model is new",
             "trained": "the model is already trained",
             "adapter": "an adapter is being trained",
-            "unknown": "the model may be new or trained; if it is new, "
+            "unknown": "can't tell whether the model is new or pretrained; if it is new, "
             '[merge] rule = "isotropic" suits it better',
         }[start]
         given = {

@@ -141,7 +141,8 @@ class Snapshots:
             remove_unneeded(self._context.log.blobs, snapshot)
         except StoreError as error:
             trouble = (
-                f"can't write a snapshot. Nothing is lost, because the log has it all: {error}"
+                "can't write a snapshot. Nothing is lost, because everything is in the log: "
+                f"{error}"
             )
             log.error("%s", trouble)
         self._context.control.ask(self._finished, trouble)

@@ -103,7 +103,7 @@ class UploadMemory:
         with self._lock:
             if self._num_parts[learner] >= MAX_PARTS:
                 text = f"{learner} is already sending {MAX_PARTS} parts, the limit per learner"
-                raise Refusal(503, "share", f"{text}: finish them first", 1)
+                raise Refusal(503, "share", f"{text}: finish those uploads first", 1)
             if guest and self._guests_scratch[guest] > self.limit_bytes / 8:
                 raise Refusal(503, "share", f"{guest} is sending too many parts: try again", 1)
             buffer = self._take(num_bytes)
@@ -142,7 +142,9 @@ class UploadMemory:
                     raise Refusal(409, "replaced", "a newer cut has replaced it")
                 for other in unfinished:
                     if _age(other) < _age(cut):
-                        self.drop((other, fragment), "replaced", f"its learner now sends {cut}")
+                        self.drop(
+                            (other, fragment), "replaced", f"its learner is now sending {cut}"
+                        )
                 owner = guest or cut.learner
                 if _is_initial(key):
                     self._uploads[key] = UploadBuffer(key, _fresh(num_bytes), owner)
@@ -156,8 +158,8 @@ class UploadMemory:
         """Limit the unfinished uploads of one owner. A single one is always allowed."""
         mine = sum(len(e.body) for e in self._allocated if e.owner == owner and not e.sealed)
         if mine and mine + num_bytes > self.limit_bytes / 2:
-            text = f"{owner} is already sending {mine} bytes, which is its share"
-            raise Refusal(503, "share", f"{text}: finish them first", 1)
+            text = f"{owner} is already sending {mine} bytes and has reached its limit"
+            raise Refusal(503, "share", f"{text}: finish those uploads first", 1)
 
     @contextmanager
     def pinned(self, upload: UploadBuffer) -> Iterator[None]:

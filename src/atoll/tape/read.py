@@ -105,7 +105,7 @@ class Tapes:
 def read_tapes(root: Path) -> Tapes:
     """Read the tapes of all parties. Raises TapeError if there are none."""
     if not root.is_dir():
-        raise TapeError(f"there is no folder {root}: give a run's folder")
+        raise TapeError(f"there is no folder {root}: pass a run's folder")
     found = Tapes([], [], [], [])
     for directory in sorted(path for path in root.iterdir() if path.is_dir()):
         files = tape_files(directory)
@@ -129,7 +129,7 @@ def read_tapes(root: Path) -> Tapes:
             found.torn.extend([tape.torn] if tape.torn else [])
             found.damage.extend([tape.damage] if tape.damage else [])
     if not (found.tapes or found.torn or found.damage):
-        raise TapeError(f"there is no tape in {root}: give a run's folder, or its folder of tapes")
+        raise TapeError(f"there are no tapes in {root}: pass a run's folder or its tapes folder")
     found.tapes.sort(key=lambda tape: tape.header.role == "learner")
     return found
 

@@ -104,7 +104,7 @@ class TapeWriter:
             action()
         except _WRITE_ERRORS as error:
             self._stop(
-                f"the tape of {self._header.party} ends here, but the run continues: {error}"
+                f"the tape for {self._header.party} ends here, but the run continues: {error}"
             )
             log.error("%s", self.stopped)
 
@@ -115,4 +115,4 @@ class TapeWriter:
             try:
                 file.close()
             except OSError as error:
-                log.error("can't close the tape of %s: %s", self._header.party, error)
+                log.error("can't close the tape for %s: %s", self._header.party, error)

@@ -79,7 +79,9 @@ def verify(root: Path) -> VerifyReport:
     merged = {cut.learner for cut, _ in checks.merged_in}
     if unknown:
         report.missing.append(f"the syncer's tapes don't have fragments {unknown}")
-    report.missing += [f"there is no tape of {name}" for name in sorted(merged - {*report.parties})]
+    report.missing += [
+        f"there is no tape for {name}" for name in sorted(merged - {*report.parties})
+    ]
     for name, rule in ALL_RULES.items():
         texts = [text for each, text in wrong if each == name]
         more = f" (and {len(texts) - 1} more)" if len(texts) > 1 else ""

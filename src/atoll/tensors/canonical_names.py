@@ -25,7 +25,7 @@ def canonical_names(names: Sequence[str]) -> list[str]:
     for name, canonical in zip(names, stripped, strict=True):
         if canonical in seen:
             raise ValueError(
-                f"{seen[canonical]} and {name} are both {canonical} without their wrappers: rename "
+                f"{seen[canonical]} and {name} both become {canonical} once unwrapped: rename "
                 "one of the modules"
             )
         seen[canonical] = name

@@ -173,7 +173,7 @@ def first_difference(
             continue
         if one is None or other is None or one.name != other.name:
             missing = _only_in_one(mine, theirs, names)
-            return missing or f"the order differs from tensor {position}"
+            return missing or f"the order differs, starting at tensor {position}"
         if one.shape != other.shape:
             return f"{one.name} has shape {one.shape} in {here} and {other.shape} in {there}"
         if one.kind != other.kind:

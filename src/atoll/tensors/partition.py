@@ -51,7 +51,8 @@ def partition(
     num_rows = sum(spec.num_rows for spec in tensors)
     if num_fragments > num_rows:
         raise ValueError(
-            f"{num_rows} rows can't make {num_fragments} fragments: set P to {num_rows} or less"
+            f"{num_rows} rows can't be split into {num_fragments} fragments: set P to {num_rows} "
+            "or less"
         )
     match strategy:
         case "balanced":
@@ -158,8 +159,8 @@ def _by_layer(tensors: Sequence[TensorSpec], num_fragments: int, strategy: Strat
         layers.setdefault(layer_of(spec.name), []).append(whole)
     if num_fragments > len(layers):
         raise ValueError(
-            f"{len(layers)} layers can't make {num_fragments} fragments: set P to {len(layers)} or "
-            "less, or the strategy to 'balanced', which splits tensors"
+            f"{len(layers)} layers can't be split into {num_fragments} fragments: set P to "
+            f"{len(layers)} or less, or the strategy to 'balanced', which splits tensors"
         )
     bins: Bins = [[] for _ in range(num_fragments)]
     for number, parts in enumerate(layers.values()):

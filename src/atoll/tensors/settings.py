@@ -36,7 +36,9 @@ class OuterSettings:
         if not 0 < self.lr < inf:
             raise ValueError(f"outer lr is {self.lr}: set it to a number above 0")
         if not 0 <= self.momentum < 1:
-            raise ValueError(f"outer momentum is {self.momentum}: use 0 or more, below 1")
+            raise ValueError(
+                f"outer momentum is {self.momentum}: it must be at least 0 and less than 1"
+            )
         for name in ("ramp_merges", "steady_merges"):
             if getattr(self, name) < 0:
                 raise ValueError(f"outer {name} is {getattr(self, name)}: use 0 or more")

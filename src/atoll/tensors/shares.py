@@ -116,8 +116,8 @@ def givers(layout: Layout, boxes: Sequence[Boxes]) -> list[list[int]]:
                 seen.setdefault(each[spec.name], rank)
         if sum(box.numel for box in seen) != spec.numel:
             raise ValueError(
-                f"the processes don't have all of {spec.name}, with shape {list(spec.shape)}: pass "
-                "the same model in every process, sharded over all of them or replicated"
+                f"the processes' shards don't add up to {spec.name} (shape {list(spec.shape)}): "
+                "pass the same model in every process, sharded over all of them or replicated"
             )
         for rank in seen.values():
             new[rank].add(spec.name)

@@ -36,10 +36,10 @@ def start_of(layout: Layout, version_0: Mapping[int, Tensor]) -> tuple[Start, st
     if layout.frozen_digests:
         return "adapter", f"{len(layout.frozen_digests)} of its tensors are frozen"
     if any(_are_constant(layout, version_0, norms=False)):
-        return "new", "it has no norms, and some of its tensors have their initial values"
+        return "new", "it has no norm layers, and some tensors still have their initial values"
     # It may be new or trained. The settings for trained models suit both: a new one does as well as
     # with data-parallel training. Those for new models would damage a trained one.
-    return "unknown", "without norm layers, the weights alone don't tell"
+    return "unknown", "it has no norm layers to judge by"
 
 
 def is_norm(tensor: TensorSpec | Piece) -> bool:

@@ -174,7 +174,7 @@ def _read_text(settings: DataSettings) -> tuple[bytes, bytes]:
     if not files or not files[0].exists():
         raise SettingsError(
             f"there is no text in {root} on this machine: set [train.data] path to a file, or to a "
-            "folder with *.txt. For another path at this site, use `atoll learner --data`"
+            "folder with *.txt. To override the path at this site, use `atoll learner --data`"
         )
     text = bytearray()
     for file in files:
@@ -191,7 +191,8 @@ def _rows(settings: DataSettings) -> Iterator[tuple[bytes, bytes]]:
         from datasets import load_dataset
     except ImportError as error:
         raise SettingsError(
-            f"data.kind huggingface needs datasets ({error}): pip install 'atoll[hf]'"
+            f"data.kind = 'huggingface' needs the datasets package ({error}): pip install "
+            "'atoll[hf]'"
         ) from error
     rows: Iterable[dict[str, Any]] = load_dataset(
         settings.path, settings.subset or None, split=settings.split, streaming=True

@@ -99,8 +99,8 @@ class DataSettings:
     def __post_init__(self) -> None:
         if self.kind != "stdlib" and not self.path:
             raise SettingsError(
-                "data.path is empty: set it to a file or a folder, or for kind = 'huggingface' to "
-                "a data set"
+                "data.path is empty: set it to a file or folder (or to a data set, if kind = "
+                "'huggingface')"
             )
 
 

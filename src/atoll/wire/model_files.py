@@ -170,6 +170,7 @@ def model_files_in(body: bytes) -> ModelFiles:
         what = f"{bad[:80]!r} isn't a valid name" if bad else f"{len(files.texts)} files"
         raise WireError(
             "malformed",
-            f"{what}: a model has up to {MAX_FILES} files, whose names end in json, txt or jinja",
+            f"{what}: a model can have at most {MAX_FILES} files, with names ending in .json, .txt "
+            "or .jinja",
         )
     return files
