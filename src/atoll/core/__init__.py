@@ -12,6 +12,6 @@ A driver does the rest. It turns whatever happens into an event (`events.py`; me
 too), calls `handle(now_s, event)`, carries out the effects that this returns (`effects.py`), and
 keeps one timer at `next_deadline_s()`. The result of a slow effect comes back as another event.
 
-The same events always give the same effects. So production, the simulator and the replay of a
-recorded run all use this code.
+The same events always produce the same effects, so production, the simulator and the replay of a
+recorded run all share this code.
 """

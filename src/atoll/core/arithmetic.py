@@ -8,8 +8,8 @@ SMOOTHING = 0.2
 
 
 def total(counts: Iterable[int]) -> int:
-    """The sum of integers. Floats need `math.fsum`: newer versions of Python round their `sum`
-    differently, and a replay has to give the same bits.
+    """The sum of integers. Use `math.fsum` for floats: `sum` rounds them differently in newer
+    Python versions, and a replay must be bit-identical.
     """
     return sum(counts)
 
@@ -20,5 +20,5 @@ def median(values: list[float]) -> float:
 
 
 def smooth(old: float, new: float) -> float:
-    """An exponential moving average that begins with its first value."""
+    """An exponential moving average, initialised with the first value."""
     return new if old <= 0 else old + SMOOTHING * (new - old)

@@ -39,16 +39,19 @@ CAUSES = {
     DISK: "{who} can't save the optimizer's state, so a restart would lose it. Free some "
     "disk space there, or use another disk (--checkpoint)",
 }
-"""By code, the most important first."""
+"""The message for each cause code, most important first."""
 TOLD = (UNSENT, LOSSY, DISK)
 """Problems that only the learner itself can see. It reports them to the syncer."""
 RECONNECTS_S = 10.0
-"""A site counts as missing only after this time: when the syncer restarts, all of them are away."""
+"""A site counts as missing only after this long, because every site is briefly away when the syncer
+restarts.
+"""
 NEW_PERIODS = 2
 """After this many periods of H steps, a learner's work should be in a fragment's newest version."""
 UNMERGED_S = 15.0
-"""With short steps those periods pass quickly, so a learner also gets this long after it returns.
-It is longer than `silence_s`, because a learner whose link was cut counts as live until then.
+"""With short steps those periods pass quickly, so a learner is also allowed this long after it
+returns or was last merged. This must exceed `silence_s`, because a learner whose link is down
+counts as live for that long.
 """
 LONGEST_WHY = 200
 NAMED = 5
@@ -56,7 +59,7 @@ NAMED = 5
 
 
 def sentence(code: str, sites: Mapping[str, str] | Sequence[str]) -> str:
-    """The sentence for these sites. A mapping has the text to show for each."""
+    """The message for a cause at these sites. If `sites` is a mapping, its values are shown."""
     shown = list(sites.values() if isinstance(sites, Mapping) else sites)
     return CAUSES[code].format(who=enumerated(shown), first=next(iter(sites)))
 
@@ -81,7 +84,7 @@ def causes_of(
     """
     members = state.roster.everybody()
     here = [each.name for each in members if each.connected]
-    # Somebody may have fixed the model there, so that the site could join after all.
+    # If a site is connected, its model has since been fixed, so drop that complaint.
     blamed = {w: why for w, why in blamed.items() if why.code != ANOTHER_MODEL or w not in here}
     away = {each.name: Missing(each.since_s, LOST_LINK) for each in members if each.state == AWAY}
     missed = {name: m for name, m in away.items() if now_s >= m.since_s + RECONNECTS_S}
@@ -91,7 +94,7 @@ def causes_of(
         for refused in (state.from_newer_copy, state.rivals)
     )
     if not are_backed(newer, {*newer, *here}, state.guests):
-        newer = []  # a guest may have made it up. If not, it shows up as missing
+        newer = []  # a guest may be lying. An honest one is reported as missing instead
     missing = {
         name: f"{name} (since {clock(each.since_s)}: {_printable(each.why)})"
         for name, each in gone.items()

@@ -1,7 +1,7 @@
 """Whether a cut may be merged, how much it weighs, and how it is scaled.
 
-**Whether**: `refusal` and `why_implausible` return the reason against it, or `ADMISSIBLE`. Both run
-when a cut arrives. `refusal` also runs when a cut is announced, and when its round closes.
+**Whether**: `refusal` and `why_implausible` return the reason for rejecting a cut, or `ADMISSIBLE`.
+Both run when a cut arrives. `refusal` also runs when a cut is announced, and when its round closes.
 
 **Weight** = tokens * (tokens / steps), for at most H steps, as in the paper: how much was trained,
 times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
@@ -9,15 +9,15 @@ tokens per step: a took 24 steps, and b, which is half as fast, took 12. So a we
 as b, and the merge takes 2/3 of what a changed and 1/3 of what b changed.
 
 **Scale.** Say that c is as fast as a, but missed this round. Under `unmerged = "carry"` its work
-comes with a later one. If a and b now got the full weight, c's share would count twice: now, as
-part of theirs, and again when c's work comes. So the merge is scaled by the share of the weight
-that is in it, here (2 + 1) / (2 + 1 + 2) = 3/5 (`with_room_left`).
+goes into a later round. If a and b got the full weight now, c's share would be applied twice: once
+now, through their work, and again when c's work arrives. So the merge is scaled by its share of the
+total weight, here (2 + 1) / (2 + 1 + 2) = 3/5 (`with_room_left`).
 
-**After a long outage** of the syncer, the learners are far from the last version. The outer step is
-longer than the work that it merges: with lr = 2.4 and momentum 0.8, it is 2.4 * (1 + 0.8) = 4.3
-times as long. That is good for a few steps of work, but would ruin the model after thousands. So
-work that spans many rounds is scaled down, but never below a quarter. The model then ends up near
-the mean of the learners' parameters.
+**After a long outage** of the syncer, the learners are far from the last version. The outer step
+amplifies the work that it merges: with lr = 2.4 and momentum 0.8, by a factor of
+2.4 * (1 + 0.8) = 4.3. That is good for a few steps of work, but would ruin the model after
+thousands. So work that spans many rounds is scaled down, but never below a quarter. The model then
+ends up near the mean of the learners' parameters.
 
 **Under `drop`** work that misses a round is lost, so nothing can count twice. Work that spans more
 than H steps is scaled by H / steps. With `receipt = "keep"` the learner keeps the rest.
@@ -40,12 +40,12 @@ if TYPE_CHECKING:  # it imports this module
 
 ADMISSIBLE = Reason("", "")
 MANY_ROUNDS = 6
-"""Work that spans more rounds than this is scaled down. So a restart of the syncer costs nothing,
-and an outage of 24 rounds reaches `MIN_SHARE`. Measured only for an outage of 10 rounds (the
-table of failures in studies/quality).
+"""Work that spans more rounds than this is scaled down. With this value, a syncer restart is too
+short to cause any scaling, and an outage of 24 rounds reaches `MIN_SHARE`. Only an outage of 10
+rounds has been measured (see the table of failures in studies/quality).
 """
 MIN_SHARE = 0.25
-"""It is never scaled below this."""
+"""The lower limit for that scaling. Under "drop", `scale_of` may scale work down further."""
 BEYOND_COUNT = 1 << 62
 """More tokens than anybody can train. Below this, weights stay finite."""
 BEYOND_TIME_S = 30 * 86400.0
@@ -53,15 +53,16 @@ BEYOND_TIME_S = 30 * 86400.0
 MIN_STEP_S = 1e-9
 """No step is faster. Below this, the tokens per second of a few learners could overflow a float."""
 MAX_CUTS = 16
-"""Cuts per fragment that a learner may mention. It has one or two, and each of them is looked at
-after every event that concerns the learner."""
+"""The most cuts per fragment that a report may list. A learner normally has one or two. The limit
+exists because each is checked after every event that concerns the learner.
+"""
 MISCOUNTED = "miscounted"
 UNUSUAL = 64
-"""The factor by which a learner's steps may be larger or faster than usual: eight GPUs versus one,
-long texts versus short ones. Beyond that, the learner must have miscounted.
+"""How many times larger or faster than usual a learner's steps may be. This allows for eight GPUs
+versus one, or long texts versus short ones. Beyond that, the learner must have miscounted.
 """
 UNDOUBTED_STEPS = 1000
-"""The first steps are always believed: a small model takes them in seconds."""
+"""A learner may always claim this many steps, because a small model takes them in seconds."""
 
 
 def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -> Reason:
@@ -93,14 +94,14 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
     if staleness > s.max_staleness:
         text = f"it came too late, after {staleness} more merges of this fragment"
         return Reason("stale", text)
-    # Being one version behind is normal: the learner missed a single round. Many steps of work from
-    # further behind would pull the model back to where it was long ago.
+    # Being one version behind is normal: the learner missed a single round. But a long cut on an
+    # even older base would pull the model back to where it was long ago.
     if staleness > 1 and cut.steps > s.age_limit_steps:
         text = (
             f"its {cut.steps} steps came too late, after {staleness} more merges of this fragment"
         )
         return Reason("too_old", text)
-    # The learner knows that it was dropped, and sends its work again in a later cut.
+    # The learner is told that the cut was dropped, and resends the work in a later cut.
     if cut.id.number <= member.dropped[fragment.number]:
         return Reason("dropped", f"{cut.id} or a newer cut was already dropped")
     return ADMISSIBLE
@@ -109,7 +110,7 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
 def usual_step(live: list[Member]) -> tuple[float, float]:
     """The usual tokens and seconds per step, 0 if unknown.
 
-    Only live learners count. So when one that miscounted is restarted, its mistake is forgotten.
+    Only live learners count, so a miscount is forgotten once that learner is restarted.
     """
     merged = [member for member in live if member.step_tokens > 0]
     return median([each.step_tokens for each in merged]), median([each.pace_s for each in merged])
@@ -149,17 +150,17 @@ def why_implausible(cut: Cut, member: Member, usual: tuple[float, float], now_s:
 
 
 def capped_sum(count: int, tokens: int) -> int:
-    """The sum, with a limit. A lone learner may claim 2**53 tokens per round, and a count beyond
-    2**64 would crash the syncer.
+    """The sum, capped at `BEYOND_COUNT`. A lone learner may claim 2**53 tokens per round, and a
+    count beyond 2**64 would crash the syncer.
     """
     return min(count + tokens, BEYOND_COUNT)
 
 
 def budget_spent(tokens: int, steps: int, run: RunSettings) -> int:
-    """What a cut counts towards the budget, in its unit.
+    """How much of the budget a cut uses, in the budget's unit.
 
-    At most half of the budget: the claims of a first learner can't be checked against others, and
-    no single cut may end a run.
+    The result is capped at half of the budget: the first learner's claims can't be checked against
+    anyone else's, and no single cut should be able to end a run.
     """
     return min(steps if run.unit == "steps" else tokens, max(1, run.budget // 2))
 
@@ -179,7 +180,7 @@ def weight_of(steps: float, tokens_per_step: float) -> float:
 
 
 def with_room_left(parts: list[Contribution], weight_to_come: float) -> tuple[Contribution, ...]:
-    """The parts, scaled by their share of all the weight, including what is still to come."""
+    """Scale the parts by their share of the total weight, which includes work still to come."""
     inside = 0.0
     for part in parts:
         inside += part.weight

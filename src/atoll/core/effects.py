@@ -1,7 +1,7 @@
 """What a core wants done, each with the reason for it.
 
-The driver carries effects out. If one fails, that comes back as an event. Effects are equal if
-their fields and the codes of their reasons are, so a replay can be compared with a recording.
+The driver carries out the effects, and reports any failure as an event. Two effects are equal if
+their fields and reason codes match, so a replay can be compared with a recording.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A message for the user, logged once each time it changes."""
+    """A message for the user. The driver logs it unless it is a repeat."""
 
     reason: Reason
 
@@ -59,9 +59,9 @@ class Contribution:
 class Merge:
     """Merge these contributions into `fragment`, write the result to disk, report `Merged`.
 
-    The record on disk has these fields. Together with the bytes of the new version they are all
-    that a restart needs. `parts` are sorted by learner. `merged_tokens` and `spent` (what counts
-    towards the budget, in its unit) are sums over all merges so far. Version 0 has no parts.
+    The record on disk contains these fields. A restart needs only the record and the bytes of the
+    new version. `parts` are sorted by learner. `merged_tokens` and `spent` (budget used, in the
+    budget's unit) are running totals over all merges of this fragment. Version 0 has no parts.
     """
 
     fragment: int
@@ -95,7 +95,7 @@ class Persist:
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """Close the connection of one process of a learner."""
+    """Close the connection to one of a learner's processes."""
 
     learner: str
     process: str
@@ -107,7 +107,7 @@ class Close:
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """Tell the syncer how this learner is doing. If it gets lost, the next one will do."""
+    """Tell the syncer how this learner is doing. If a report is lost, the next one replaces it."""
 
     message: msg.Standing
     reason: Reason
@@ -115,9 +115,9 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class CutOrder:
-    """At the next boundary, install what is ordered, then copy this fragment as cut `id`.
+    """At the next boundary, carry out any ordered install, then copy this fragment as cut `id`.
 
-    If its install has to wait, the cut waits too.
+    If the fragment's install has to wait, the cut waits too.
     """
 
     fragment: int
@@ -132,10 +132,11 @@ class InstallOrder:
     `rule` is "set" (theta <- published), or "keep" for a learner that keeps its own work:
     theta <- published + (theta - base) - scale * displacement of `merged_cut`.
 
-    `merged_cut` is the learner's cut in this version (0: none). Its work is in `published` now, so
-    it is subtracted from the learner's own. `scale` is that of `scale_of` (0: nothing to subtract).
-    A merge may be weaker because it leaves room for late learners (`with_room_left`). That room is
-    filled when their work comes, so under "carry" the whole cut is subtracted.
+    `merged_cut` is the learner's cut in this version (0 if none). That cut's work is now in
+    `published`, so it is subtracted from the learner's own work. `scale` comes from `scale_of` (0
+    if there is nothing to subtract). It ignores any scaling by `with_room_left`, which leaves room
+    for late learners: their work fills that room when it arrives, so under "carry" the whole cut is
+    subtracted.
     """
 
     fragment: int
@@ -173,7 +174,7 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Download `version` of a fragment, or a later one; `full`: all values, not only changes."""
+    """Download `version` of a fragment, or a later one. `full` means all values, not changes."""
 
     fragment: int
     version: int
@@ -184,14 +185,14 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class UploadInitial:
-    """Send every fragment of the parameters as they are, as version 0."""
+    """Upload the current parameters of every fragment as version 0."""
 
     reason: Reason
 
 
 @dataclass(frozen=True, slots=True)
 class Connect:
-    """Open (or open again) the control connection to the syncer."""
+    """Open or reopen the control connection to the syncer."""
 
     reason: Reason
 
@@ -213,7 +214,7 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """The learner has stopped. `failed`: because something went wrong."""
+    """The learner has stopped. `failed` is true if it stopped because of an error."""
 
     failed: bool
     reason: Reason

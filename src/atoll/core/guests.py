@@ -1,30 +1,30 @@
 """Guests: learners whose claims the syncer doesn't take on trust.
 
-The syncer can't watch anybody train. Speed, steps and tokens are only claims, and they decide a
-lot. Say that a, b and c take one step per second, and x claims fifty. If x is believed, it sets the
-pace, and rounds close before the others can answer. Three merges in four then contain only what x
-has sent, with nothing to compare it to.
+The syncer can't watch anybody train. Speed, steps and tokens are only claims, yet many decisions
+depend on them. Say that a, b and c take one step per second, and x claims fifty. If x is believed,
+it sets the pace, and rounds close before the others can answer. Three out of four merges then
+contain only x's work, with nothing to compare it to.
 
 A learner that really is fifty times as fast sends the same messages. So the invite decides: a
 learner with an invite of its own is a guest, unless its role is "trusted". There is one rule:
 
     **Guests need backing: from one trusted learner, or from the majority.**
 
-It applies to what guests do (`are_backed`). Without backing they can't
+The rule applies to what guests do (`are_backed`). Without backing they can't
 
     make a fragment due early, or while the others evaluate    `may_call`
     close a round while others are still sending               `must_wait`, `waited_for`
     have a merge to themselves at full strength                `contribution`
 
-And it applies to what they claim (`highest_backed`):
+It also applies to what they claim (`highest_backed`):
 
     steps per second   a   b   c   x    x counts as
     a is trusted       2   1   1   50   2, like a
     all are guests     3   2   1   50   3, which half of them reach
 
-So a guest's work is merged like any other. But it weighs no more than that of the best trusted
-learner, uses up no more of the budget (`counted_cuts`), and gets no more of the data
-(`has_had_its_share`). `tensors/trust.py` limits the values that guests send in the same way.
+A guest's work is merged like anyone else's. But only its backed claims count towards its weight and
+the budget (`counted_cuts`), and it gets a limited share of the data (`has_had_its_share`).
+`tensors/trust.py` limits the values that guests send in the same way.
 
 In a run without guests, nothing here has any effect.
 """
@@ -45,10 +45,11 @@ from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer_state import Fragment, SyncerState
 
 LONGER_TEXTS = 1.1
-"""A guest may have this many times the tokens per step, because texts differ in length."""
+"""A guest may exceed the backed tokens per step by this factor, because texts vary in length."""
 STRAYS_IN_A_ROW = 4
-"""After this many contributions in a row disagreed with the others, somebody should check the
-learner. A single one may be a fluke, such as the first one after a restart."""
+"""If this many consecutive contributions disagree with the others, somebody should check the
+learner. A single one may be a fluke, such as the first one after a restart.
+"""
 
 # ---------------------------------------------------------------- the rule
 
@@ -67,8 +68,8 @@ def highest_backed(claims: Mapping[str, float], guests: Container[str]) -> float
 
 
 def _majority(among: Collection[str], guests: Container[str]) -> int:
-    """Trusted learners win a tie. If there are none, half is enough: otherwise either of two guests
-    could stop the other by doing nothing.
+    """How many learners make a majority. Trusted learners win a tie. If there are none, half is
+    enough: otherwise either of two guests could block the other by doing nothing.
     """
     has_trusted = any(name not in guests for name in among)
     return (len(among) + 1 + has_trusted) // 2
@@ -80,7 +81,7 @@ def _majority(among: Collection[str], guests: Container[str]) -> int:
 def may_call(state: SyncerState, fragment: Fragment) -> bool:
     """Whether to call a fragment that the reported steps have made due.
 
-    Guests without backing have to wait until it would be due anyway (`Fragment.due_s`).
+    Guests without backing have to wait until the fragment would be due anyway (`Fragment.due_s`).
     """
     if not state.guests:
         return True
@@ -91,10 +92,10 @@ def may_call(state: SyncerState, fragment: Fragment) -> bool:
 
 
 def waits_for_backing(state: SyncerState) -> bool:
-    """Whether only a few guests are training, while the others have announced a pause.
+    """Whether only unbacked guests are training, while the others have announced a pause.
 
-    No fragment is called until the pause ends. Otherwise each evaluation would leave the model to
-    the learners that don't evaluate. What the guests train meanwhile is in their next cuts.
+    No fragment is called until the pause ends. Otherwise, during every evaluation, those guests
+    would have sole control of the model. What they train in the meantime goes into their next cuts.
     """
     live, pausing = state.roster.names(LIVE), state.roster.pausing()
     return bool(pausing) and not are_backed(live, [*live, *pausing], state.guests)
@@ -128,9 +129,11 @@ def is_left_out(state: SyncerState, member: Member) -> bool:
 
 
 def believed(state: SyncerState) -> dict[str, Member]:
-    """The members, read-only: each guest is a copy with the speed and tokens that count.
+    """The members, with each guest replaced by a copy whose speed and tokens are capped. Don't
+    modify the result.
 
-    Learners that are busy or away have a say too, or a guest could exploit their evaluations.
+    Busy and away learners also count towards the caps. Otherwise a guest could inflate its claims
+    while they evaluate.
     """
     found = dict(state.roster.members)
     speed = _backed_speed(found, state.guests)
@@ -152,7 +155,7 @@ def _backed_speed(members: Mapping[str, Member], guests: Container[str]) -> floa
 
 
 def _token_limits(state: SyncerState) -> dict[str, float]:
-    """The most tokens per step that count for each guest. Its invite may name a number."""
+    """The cap on each guest's tokens per step. A number in the guest's invite takes precedence."""
     members, guests = state.roster.members, state.guests
     claims = {
         name: max(each.step_tokens, each.tokens / each.step)
@@ -176,10 +179,10 @@ def backed_step(state: SyncerState) -> tuple[float, float] | None:
 
 
 def usual_step_for(state: SyncerState, name: str) -> tuple[float, float]:
-    """The step that this learner's counts are compared with (`contributions.why_implausible`).
+    """The usual tokens and seconds per step to check this learner against (`why_implausible`).
 
     `backed_step` believes any trusted learner, even one that miscounts. So trusted learners are
-    compared with the median of their own kind.
+    compared with the median of the trusted learners instead.
     """
     if not state.guests or name in state.guests:
         return state.usual_step
@@ -187,10 +190,10 @@ def usual_step_for(state: SyncerState, name: str) -> tuple[float, float]:
 
 
 def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -> dict[str, Cut]:
-    """The cuts with the steps and tokens that count for their weight and for the budget.
+    """The cuts, with guests' steps and tokens capped for the weights and the budget.
 
-    For each version since its last merge, a guest gets as many steps as the others have in this
-    one, or H if it is alone in it.
+    For each version since its last merge, a guest is credited with at most the highest backed step
+    count in this merge (`highest_backed`), or with H steps if that count is 0.
     """
     found = dict(cuts)
     steps_of = {name: cuts[name].steps if name in cuts else 0 for name in state.roster.members}
@@ -211,7 +214,7 @@ def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -
 def contribution(
     cut: Cut, counted: Cut, is_backed: bool, version: int, settings: ProtocolSettings
 ) -> Contribution:
-    """A guest's part in a merge. It is marked for `tensors/trust.py`, and weighs what counts."""
+    """A guest's part in a merge, weighted by its capped cut and flagged for `tensors/trust.py`."""
     weight = contribution_of(counted, version, settings).weight
     part = contribution_of(cut, version, settings)
     return replace(part, weight=weight, is_guest=True, is_backed=is_backed)
@@ -220,17 +223,18 @@ def contribution(
 def has_had_its_share(state: SyncerState, member: Member, num_expected: int) -> bool:
     """Whether a guest has received over twice its share of the leases since it joined.
 
-    It could report leases as finished without reading them. Nobody would train on that data.
+    Without this limit, a guest could report leases as finished without reading them, and nobody
+    would train on that data.
     """
     book = state.leases
     if member.name not in state.guests:
         return False
-    if book.num_streams:  # their number is fixed, so it mustn't hoard them
+    if book.num_streams:  # there are only so many streams, so a guest mustn't hoard them
         share = book.num_streams // max(num_expected, len(state.roster.members))
         return len(book.held.get(member.incarnation, ())) >= max(LEASES_AHEAD, share)
     readers = [each for each in state.roster.everybody() if each.incarnation in book.held]
     others = [each for each in readers if each is not member]
-    if not others:  # what it reads alone must not count against it once others join
+    if not others:  # leases that it gets while alone mustn't count against it later
         member.first_lease, member.num_leases = book.next_number, 0
         return False
     usual = (book.next_number - member.first_lease - member.num_leases) / len(others)

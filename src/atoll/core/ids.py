@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 LONGEST_NAME = 64
 is_name = re.compile(rf"[A-Za-z0-9_-]{{1,{LONGEST_NAME}}}").fullmatch
-"""Whether this can be a learner's name. It is part of paths, and of the names of cuts."""
+"""Whether a string is a valid learner name. Names appear in paths and in cut IDs."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -28,11 +28,11 @@ class CutId:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """A copy of a fragment that a learner took between two steps, and what it has trained.
+    """A copy of a fragment that a learner took between two steps, and the work it contains.
 
     The work is the difference from version `base`: `steps` steps, from `first_token` to `end_token`
-    in the learner's own count. `call` is the round that asked for it (0: none, the learner is
-    leaving), `at_step` the learner's step.
+    in the learner's own count. `call` is the round that asked for the cut (0 if the learner took it
+    because it is leaving). `at_step` is the step at which it was taken.
     """
 
     id: CutId
@@ -52,7 +52,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """The last cut of a learner that was merged into a fragment, and in which version."""
+    """A learner's last merged cut of a fragment, and the version that contains it."""
 
     learner: str
     incarnation: int

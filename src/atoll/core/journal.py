@@ -9,7 +9,8 @@ If the syncer is killed in between, b has heard nothing and asks again. If it is
 record is read from disk (`recovered`), and life 7 continues. In both cases the same code applies
 the record: `apply` in `syncer_state.py`.
 
-`wait=False` is for decisions that may get lost in a crash, because they would be made again.
+`wait=False` is for decisions that are safe to lose in a crash, because the syncer would make them
+again.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Journal(fx.Outbox):
         self.add(fx.Persist(number, kind, tuple(fields.items()), reason))
 
     def apply(self, kind: str, fields: dict[str, str]) -> None:
-        """Change the state as the record says."""
+        """Apply a record to the state."""
         self._state.apply(kind, fields, self._settings)
 
     def recovered(self, event: ev.RecordRecovered) -> None:

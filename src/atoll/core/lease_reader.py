@@ -55,7 +55,7 @@ class LeaseReader:
     """There is room for another lease, because one was started or finished."""
 
     def begin_life(self, incarnation: int) -> None:
-        """Forget the leases of an earlier life: other learners have them by now."""
+        """Forget the leases of an earlier life, because the syncer has taken them back."""
         if incarnation != self.incarnation:
             self.incarnation = incarnation
             self.held.clear()
@@ -84,7 +84,7 @@ class LeaseReader:
         return tuple(spans)
 
     def give(self, spans: tuple[Span, ...]) -> None:
-        """The loop got these items. Those of an earlier life don't count."""
+        """Record that the loop received these items. Items from an earlier life are ignored."""
         for lease in self.held:
             for span in spans:
                 if span.lease == lease.number:
@@ -97,7 +97,7 @@ class LeaseReader:
             lease.drawn = lease.given
 
     def acknowledge(self) -> list[DataTaken]:
-        """The loop has finished a step on everything that it got."""
+        """Record that the loop has trained on every item it received. Returns the new positions."""
         taken = []
         for lease in self.held:
             if lease.given > lease.told:

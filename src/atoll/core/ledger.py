@@ -5,8 +5,9 @@
     in flight   it is in a cut whose fate isn't known yet
     open        it was trained, but isn't in a cut yet
 
-These add up to all trained tokens. Otherwise work would be lost or counted twice (`balance`). The
-example of `learner_fragments.py` with `receipt = "keep"`:
+These must add up to the total number of tokens trained (`balance` checks this). Otherwise work has
+been lost or counted twice. Here is the example from `learner_fragments.py`, with
+`receipt = "keep"`:
 
     cut 1 after step 5                0 to 500 in flight                      origin 0
     step 8                            0 to 500 in flight, 500 to 800 open     origin 0
@@ -16,9 +17,9 @@ example of `learner_fragments.py` with `receipt = "keep"`:
 starts there. So a later cut includes the earlier ones: 0 to 500 and 0 to 800 are 800 tokens in
 flight, not 1,300.
 
-**A lone cut** has work that is no longer in the parameters. Say that version 1 came without cut 1,
-under `unmerged = "drop"`. The learner drops the 300 tokens after the cut, and the origin is 800.
-But the syncer still has cut 1, and may merge its 500 tokens into version 2.
+**A lone cut** is one whose work is no longer in the learner's parameters. Say that version 1 came
+without cut 1, under `unmerged = "drop"`. The learner drops the 300 tokens after the cut, and the
+origin is 800. But the syncer still has cut 1, and may merge its 500 tokens into version 2.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from atoll.core.ids import Cut, CutId
 
 @dataclass(slots=True)
 class FragmentLedger:
-    """The account of one fragment in one life. All counts start with the life."""
+    """Token accounting for one fragment in one life. All counts start at 0 with each life."""
 
     origin: int = 0
     origin_step: int = 0
@@ -58,8 +59,8 @@ class FragmentLedger:
         return cut.first_token >= self.origin
 
     def merge(self, number: int) -> list[Cut]:
-        """A cut was merged: settle all cuts. Older ones are part of it, and the work of a newer one
-        would partly count twice.
+        """A cut was merged, so settle all outstanding cuts. Older ones are contained in it, and
+        newer ones overlap it, so merging them would count some work twice.
         """
         merged = self.find(number)
         assert merged is not None, "only an outstanding cut can be merged"
@@ -75,7 +76,7 @@ class FragmentLedger:
         return settled
 
     def drop(self, number: int, code: str) -> Cut | None:
-        """A cut will never be merged. If its work is still in the parameters, it is open again."""
+        """A cut will never be merged. Any of its work still in the parameters is open again."""
         cut = self.find(number)
         if cut is None:
             return None

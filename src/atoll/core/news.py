@@ -1,8 +1,8 @@
 """What the syncer tells a learner: everything that changed since the last news it heard.
 
-The syncer doesn't keep lists of lost messages. It numbers its `News` messages, and marks each
+The syncer doesn't keep lists of lost messages. It numbers its `News` messages, and stamps each
 change with the number of the first message that includes it (`changed`). A learner reports the last
-number that it heard, and gets everything with a higher mark. An example with two fragments and
+number that it heard, and gets every change with a higher stamp. An example with two fragments and
 learner b, which has heard message 7:
 
     what happens                        message   contains
@@ -14,14 +14,14 @@ learner b, which has heard message 7:
 Message 9 repeats version 4, because b hadn't reported in between. So b misses nothing if message 8
 is lost. If message 9 is lost too, b reports "heard 7" for longer than `beat_s`, and the syncer
 resends it. A restarted syncer has a new epoch, in which nobody has heard anything yet, so everybody
-gets everything. All of that is `news_for`, a pure function of the state.
+gets everything. `news_for` builds the message, as a pure function of the state.
 
-**A change without a mark would never be sent.** So fragments are marked in one place only
-(`Rounds.mark_changed`). Simulations and tests compare what a learner knows with what it should
+**A change without a stamp would never be sent**, so fragments are stamped in only one place
+(`Rounds.mark_changed`). Simulations and tests compare what a learner knows with what it should know
 (`check_heard`).
 
-Some things are short, and repeated each time: the run's progress, and the fates of the cuts that
-the learner mentioned last.
+Every message repeats a few small items: the run's progress, and the fates of the cuts in the
+learner's latest report.
 
 Each learner only hears about its own merged cuts. So traffic grows with the number of learners, not
 with its square.
@@ -40,7 +40,9 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer_state import INITIAL, Fragment, SyncerState
 
 LONGEST_SENTENCE = 1000
-"""Learners might refuse a message with a longer sentence, and then every later message too."""
+"""Sentences are truncated to this length. A learner might refuse a message with a longer one, and
+since fates are repeated, it would then refuse every later message too.
+"""
 
 
 def news_for(
@@ -98,9 +100,9 @@ def _fragment_news(fragment: Fragment, member: Member) -> msg.FragmentNews:
 def fates_of(
     state: SyncerState, settings: ProtocolSettings, member: Member
 ) -> tuple[msg.Fate, ...]:
-    """Which of the cuts that the learner mentioned won't be merged, or have to be sent again.
+    """The fates of the cuts in the learner's report that won't be merged, or must be resent.
 
-    Merged cuts aren't among them: the news about their version reports them.
+    Merged cuts aren't included: they are reported with the version that contains them.
     """
     found, sending = [], member.said.sending
     for index, cut in enumerate((*sending, *member.said.sent)):

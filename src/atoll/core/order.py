@@ -22,10 +22,11 @@ def _mix(value: int) -> int:
 
 
 def permuted(index: int, size: int, seed: int) -> int:
-    """The item at place `index` of the permutation of range(size) that `seed` draws.
+    """The item at `index` in the permutation of range(size) selected by `seed`.
 
-    A Feistel network permutes the smallest power of four that is at least `size`. If the result is
-    outside range(size), it is applied again. That takes fewer than four rounds on average.
+    A Feistel network permutes range(n), where n is the smallest power of four that is at least
+    `size`. If the result is outside range(size), the network is applied again. On average this
+    takes at most four passes.
     """
     half_bits = max(1, ((size - 1).bit_length() + 1) // 2)
     mask, value = (1 << half_bits) - 1, index

@@ -1,24 +1,25 @@
 """A round of one fragment: which learners it waits for, and when it closes.
 
 A round is open from the call of a fragment until its merge begins. If it closes early, slow
-learners are left out. If it closes late, the fast ones lose more: under `overwrite`, what they
-train between their cut and the new version is overwritten. So a round waits for a slow learner only
-if its work is worth more than that.
+learners are left out. If it closes late, the fast ones lose more work: under `overwrite`, whatever
+they train between their cut and the new version is overwritten. So a round waits for a slow learner
+only if that learner's work outweighs the loss.
 
 **It closes** as soon as one of these is true:
 
-1. All live learners that were called have sent their cuts. Those whose work is in none of the last
-   versions don't count. Otherwise a learner that never sends anything would delay every round.
-2. `grace_s` has passed since the quorum was reached. The quorum is K learners, with half of the
-   tokens that live learners should have. K is 1 by default, so without the second condition one
-   fast learner would close every round alone.
-3. K learners are in, without half of the tokens, and `longest_grace_s` has passed. Such a round is
-   *thin*. The status counts these.
+1. All live learners that were called have sent their cuts. Learners with no work in any recent
+   version aren't waited for. Otherwise a learner that never sends anything would delay every round.
+2. `grace_s` has passed since the quorum was reached. The quorum is K learners that together have at
+   least half of the tokens expected from live learners. K is 1 by default, so without the token
+   requirement one fast learner would close every round alone.
+3. K learners are in, but with less than half of the tokens, and `longest_grace_s` has passed. Such
+   a round is *thin*. The status counts these.
 4. The deadline has passed. With K learners the round is merged. With fewer it is abandoned, and its
-   cuts wait for the next one. Without a deadline, a learner that hangs could stop the fragment.
+   cuts wait for the next one. Without a deadline, a learner that hangs could block the fragment
+   forever.
 
-Only cuts for this round count here. Late cuts from earlier rounds are merged with them, but can't
-close a round: otherwise the learners that are on time for this round would be late in turn.
+Only cuts for this round count here. Late cuts from earlier rounds are included in the merge, but
+can't close a round. If they could, the learners that are on time for this round would miss it.
 
 **An example**: a, b and c take one step per second, H = 24, K = 1. The cuts of a and b usually take
 2 s to arrive, c's takes 4 s, and each may take up to half a step more. Merged learners lose what
@@ -32,8 +33,8 @@ finds the best moment. With `tau = "auto"`, tau is the fewest steps that leave t
 merge and the download: 4.5 + 0.5 + 1 s gives 6. `grace_s` is 0.8 of what remains of these 6 s after
 the usual times for quorum, merge and download: 0.8 x (6 - 2 - 1.5) = 2 s, enough for c.
 
-The syncer itself measures how long cuts take to arrive. It limits what learners report about their
-speed: one that claims an hour per step must not hold up the others.
+The syncer measures arrival times itself. It also caps the step times that learners report, so that
+a learner claiming an hour per step can't hold up the others.
 """
 
 from __future__ import annotations
@@ -53,8 +54,9 @@ THIN = "thin"
 ABANDONED = "abandoned"
 
 LATE_SHARE = 0.4
-"""Roughly how much of its work a learner gets merged if its cuts always just miss their round. The
-value isn't critical: 0.2 gives the same results in `benchmarks/unlike_islands.py`."""
+"""Roughly the share of a learner's work that gets merged if its cuts always just miss their round.
+The value isn't critical: 0.2 gives the same results in `benchmarks/unlike_islands.py`.
+"""
 
 
 @dataclass(slots=True)
@@ -112,7 +114,7 @@ class Round:
         self.quorum_s = min(self.quorum_s, now_s) if full else NEVER
 
     def over_s(self) -> float:
-        """When it closes if nothing changes; 0 for now."""
+        """When the round will close if nothing changes; 0 means immediately."""
         if self.enough_s == NEVER:
             return self.deadline_s
         if not self.missing:
@@ -122,7 +124,7 @@ class Round:
         return min(until_s, self.deadline_s)
 
     def why(self, now_s: float) -> Reason:
-        """What it waits for, or why it closes."""
+        """What the round is waiting for, or why it is closing."""
         here, is_over = len(self.arrived), now_s >= self.over_s()
         if self.enough_s == NEVER:
             text = f"{here} of {self.needed} required learners have sent their work"
@@ -140,11 +142,11 @@ class Round:
         return Reason("grace", sent)
 
 
-# ---------------------------------------------------------------- how long, by what was measured
+# ---------------------------------------------------------------- timing, from measurements
 
 
 def pacing_step_s(settings: ProtocolSettings, live: list[Member]) -> float:
-    """Step time of the K-th fastest learner, whose steps H counts; 0 if unknown."""
+    """Step time of the K-th fastest learner, or 0 if unknown. H is counted in its steps."""
     paces = sorted(member.pace_s for member in live if member.pace_s > 0)
     return paces[min(settings.quorum, len(paces)) - 1] if paces else 0.0
 
@@ -166,9 +168,9 @@ def new_round(
         tau = fewest_steps(settings, step_s if needed_s else 0.0, needed_s + sync_s)
     limit_s = settings.first_round_s
     if live and all(member.arrive_s > 0 for member in live):
-        # Usually a round closes long before this: it is for learners that hang. The slowest one
-        # gets twice its usual time, because links vary, and a step, because a call may just miss a
-        # boundary. The step time is only a claim, so it counts for `first_round_s` at most.
+        # This limit is for learners that hang; a round usually closes long before it. Each learner
+        # is allowed twice its usual time, because links vary, plus one step, because a call may
+        # just miss a boundary. The step time is only a claim, so it is capped at `first_round_s`.
         needs_s = [2 * each.arrive_s + min(each.pace_s, limit_s) for each in live]
         limit_s = max(settings.min_round_s, *needs_s)
     grace = grace_s(settings, tau, step_s, to_quorum_s + sync_s)
@@ -179,15 +181,16 @@ def new_round(
 def worth_waiting_s(settings: ProtocolSettings, live: list[Member]) -> float:
     """How long to wait after a call so that the most work is merged; 0 if nothing is measured.
 
-    The example at the top shows how this is weighed.
+    The example at the top of the file shows the trade-off.
 
     Under `keep`, waiting overwrites nothing, but it still delays everybody's next version. So the
-    same rule applies. Waiting for everybody instead changed the merged total by two points at most.
+    same rule applies. Waiting for everybody instead changed the merged total by at most two
+    percentage points.
     """
     period_s = settings.H * pacing_step_s(settings, live)
     known = [each for each in live if each.arrive_s > 0 and each.pace_s > 0]
-    # A cut waits for the end of a step, for half a step on average. That is in `arrive_s`. The
-    # latest ones wait for half a step more.
+    # A cut has to wait for the current step to end. The average wait, half a step, is already in
+    # `arrive_s`. Add another half step for the worst case.
     arrivals = sorted(
         (each.arrive_s + each.pace_s / 2, each.tokens / each.step / each.pace_s) for each in known
     )
@@ -204,7 +207,8 @@ def worth_waiting_s(settings: ProtocolSettings, live: list[Member]) -> float:
 def grace_s(settings: ProtocolSettings, tau: int, step_s: float, spent_s: float) -> float:
     """gamma * (tau * step time - time spent on quorum, merge and download), at least zero.
 
-    With nothing spent, this is the longest grace, after which half of the tokens aren't needed.
+    With `spent_s` = 0 this gives the longest grace period. After that, a round closes even with
+    less than half of the tokens.
     """
     return max(0.0, settings.gamma * (tau * step_s - spent_s))
 

@@ -1,6 +1,6 @@
 """Why something was decided: a code for programs, a sentence for people.
 
-Reasons are equal if their codes are. The figures in a sentence may differ in a replay.
+Reasons are compared by code only, because the numbers in a sentence may differ in a replay.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 ENDED = "ended"
 REPLACED = "replaced"
 LIFE_OVER = "stale_incarnation"
-"""Why a learner no longer takes part: the run has ended; a newer process has its name; or its life
-is over while it is still training, and it may ask for a new one.
+"""Why a learner no longer takes part. `ENDED`: the run has ended. `REPLACED`: a newer process has
+taken its name. `LIFE_OVER`: the syncer ended its life while it was still training, and it may ask
+for a new one.
 """
 
 OLD_COPY = "old_copy"

@@ -1,10 +1,10 @@
-"""Which fragment is due. Steps decide that, never a clock.
+"""Which fragment is due. This depends on step counts, never on a clock.
 
-A fragment is due again when the learners have taken H steps since its last call. They differ in
-speed, so the K-th fastest sets the pace, because a merge needs K learners. With K = 2 and learners
-that need 1 s, 2 s and 10 s per step, H = 8 means 16 s. The fastest has taken 16 steps by then, and
-the slowest sends the one or two that it has. If the slowest set the pace, one bad machine could
-stop the run. If a clock did, slow machines would merge after too few steps.
+A fragment is due again when the learners have taken H steps since its last call. Learners differ in
+speed. A merge needs K of them, so the K-th fastest sets the pace. With K = 2 and learners that need
+1 s, 2 s and 10 s per step, H = 8 means 16 s. The fastest has taken 16 steps by then, and the
+slowest sends the one or two that it has. If the slowest set the pace, one bad machine could stop
+the run. If a clock did, slow machines would merge after too few steps.
 
 Calls are spread evenly over the H steps, so that the load is steady. With P = 4, H = 8 and a
 look-ahead of 1 (the first calls go out a step early):
@@ -38,12 +38,12 @@ from atoll.core.settings import ProtocolSettings
 
 @dataclass(slots=True)
 class Track:
-    """When one learner makes fragments due.
+    """The steps at which each fragment becomes due for one learner.
 
     Fragment `index` is due from step `thresholds[index]` onwards. `apart_at` is the earliest step
-    for the next call of any fragment. If a fragment was called while the learner was away,
-    `missed[index]` is how many steps after its next report it is due. `returning`: that report
-    hasn't come yet.
+    for the next call of any fragment. If a fragment was called while the learner was away, it
+    becomes due `missed[index]` steps after the learner's next report. `returning` is true until
+    that report arrives.
     """
 
     step: int
@@ -58,10 +58,11 @@ class Track:
 class Schedule:
     """The tracks of all learners, and counts over them. Lists are indexed by fragment.
 
-    `num_due`: for how many learners it is due. `num_apart`: how many allow another call now.
-    `num_counted`: how many are live. `last_called`: the number of its last call, lowest for the
-    most overdue (below zero: not called yet). `periods`: H until its next call, which grows in a
-    run's first rounds.
+    `num_due` counts the learners for which each fragment is due. `num_apart` counts the learners
+    that have reached their `apart_at`, and `num_counted` the live ones. `last_called` is the
+    sequence number of each fragment's last call, so the lowest is the most overdue (negative means
+    not called yet). `periods` is each fragment's current H, which grows during a run's first
+    rounds.
     """
 
     num_due: list[int]
@@ -75,7 +76,7 @@ class Schedule:
     @staticmethod
     def of(settings: ProtocolSettings) -> Schedule:
         """A schedule before the first call."""
-        # Below zero, in the order of the first calls. An offset can be H itself, hence 2 H.
+        # Negative numbers, in the order of the first calls. An offset can be H itself, hence 2 H.
         order = [settings.first_offset_steps(each) - 2 * settings.H for each in range(settings.P)]
         return Schedule([0] * settings.P, order, [settings.period_steps(0)] * settings.P)
 
@@ -126,7 +127,7 @@ class Schedule:
         if track.returning:  # its first report after it was away
             track.returning = False
             for index, steps in enumerate(track.missed):
-                if steps:  # a call that it missed: count from now, and allow no other at this step
+                if steps:  # it missed this call: count from now, and allow no call at this step
                     track.thresholds[index] = step + steps
                     track.apart_at = step + 1
             track.missed = [0] * len(track.missed)
@@ -134,7 +135,7 @@ class Schedule:
         return True
 
     def due_for(self, index: int) -> list[str]:
-        """The live learners that would call this fragment now."""
+        """The live learners for which this fragment is due now."""
         return [
             name
             for name, track in self.tracks.items()

@@ -1,7 +1,7 @@
 """The protocol's settings, and the checks that they work together.
 
-They are fixed before a run starts. Settings that can't work are refused with the fix in the
-message, and unknown keys with the nearest known one.
+They are fixed before a run starts. Invalid settings raise an error that says how to fix them. For
+an unknown key, the error suggests the closest known one.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ class SettingsError(ValueError):
 
 
 INTERNAL = {"internal": True}
-"""Marks a field that a run file can't set, because Atoll works it out, or no two users would choose
-differently. Simulations, studies and tests do set them."""
+"""Marks a field that a run file can't set, because Atoll computes it or nobody would need a
+different value. Simulations, studies and tests do set these fields.
+"""
 
 
 def names_for_users(kind: Any) -> tuple[str, ...]:
@@ -33,13 +34,13 @@ Receipt = Literal["overwrite", "keep"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """A run file sets one of them."""
 LARGEST_BUDGET = 10**15
-"""It travels as JSON, where integers are exact up to 9 * 10**15."""
+"""The budget is sent as JSON, where integers are exact up to 9 * 10**15."""
 LEAVE_S = 25.0
 """The default time for a learner to leave. Kubernetes kills a process 30 seconds after SIGTERM."""
 
 
 def usual_H(num_learners: int) -> int:  # noqa: N802  # the method's own letter
-    """The default H. With many learners each has less data, and drifts away faster."""
+    """The default H. With more learners, each has less data and drifts from the others faster."""
     return 24 if num_learners <= 4 else 12
 
 
@@ -54,15 +55,15 @@ class ProtocolSettings:
     H: int = 24
     """Steps between two rounds of a fragment."""
     first_H: int | Literal["H"] = "H"  # noqa: N815  # the method's own letter
-    """H in a fragment's first rounds, when learners drift apart fastest. "H": no difference."""
+    """H for a fragment's first rounds, when learners drift apart fastest. "H" means same as H."""
     growing_rounds: int = field(default=80, metadata=INTERNAL)
     """Rounds of a fragment over which `first_H` grows to H."""
     K: int | Literal["all"] = 1
-    """Learners that a merge needs; "all" means M."""
+    """How many learners a merge needs; "all" means M."""
     tau: int | Literal["auto"] = "auto"
     """Steps that a round may take from call to install. "auto": as few as possible."""
     on_quorum_loss: Literal["wait", "degrade"] = "wait"
-    """With fewer than K live learners: merge nothing, or continue with those that are left."""
+    """What to do with fewer than K live learners: stop merging, or continue with the rest."""
     receipt: Literal["auto"] | Receipt = "auto"
     """What happens to work done after the cut when the merged version is installed. "auto":
     overwrite it for new models, otherwise keep it."""
@@ -72,7 +73,7 @@ class ProtocolSettings:
     """Share of the spare time that a round may spend waiting for slow learners. The rest is a
     reserve, because the measured times may be too short."""
     min_token_share: float = field(default=0.5, metadata=INTERNAL)
-    """A round with a smaller share of the expected tokens is thin."""
+    """A round is thin if it has less than this share of the expected tokens."""
     max_staleness: int = field(default=2, metadata=INTERNAL)
     """A cut is refused if its base is more than this many versions old."""
     max_age_steps: int | Literal["auto"] = field(default="auto", metadata=INTERNAL)
@@ -82,15 +83,17 @@ class ProtocolSettings:
     busy_after_steps: float = field(default=3.0, metadata=INTERNAL)
     """A learner that takes no step for this many step times counts as busy."""
     silence_s: float = field(default=10.0, metadata=INTERNAL)
-    """A learner that is silent for this long, five beats, counts as away."""
+    """A learner that is silent for this long (five beats) counts as away."""
     beat_s: float = field(default=2.0, metadata=INTERNAL)
     """A learner reports at least this often."""
     first_round_s: float = field(default=30.0, metadata=INTERNAL)
-    """Longest round before upload times have been measured."""
+    """Time limit for a round until upload times have been measured."""
     min_round_s: float = field(default=1.0, metadata=INTERNAL)
-    """Shortest deadline of a round."""
+    """Lower bound on a round's time limit."""
     retry_s: float = field(default=1.0, metadata=INTERNAL)
-    """Pause after a failed download, upload or merge. For the last two it doubles, up to 60 s."""
+    """Pause after a failed download, upload or merge. For uploads and merges it doubles with each
+    failure, up to 60 s.
+    """
 
     def __post_init__(self) -> None:
         _check_protocol(self)
@@ -120,13 +123,13 @@ class ProtocolSettings:
     def shortest_H(self) -> int:  # noqa: N802  # the method's own letter
         """The smallest `first_H` that works with P and tau, but at least a quarter of H.
 
-        With less than two thirds of P, late learners can't catch up (docs/decisions/0017).
+        If `first_H` is below two thirds of P, late learners can't catch up (docs/decisions/0017).
         """
         overlap = 0 if self.tau == "auto" else self.tau
         return min(self.H, max(self.H // 4, -(-2 * self.P // 3), overlap + 1))
 
     def rounds_within(self, num_steps: int) -> int:
-        """Rounds of a fragment in a run's first steps, rounded up."""
+        """How many rounds a fragment gets in the first `num_steps` steps of a run, rounded up."""
         version = 0
         while num_steps > 0 and version < self.growing_rounds:
             num_steps -= self.period_steps(version)
@@ -136,12 +139,13 @@ class ProtocolSettings:
     def installs_at_a_boundary(self, tau: int) -> int:
         """How many fragments may be installed between two steps: as many as arrive in tau steps.
 
-        With fewer, some would be installed late. With more, a step after an outage would take long.
+        A lower limit would delay some installs. A higher one would make the first step after an
+        outage slow.
         """
         return math.ceil(tau * self.P / self.period_steps(0))
 
     def first_offset_steps(self, fragment: int) -> int:
-        """The step of a fragment's first call. They are spread over the first H steps."""
+        """The step of a fragment's first call. First calls are spread over the first H steps."""
         return (fragment * self.period_steps(0) // self.P) or self.period_steps(0)
 
 
@@ -156,7 +160,7 @@ class RunSettings:
     budget_tokens: int = 0
     """The run ends when this many tokens are merged, counted over all learners."""
     budget_steps: int = 0
-    """Or this many optimizer steps."""
+    """Alternatively, the run ends when this many optimizer steps are merged."""
     max_away_s: float = 120.0
     """How long an away learner keeps its place, cuts and data."""
     dataset_items: int = 0
@@ -168,18 +172,18 @@ class RunSettings:
     initial: Literal["learner", "file"] = field(default="learner", metadata=INTERNAL)
     """Where version 0 comes from: the first learner, or a file on the syncer."""
     initialise_s: float = field(default=120.0, metadata=INTERNAL)
-    """Shortest time to wait for the next fragment of version 0 before asking another learner."""
+    """Minimum wait for the next fragment of version 0 before asking another learner."""
     last_round_s: float = field(default=30.0, metadata=INTERNAL)
-    """Longest last round of a fragment."""
+    """Time limit for a fragment's last round."""
     fragment_sizes: tuple[int, ...] = field(default=(), metadata=INTERNAL)
-    """Elements of each fragment, for means over the model; empty: all equal."""
+    """Elements per fragment, used to weight averages over fragments. Empty means equal sizes."""
 
     def __post_init__(self) -> None:
         _check_run(self)
 
     @property
     def budget(self) -> int:
-        """In tokens or in steps."""
+        """The budget, in tokens or steps (see `unit`)."""
         return self.budget_tokens or self.budget_steps
 
     @property
@@ -189,7 +193,9 @@ class RunSettings:
 
     @property
     def fragment_s(self) -> float:
-        """How long a learner may take for each fragment of version 0: its fp32 values at 1 MB/s."""
+        """How long a learner may take to send each fragment of version 0: long enough for the
+        largest fragment in fp32 at 1 MB/s, and at least `initialise_s`.
+        """
         return max(self.initialise_s, 4e-6 * max(self.fragment_sizes, default=0))
 
     def over_fragments(self, counts: list[int]) -> int:

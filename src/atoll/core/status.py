@@ -37,7 +37,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "away": roster.count(AWAY),
         "trained": state.trained,
         "merged": state.merged,
-        # In tokens. A budget in steps is converted with the usual tokens per step so far.
+        # In tokens. A budget in steps is converted using the average tokens per step so far.
         "budget": run.budget_tokens or run.budget * state.merged // max(1, state.spent),
         "receipt": state.receipt,
         "leases_held": len(book.leases()),
@@ -48,8 +48,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 
 
 def _limited_guests(state: SyncerState) -> str:
-    """What to know about guests: that nobody checks them, or that some claim over 1.5 times the
-    work that is counted. Those may well be honest.
+    """A remark about guests, if needed: that nobody can check them, or that some claim over 1.5
+    times the work they are credited with. Such guests may well be honest.
     """
     claimed = state.roster.members
     names = [
@@ -71,7 +71,7 @@ def _limited_guests(state: SyncerState) -> str:
 
 
 def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
-    """Why nothing is merged while learners evaluate or save, although nothing is wrong."""
+    """A note if merging is paused only because learners are evaluating or saving."""
     live, pausing = state.roster.count(LIVE), state.roster.pausing()
     are_too_few = live < settings.quorum <= live + len(pausing)
     are_guests = live >= settings.quorum and waits_for_backing(state)
@@ -108,7 +108,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
 
 
 def _why_delayed(state: SyncerState, settings: ProtocolSettings) -> str:
-    """Which learners delay the next version, and for how long at most."""
+    """Which learners are holding up the next version, and the longest it can still take."""
     newest_s = max(fragment.published_s for fragment in state.fragments)
     for fragment in state.fragments:
         round = fragment.round

@@ -1,7 +1,7 @@
 """Canonical names: the same for each tensor, whatever wraps the model at a learner.
 
-`torch.compile`, DDP, FSDP and activation checkpointing add their own parts to names. These are
-removed here. Canonical names are unique, or this raises.
+`torch.compile`, DDP, FSDP and activation checkpointing add their own parts to tensor names. This
+module removes them, and raises ValueError if two names then collide.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ DATA_PARALLEL_PREFIX = "module."
 def canonical_names(names: Sequence[str]) -> list[str]:
     """The canonical form of all names of a model, in order.
 
-    A leading `module.` (DDP) is removed only if every name has it. Then it is a wrapper, or the
-    model's only child, and means nothing.
+    A leading `module.` (DDP) is removed only if every name has it. In that case it is either a
+    wrapper or the model's only child, so it carries no information.
     """
     stripped = [".".join(p for p in name.split(".") if p not in WRAPPER_PARTS) for name in names]
     while stripped and all(name.startswith(DATA_PARALLEL_PREFIX) for name in stripped):

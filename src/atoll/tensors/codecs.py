@@ -11,11 +11,11 @@ Scales are fp32, because changes of 1e-5 divided by 127 are too small for fp16. 
 per value (int8) or 0.25 (int4).
 
 The last `num_exact` values are the model's buffers. They are always sent in fp32: a variance may be
-a millionth of its neighbour, and must not become negative.
+a million times smaller than the value next to it, and must not become negative.
 
 `encode` refuses infinite and NaN values. `is_finite` finds them in received payloads. The size
 depends only on the number of values (`encoded_bytes`). Decoding is a single float32 multiplication
-with a result that is zero or normal, so every device gets the same bits.
+whose result is never subnormal, so every device gets the same bits.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ LARGEST_BY_USUAL = 3
 """A block's largest value relative to its root mean square, for normally distributed values."""
 
 SMALLEST_SCALE = torch.finfo(torch.float32).tiny
-"""A block below this counts as zero, because some devices flush subnormal numbers."""
+"""A smaller scale is set to zero, because some devices flush subnormal numbers to zero."""
 
 CHUNK_NUMEL = 1 << 18
 """Work on this many values at a time, so that they stay in the cache."""
@@ -44,7 +44,7 @@ CHUNK_NUMEL = 1 << 18
 
 @torch.no_grad()
 def encode(codec: Codec, flat: Tensor, num_exact: int = 0) -> Tensor:
-    """Encode flat fp32 values, as new uint8 memory on the same device.
+    """Encode flat fp32 values into a new uint8 tensor on the same device.
 
     Raises ValueError if a value is infinite or NaN, or would be after encoding.
     """
@@ -106,7 +106,7 @@ def is_finite(codec: Codec, payload: Payload, numel: int, num_exact: int = 0) ->
     values = split(codec, payload, numel)[0]
     if numel == 0:
         return True
-    low, high = torch.aminmax(values)  # both are NaN where any value is
+    low, high = torch.aminmax(values)  # both are NaN if any value is NaN
     reach = LARGEST_CODE.get(codec, 1)
     # encode never writes the codes -128 and -8, but a sender may
     reach += codec in ("int8", "int4")
@@ -137,7 +137,8 @@ def sections(
 def split(codec: Codec, payload: Payload, numel: int) -> tuple[Tensor, ...]:
     """Typed views into a payload: (values,) or (scales, codes by block).
 
-    Raises ValueError if the length is wrong. Copies only if it is read-only or not aligned.
+    Raises ValueError if the length is wrong. Copies the payload only if it is read-only or
+    misaligned.
     """
     expected = encoded_bytes(codec, numel)
     raw = _as_uint8(payload)
@@ -183,7 +184,7 @@ def _encode_blocks(codec: Codec, flat: Tensor, scales: Tensor, codes: Tensor) ->
         scale = values.abs().amax(dim=-1) / LARGEST_CODE[codec]
         scale[scale < SMALLEST_SCALE] = 0.0
         divisor = torch.where(scale == 0, torch.inf, scale)
-        # |value / scale| exceeds the largest code by rounding at most: no clamp is needed
+        # No clamp is needed: |value / scale| exceeds the largest code only by a rounding error.
         quantised = values.div(divisor.unsqueeze(-1)).round_().to(torch.int8)
         if codec == "int4":
             low, high = quantised.view(torch.uint8).chunk(2, dim=1)

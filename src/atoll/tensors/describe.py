@@ -39,7 +39,7 @@ class ModelDescription:
 
 
 def describe(model: nn.Module) -> ModelDescription:
-    """Describe a model, in its own order."""
+    """Describe a model, keeping its tensors in model order."""
     # Parameters, then persistent floating-point buffers, each under its first name.
     once: dict[object, tuple[str, Tensor]] = {}
     for own_name, tensor in (*model.named_parameters(), *_floating_persistent_buffers(model)):
@@ -94,8 +94,8 @@ def specs_of_tensors(
 
 
 def digest(name: str, tensor: Tensor) -> str:
-    """sha256 over shape and values. Floating-point values are hashed as fp32, so that bf16 copies
-    of the same values are equal.
+    """sha256 over shape and values. Floating-point values are hashed as fp32, so the same values
+    have the same digest in bf16 and in fp32.
     """
     if tensor.is_meta:
         raise ValueError(f"{name} is frozen and has no values yet: load the model first")
@@ -112,7 +112,7 @@ def digest(name: str, tensor: Tensor) -> str:
 
 
 def _without_data_parallel(model: nn.Module, names: list[str]) -> list[str]:
-    """Remove the `module` that DDP adds. Elsewhere it may be one of the model's own names."""
+    """Remove the `module` that DDP adds. Any other `module` may be the model's own, and stays."""
     for path, wrapper in model.named_modules():
         if isinstance(wrapper, DistributedDataParallel):
             outside = f"{path}." if path else ""
@@ -131,8 +131,9 @@ def _floating_persistent_buffers(model: nn.Module) -> Iterator[tuple[str, Tensor
 
 
 def _replaced_by_peft(model: nn.Module) -> tuple[str, ...]:
-    """The originals of modules that PEFT trains as a whole (`modules_to_save`). They are unused,
-    and the values of a new head are random, so they differ between sites.
+    """Name prefixes of the original modules that PEFT replaces with trainable copies
+    (`modules_to_save`). The originals are unused, and a new head is initialised randomly, so they
+    may differ between sites.
     """
     replaced = (
         path
@@ -157,12 +158,12 @@ def is_sharded(tensor: Tensor) -> bool:
 
 
 def is_quantized(tensor: Tensor) -> bool:
-    """Whether only its library can read the values: it has bytes, or isn't a torch type."""
+    """Whether a tensor is quantized: it has 1-byte elements, or its class isn't from torch."""
     return tensor.element_size() == 1 or type(tensor).__module__.split(".")[0] != "torch"
 
 
 def _identity(tensor: Tensor) -> object:
-    """Equal for tensors with the same memory and shape. Without memory, each is unique."""
+    """A key shared by tensors with the same memory and shape; unique if there is no storage."""
     place = tensor.data_ptr()
     return (place, tuple(tensor.shape), tensor.stride(), tensor.dtype) if place else id(tensor)
 

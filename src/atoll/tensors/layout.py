@@ -5,7 +5,7 @@ depend on the local dtype, device, memory addresses or the order of a set.
 
 Each row of each tensor is in exactly one fragment, and a fragment has no gaps (`Layout.check`).
 
-A large tensor may be split over several fragments. Each merges only its own *piece*.
+A large tensor may be split over several fragments. Each fragment holds only its own *piece*.
 """
 
 from __future__ import annotations
@@ -162,8 +162,8 @@ def _require(holds: bool, what: str) -> None:
 def first_difference(
     mine: Layout, theirs: Layout, names: tuple[str, str] = ("this model", "the run")
 ) -> str | None:
-    """The first difference, as a sentence for a learner that can't join. None if the fingerprints
-    are equal. `names` say what to call the two.
+    """Describe the first difference between two layouts, for a learner that can't join. Returns
+    None if the fingerprints are equal. `names` are the labels to use for the two layouts.
     """
     if mine.fingerprint() == theirs.fingerprint():
         return None
@@ -197,7 +197,7 @@ def first_difference(
 
 
 def _only_in_one(mine: Layout, theirs: Layout, names: tuple[str, str]) -> str:
-    """A tensor that only one of them trains, if there is one."""
+    """Describe a tensor that is trained in only one of the two layouts, if there is one."""
     for one, other, (here, there) in ((mine, theirs, names), (theirs, mine, names[::-1])):
         known = {spec.name for spec in other.tensors}
         for name in (spec.name for spec in one.tensors if spec.name not in known):

@@ -3,7 +3,7 @@
     average, rounded to bf16 -> outer step -> next published version
 
 The core has chosen the contributions and their weights, but has never seen their values. So
-`trust.py` looks at those first, and may leave some out. A merge returns a new state and never
+`trust.py` checks the values first, and may leave some out. A merge returns a new state and never
 changes the old one, so an error does no harm. The order of the contributions doesn't matter.
 """
 
@@ -32,15 +32,19 @@ from atoll.tensors.settings import MergeSettings, OuterSettings, Rule
 from atoll.tensors.trust import Displacement, Strengths, believed
 
 CHEAP = 128
-"""How many directions are adjusted individually. In small matrices, that is all of them."""
+"""At least this many directions are adjusted individually (all of them, in a smaller matrix)."""
 ONE_IN = 4
 """In large matrices, one direction in four is adjusted."""
 FADING = 0.75**0.5
-"""The mean of values that fall evenly to zero, relative to their root mean square."""
+"""The ratio of mean to root mean square for values that decline linearly to zero."""
 WEAKEST = 0.01
-"""Directions weaker than this, relative to the root mean square, are rounding errors. Keep them."""
+"""Directions weaker than this fraction of the root mean square are rounding noise, and are left
+unchanged.
+"""
 NEARLY_ALL = 0.75
-"""If more directions than this are used, count all: any square matrix has a few weak ones."""
+"""If more than this share of the directions is in use, count all of them, because any square matrix
+has a few weak ones.
+"""
 
 
 class MergeError(ValueError):
@@ -67,11 +71,11 @@ class MergeResult:
     state: FragmentState
     increment: Tensor
     strays: tuple[str, ...] = ()
-    """Contributions that are far too strong: left out, or scaled down if there is no other."""
+    """Contributions that broke a rule in `trust.py`, and were left out or given less influence."""
 
 
 class FragmentMerger:
-    """Merges one fragment. All it remembers is how strong the work of each learner was."""
+    """Merges one fragment. Its only state is the history of learners' work in `Strengths`."""
 
     def __init__(
         self, fragment: FragmentLayout, settings: MergeSettings, lately: Strengths | None = None
@@ -90,15 +94,15 @@ class FragmentMerger:
     @torch.no_grad()
     def resumed(self, published: Published, increments: Sequence[Payload]) -> FragmentState:
         """The state after a restart. Only published versions are stored, so the momentum has to be
-        calculated.
+        reconstructed.
 
         `increments` are those that led to `published`, oldest first. A step moves the parameters by
         lr * (D + mu * m'), where m' = mu * m + D is the new momentum, so
 
             m' = (mu * m + moved / lr) / (1 + mu)
 
-        The first m is unknown. With each version the error shrinks by mu / (1 + mu), that is, to
-        less than half.
+        The first m is unknown. Each version multiplies the resulting error by mu / (1 + mu), which
+        is less than a half.
         """
         fragment, momentum = self.fragment, torch.zeros_like(published.values)
         codec, first = self.settings.downlink_codec, published.version - len(increments) + 1
@@ -134,7 +138,7 @@ class FragmentMerger:
 def mergers_of(
     fragments: Sequence[FragmentLayout], settings: MergeSettings
 ) -> list[FragmentMerger]:
-    """One for each fragment of a run."""
+    """One merger for each fragment of a run. They share one `Strengths`."""
     lately = Strengths()
     return [FragmentMerger(each, settings, lately) for each in fragments]
 
@@ -144,13 +148,13 @@ def average(
 ) -> Tensor:
     """The weighted mean of what the learners changed, in bf16.
 
-    For buffers learners send the values themselves, and the change is measured from `theta`. So the
-    result is always between theta and these values, and a variance stays positive.
+    For buffers, learners send values rather than changes, and the change is measured from `theta`.
+    So the result is always between theta and these values, and a variance stays positive.
 
     With `rule = "isotropic"`, each matrix of the mean is then made about equally strong in all
     directions. Embeddings, vectors and buffers are left as they are. If a matrix is split over
-    several fragments, each part counts as its own matrix, and so does each matrix of a stack, such
-    as experts.
+    several fragments, each part is treated as a separate matrix. So is each matrix in a stack, such
+    as a layer's experts.
     """
     displacement = _mean(fragment, theta, contributions)
     if rule == "mean" or not is_finite("bf16", displacement, fragment.numel):
@@ -161,7 +165,7 @@ def average(
             columns = piece.stacked_columns
             shape = (num_rows, -1, columns) if columns else (1, num_rows, -1)
             for matrix in displacement[piece.offset : piece.stop].view(shape):
-                # With values close to underflow, `eigh` may not converge. The mean will do then.
+                # With values close to underflow, `eigh` may not converge. Then keep the mean.
                 with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
                     matrix.copy_(isotropic(matrix))
     return displacement
@@ -185,8 +189,9 @@ def _mean(fragment: FragmentLayout, theta: Tensor, contributions: Sequence[Displ
         summed = torch.zeros(num_exact)
         changes = [decode(*exact).sub_(theta[-num_exact:]) for _, exact in bodies]
         # Buffers may change by any factor, so `trust.py` can't judge them, and one variance of 1e30
-        # ruins a model. So guests only vote for the median. "No change" breaks a tie, and a
-        # minority of guests that is merged alone has no vote.
+        # ruins a model. So a guest's change is replaced by the median of all changes. If their
+        # number is even, a zero change is added to break the tie. If a merge has only unbacked
+        # guests, the buffers don't change.
         tie = [torch.zeros(num_exact)] * (1 - len(changes) % 2)
         voted = torch.stack(changes + tie).median(0).values
         for each, change in zip(contributions, changes, strict=True):
@@ -199,13 +204,13 @@ def _mean(fragment: FragmentLayout, theta: Tensor, contributions: Sequence[Displ
 
 @torch.no_grad()
 def isotropic(matrix: Tensor, num_leading: int = 0) -> Tensor:
-    """Make a matrix about equally strong in all directions that it uses: its singular values become
-    nearly equal, with the same mean as before.
+    """Make a matrix about equally strong in all directions that it spans: its singular values
+    become nearly equal, with the same mean as before.
 
-    Learners agree on a few directions much more than on the rest, so the mean of their work is far
-    longer there. Of 64 singular values, the largest is ten times the mean, and half are below a
-    third of it. An outer step would go too far in a few directions, and hardly anywhere in the
-    others.
+    Learners agree on a few directions much more than on the rest, so the mean of their work is much
+    larger in those directions. Of 64 singular values, the largest is ten times the mean, and half
+    are below a third of it. An outer step would overshoot in a few directions, and barely move in
+    the others.
 
     For a large matrix it would be slow to change every singular value. So only the leading
     directions are set to the mean, and the rest is scaled as a whole. That takes three matrix
@@ -214,7 +219,8 @@ def isotropic(matrix: Tensor, num_leading: int = 0) -> Tensor:
 
     Products are in fp32. Most processors have no bf16 instructions, and torch is 3 to 50 times
     slower with bf16 there. The result may differ between machines, or with a different number of
-    threads. That doesn't matter, because everybody else reads it from the log.
+    threads. That doesn't matter, because only the syncer computes it, and everybody else gets the
+    saved result.
     """
     num_rows, num_columns = matrix.shape
     if num_rows > num_columns:
@@ -253,7 +259,7 @@ def outer_step(
     momentum: Tensor,
     delta: Tensor,
 ) -> tuple[Tensor, Tensor]:
-    """Theta and momentum after the average `delta` (D), with Nesterov momentum.
+    """Apply the average `delta` (D) with Nesterov momentum. Returns the new Theta and momentum.
 
         momentum <- mu * momentum + D;  Theta <- Theta + lr * (D + mu * momentum)
 

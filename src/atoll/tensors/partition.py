@@ -3,11 +3,12 @@
 It uses only names and shapes, so every learner gets the same fragments. Ties are broken by the
 order of the tensors, then by row, then by the bin's number.
 
-* `balanced`: tensors with more than N/P elements are split along their first dimension. Then the
-  largest piece repeatedly goes into the smallest bin. Embeddings get their own fragments if the
-  largest bin stays below 4/3 of N/P. Otherwise they are mixed with the rest.
+* `balanced`: tensors with more than N/P elements (N is the total) are split along their first
+  dimension. Then the largest piece repeatedly goes into the smallest bin. Embeddings get their own
+  fragments if the largest bin stays below 4/3 of N/P. Otherwise they are mixed with the rest.
 * `layer`: neighbouring layers share a fragment. `strided`: layer i goes to fragment i mod P. Both
-  keep tensors whole. A layer is everything with the same name up to the first number.
+  keep tensors whole. A layer is all the tensors whose names match up to and including the first
+  number.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import assert_never
 from atoll.tensors.pieces import FragmentLayout, Piece, Strategy, TensorSpec
 
 MAX_REFINEMENT = 8
-"""For a better balance, tensors may be split at most this much finer than N/P."""
+"""To improve the balance, the size limit for pieces may shrink to N/P divided by this."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -40,7 +41,7 @@ Bins = list[list[Rows]]
 def partition(
     tensors: Sequence[TensorSpec], num_fragments: int, strategy: Strategy
 ) -> tuple[FragmentLayout, ...]:
-    """Put every row into exactly one fragment. None is empty."""
+    """Put every row into exactly one fragment. No fragment is left empty."""
     if not tensors:
         raise ValueError("there is nothing to merge: no tensor is trained")
     if num_fragments < 1:
@@ -104,7 +105,7 @@ def _largest_numel(bins: Bins) -> int:
 
 
 def _shares_for_embeddings(tensors: Sequence[TensorSpec], num_fragments: int) -> list[int]:
-    """How many bins to try for embeddings alone, best first; 0 mixes them with the rest."""
+    """Candidate numbers of bins to reserve for embeddings, best first; 0 reserves none."""
     embedding_numel = sum(spec.numel for spec in tensors if spec.kind == "embedding")
     numel = sum(spec.numel for spec in tensors)
     if num_fragments < 2 or embedding_numel in (0, numel):
@@ -127,7 +128,7 @@ def _pack(
 
 
 def _split(index: int, spec: TensorSpec, limit_numel: float) -> list[Rows]:
-    """Split into nearly equal row ranges, each below the limit or a single row."""
+    """Split into nearly equal row ranges. Rows stay whole, so a range may exceed the limit."""
     num_parts = min(spec.num_rows, -int(-spec.numel // limit_numel))
     bounds = [i * spec.num_rows // num_parts for i in range(num_parts + 1)]
     return [
@@ -137,8 +138,8 @@ def _split(index: int, spec: TensorSpec, limit_numel: float) -> list[Rows]:
 
 
 def _largest_first(parts: Sequence[Rows], num_bins: int) -> Bins:
-    """Repeatedly put the largest part into the smallest bin. The largest bin gets at most 4/3 of
-    the best possible size.
+    """Repeatedly put the largest part into the smallest bin. The largest bin ends up at most 4/3 of
+    its optimal size.
     """
     bins: Bins = [[] for _ in range(num_bins)]
     loads = [(0, number) for number in range(num_bins)]

@@ -10,7 +10,9 @@ Kind = Literal["matrix", "vector", "embedding"]
 Strategy = Literal["balanced", "layer", "strided"]
 STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
 LARGEST_KERNEL = 16
-"""Tensors with three dimensions are stacks of matrices, unless these are as small as a kernel."""
+"""A 3-D tensor is a stack of matrices if its last two dimensions both exceed this. Otherwise it is
+taken to be a convolution kernel.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +23,7 @@ class TensorSpec:
     shape: tuple[int, ...]
     kind: Kind
     is_buffer: bool = False
-    """Such as BatchNorm statistics: averaged without the outer optimizer."""
+    """Buffers, such as BatchNorm statistics, are averaged without the outer optimizer."""
 
     @property
     def numel(self) -> int:
@@ -37,14 +39,14 @@ class TensorSpec:
 
     @property
     def stacked_columns(self) -> int:
-        """The columns of each matrix in a stack, such as a layer's experts; 0 if it isn't one."""
+        """Columns per matrix if this is a stack of matrices (such as experts); otherwise 0."""
         is_stack = len(self.shape) == 3 and min(self.shape[1:]) > LARGEST_KERNEL
         return self.shape[2] if is_stack else 0
 
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Rows `row_start` to `row_stop` (excluded) of a tensor, at `offset` in the flat fragment."""
+    """Rows `row_start` to `row_stop` (exclusive) of a tensor, at `offset` in the flat fragment."""
 
     name: str
     kind: Kind

@@ -1,4 +1,4 @@
-"""The published versions of a fragment. Everybody has exactly the same bits.
+"""The published versions of a fragment. Every copy of a version is bit-identical.
 
     published(v+1) = published(v) + decode(encode(Theta(v+1) - published(v)))
 
@@ -39,8 +39,8 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """A download that leads to `version`. "full": all values in fp32. "increments": the change of
-    each version since the one that the reader has.
+    """A download that brings a reader up to `version`. If `form` is "full", it holds all values in
+    fp32. If it is "increments", it holds one change for each version that the reader lacks.
     """
 
     version: int
@@ -65,7 +65,7 @@ def first_version(theta: Tensor) -> Published:
 def publish(
     published: Published, theta: Tensor, codec: Codec, num_exact: int = 0
 ) -> tuple[Published, Tensor]:
-    """The next version, and its increment. Raises ValueError if that isn't finite."""
+    """The next version and its increment. Raises ValueError if the increment isn't finite."""
     difference = theta - published.values
     increment = encode(codec, difference, num_exact)
     decoded = decode(codec, increment, len(theta), difference, num_exact)
@@ -104,13 +104,13 @@ class Chain:
         self._increments: deque[Tensor] = deque(increments, KEPT_INCREMENTS)
 
     def append(self, published: Published, increment: Tensor) -> None:
-        """Add the next version, and how to get there."""
+        """Add the next version and the increment that produces it."""
         assert published.version == self.published.version + 1, "versions rise by one"
         self.published = published
         self._increments.append(increment)
 
     def update_from(self, base: int | None) -> Update:
-        """The smallest update for a reader with version `base` (None: with nothing).
+        """The smallest update for a reader with version `base` (None if it has no version).
 
         Raises ValueError if the base was never published. Nothing is copied.
         """

@@ -16,8 +16,9 @@ Codec = Literal["fp32", "bf16", "int8", "int4"]
 CODECS: tuple[Codec, ...] = get_args(Codec)
 Rule = Literal["isotropic", "mean"]
 Start = Literal["new", "trained", "adapter", "unknown"]
-"""What a run starts with: a new model, a pretrained one, or an adapter. `tensors/start.py` finds
-out."""
+"""What a run starts with: a new model, a pretrained one, or an adapter. `tensors/start.py` detects
+which.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +30,9 @@ class OuterSettings:
     ramp_merges: int = 10
     """Over this many merges of a fragment, lr rises from 1 and momentum from 0."""
     steady_merges: int = 0
-    """After this many merges of a fragment, lr falls in proportion to 1 / merges, down to 1; 0:
-    never."""
+    """After this many merges of a fragment, lr decays as 1 / merges, down to 1. Set this to 0 for
+    no decay.
+    """
 
     def __post_init__(self) -> None:
         if not 0 < self.lr < inf:
@@ -58,15 +60,17 @@ SUITING: Mapping[Rule, tuple[OuterSettings, int]] = {
     "isotropic": (OuterSettings(2.4, 0.8), 180),
     "mean": (OuterSettings(0.7, 0.9), 720),
 }
-"""The outer optimizer for each rule, and over how many learner steps it ramps up. With random
-weights, momentum does harm at first."""
+"""The outer optimizer for each rule, and the number of learner steps over which it ramps up. With
+random weights, momentum does harm at first.
+"""
 SUITING_NEW: tuple[Rule, OuterSettings, int] = ("isotropic", *SUITING["isotropic"])
 SUITING_OTHERS: tuple[Rule, OuterSettings, int] = ("mean", OuterSettings(1.0, 0.3), 0)
 """The defaults if the run file doesn't set the rule: for new models, and for everything else
 (docs/decisions/0026)."""
 STEADY_STEPS = 1500
-"""After this many learner steps the outer lr falls. Later in a run, long outer steps amplify what
-learners disagree on, which is mostly noise."""
+"""The outer lr starts to decay after this many learner steps. Later in a run, large outer steps
+amplify what learners disagree on, which is mostly noise.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +78,7 @@ class MergeSettings:
     """How a run merges; the same for all fragments."""
 
     rule: Rule = "isotropic"
-    """How the changes of matrices are averaged."""
+    """How changes to matrices are averaged."""
     outer: OuterSettings = field(default_factory=OuterSettings, metadata=INTERNAL)
     """Has its own table in a run file."""
     downlink_codec: Codec = "int4"

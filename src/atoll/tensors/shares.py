@@ -67,7 +67,9 @@ def _local_fragment(fragment: FragmentLayout, boxes: Boxes) -> FragmentLayout:
 
 
 def _held(fragment: FragmentLayout, boxes: Boxes) -> Iterator[tuple[Piece, Box, int, int]]:
-    """The pieces that a process holds part of, each with its box and its first and last row."""
+    """The pieces that a process holds part of, each with its box and its row range (the end is
+    exclusive).
+    """
     for piece in fragment.pieces:
         box, first, stop = boxes[piece.name], piece.row_start, piece.row_stop
         if box.shape:
@@ -85,7 +87,7 @@ def share_of(layout: Layout, fragment: int, boxes: Boxes, flat: Tensor) -> Tenso
 
 
 def put_share(layout: Layout, fragment: int, boxes: Boxes, share: Tensor, flat: Tensor) -> None:
-    """Write a process's part of a fragment into the whole."""
+    """Write a process's part of a fragment into the full flat fragment."""
     offset = 0
     for part in _parts(layout, fragment, boxes, flat):
         part.copy_(share[offset : offset + part.numel()].view(part.shape))

@@ -1,11 +1,11 @@
 """Finds out what a run starts with: a new model, a pretrained one, or an adapter.
 
-The default merge depends on it. Long outer steps in all directions are good for random weights, but
-damage a pretrained model (docs/decisions/0026). Norm layers show the difference: every library
+The default merge settings depend on this. Large isotropic outer steps are good for random weights,
+but damage a pretrained model (docs/decisions/0026). Norm layers show the difference: every library
 initialises their weights with all ones or all zeros, and the first training steps change that.
 
-Norm weights are recognised by their name and shape: other layers don't have vectors called
-`weight`. An adapter usually has no norms, because frozen tensors aren't merged.
+Norm weights are recognised by their name and shape: in other layers, `weight` isn't a vector. An
+adapter usually has no norms, because frozen tensors aren't merged.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 NORM_WEIGHTS = ("weight", "scale", "gamma")
-"""Their names in PyTorch, JAX and TensorFlow."""
+"""What PyTorch, JAX and TensorFlow call the weights of a norm layer."""
 
 
 def start_of(layout: Layout, version_0: Mapping[int, Tensor]) -> tuple[Start, str]:
-    """What it is, and the evidence. `version_0` has every fragment's flat values."""
+    """The kind of starting model, and the evidence. `version_0` has each fragment's values."""
     norms = _are_constant(layout, version_0, norms=True)
     num_constant = sum(norms)
     if 2 * num_constant > len(norms):
@@ -37,8 +37,9 @@ def start_of(layout: Layout, version_0: Mapping[int, Tensor]) -> tuple[Start, st
         return "adapter", f"{len(layout.frozen_digests)} of its tensors are frozen"
     if any(_are_constant(layout, version_0, norms=False)):
         return "new", "it has no norm layers, and some tensors still have their initial values"
-    # It may be new or trained. The settings for trained models suit both: a new one does as well as
-    # with data-parallel training. Those for new models would damage a trained one.
+    # The model may be new or trained. The settings for trained models are safe for both: with them,
+    # a new model does as well as with data-parallel training. The settings for new models would
+    # damage a trained one.
     return "unknown", "it has no norm layers to judge by"
 
 
@@ -48,7 +49,7 @@ def is_norm(tensor: TensorSpec | Piece) -> bool:
 
 
 def _are_constant(layout: Layout, version_0: Mapping[int, Tensor], *, norms: bool) -> list[bool]:
-    """For each norm, or each other parameter, whether all of its values are equal."""
+    """For each norm weight (or each other parameter, if not `norms`), whether it is constant."""
     found: dict[str, bool] = {}  # by name, because a tensor may be split over fragments
     for number, fragment in enumerate(layout.fragments):
         for piece in fragment.pieces:

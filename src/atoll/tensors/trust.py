@@ -7,26 +7,31 @@ the median in this merge. `believed` applies these rules in order:
 1. Work that is ten times as strong as usual comes from a broken device or loop. It is left out.
 2. Work that changes almost nothing is left out, so that it doesn't dilute the others. That happens
    in reinforcement learning, at a site where all answers get the same reward.
-3. Work that points against all others is left out, if there are at least three learners.
-4. A learner that claims many more tokens than the others has to agree at least half as well as they
-   do, because more tokens mean less noise. Otherwise it gets the usual weight.
+3. Work that points in the opposite direction to the others' work is left out, if there are at least
+   three learners.
+4. More tokens mean less noise, so a learner that claims many more tokens than the others needs at
+   least half the usual agreement. Otherwise it only gets the usual weight.
 5. Work that is stronger than usual is scaled down, unless one of these explains it:
-   - It agrees with the others. Say that the usual strength is 1. Noise of strength 9 then counts as
-     1. But an island that is 20 times as fast, with strength 8 and a cosine of 0.4, counts in full.
+   - It agrees with the others. Say that the usual strength is 1. Noise of strength 9 is then
+     scaled down to 1. But the work of a learner that is 20 times as fast, with strength 8 and a
+     cosine of 0.4, counts in full.
    - That strength is usual in the model as a whole. The embeddings of rare tokens hardly change,
-     until a learner meets such a token.
+     until a learner encounters one of those tokens.
    - Its learner changes other fragments less than usual. A site with Greek texts changes the
      embeddings of Greek letters, and nobody else does.
 
-That is enough against accidents. Guests (`core/guests.py`) may lie on purpose, so three more rules
-apply to them:
+These rules are enough to handle accidents. Guests (`core/guests.py`) may lie on purpose, so three
+more rules apply to them:
 
-6. A guest is left out if its recent work is unrelated to the others'. That would hit the Greek site
-   too, whose work looks just like noise. The status then says to invite it as trusted.
-7. A liar can agree with the others, and add something of its own. So agreement lets a guest be only
-   a little stronger than a trusted learner or the majority, even if there are only two learners.
-8. Of two learners, the trusted one is right. The guest may cancel half of its work at most, and is
-   left out if it sends about the opposite.
+6. A guest is left out if its recent work is unrelated to the others'. This would also exclude the
+   Greek site if it were a guest, because its work looks just like noise. The status then advises
+   inviting the site as trusted.
+7. A liar can agree with the others, and add something of its own. So however well a guest agrees,
+   its work may be only slightly stronger than that of a trusted learner or the majority. This
+   applies even if there are only two learners.
+8. If a merge has one trusted learner and one guest, the trusted learner is assumed to be right. The
+   guest may cancel at most half of that learner's work, and is left out if it sends roughly the
+   opposite.
 
 So a learner that sends nonsense, or lies, only changes the model by about its share.
 """
@@ -47,38 +52,41 @@ from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.settings import Codec, OuterSettings
 
 IDLE = 0.01
-"""Work that is this much weaker than usual is only weight decay."""
+"""Work below this fraction of the usual strength is assumed to be nothing but weight decay."""
 STRAY = 10
 """Work that is this many times stronger than usual is an error."""
 USUAL_SHARE = 0.01
-"""Work that changes a fragment by less than this share of its norm never breaks rule 1."""
+"""For rule 1, the usual strength is taken to be at least this share of the parameters' norm."""
 AGAINST = 0.75
-"""How much work may disagree, relative to the usual agreement. The exact opposite of honest work
-scores 1. The highest score that we saw from an honest learner was 0.63."""
+"""How strongly work may oppose the others' work, relative to the usual agreement. The exact
+opposite of honest work scores 1. The highest score that we saw from an honest learner was 0.63.
+"""
 ROOM = 20.0
-"""Work that agrees completely with the others may be this much stronger."""
+"""Work that agrees completely with the others may be 1 + ROOM times the usual strength."""
 GUEST_ROOM = 1.5
-"""The same for a guest. It needs some room, because late work has the steps of two rounds."""
+"""Agreement lets a guest's work reach at most this many times the backed strength. It is above 1
+because late work contains two rounds of steps.
+"""
 RECENT, MIN_AGREEMENT = 8, 1 / 3
 """Averaged over its last 8 merges, a guest needs a third of the usual agreement."""
 ABSURD = 1e15
-"""Stronger work is left out even if it is the majority, because its squares would overflow."""
+"""Work stronger than this is left out even if most learners send it: its squares would overflow."""
 MAX_GUESTS = 4096
 """How many guests' agreements are remembered."""
 BOLD = 4
-"""Work with more than this many times the usual weight has to agree with the others."""
+"""Rule 4 applies to work whose weight is more than this many times the usual weight."""
 NOISE = 0.1
 """Agreement up to this may be chance. If sites with very different data agree no more than that,
 nobody can tell whose work is wrong."""
 MIN_LEARNERS = 3
 """With two learners, nobody can tell which one is wrong."""
 LOOKS = 8
-"""One in this many chunks of a large fragment is compared."""
+"""In a large fragment, agreement is measured on only one chunk in this many."""
 
 
 @dataclass(frozen=True, slots=True)
 class Displacement:
-    """A displacement, still encoded, and how it counts. `name` is that of its cut."""
+    """A displacement, still encoded, with its weight and scale. `name` is its cut's ID."""
 
     name: str
     codec: Codec
@@ -86,14 +94,14 @@ class Displacement:
     weight: float
     scale: float = 1.0
     rounds: float = 1.0
-    """How many rounds of steps are in it."""
+    """How many rounds' worth of steps it contains."""
     is_guest: bool = False
     is_backed: bool = True
     """False if the merge has only guests, and they are a minority of the run."""
 
     @property
     def learner(self) -> str:
-        """The name of a cut starts with its learner."""
+        """The learner's name, which is the first part of the cut's ID."""
         return self.name.partition(".")[0]
 
 
@@ -114,7 +122,7 @@ class Strengths:
         return usual > NOISE and own < MIN_AGREEMENT * usual
 
     def keep(self, fragment: FragmentLayout, usual: float, sizes: dict[str, float]) -> None:
-        """Remember the usual strength in a merge, and how much of each learner's counted."""
+        """Remember a merge's usual strength, and each learner's strength after capping."""
         if usual < ABSURD:  # a new dict, because other merges may be reading this one
             self._merges = {**self._merges, fragment: (usual, sizes)}
 
@@ -125,7 +133,7 @@ class Strengths:
         return (whole / numel * fragment.numel) ** 0.5 if numel else 0.0
 
     def last(self, fragment: FragmentLayout) -> float:
-        """The usual strength in the fragment's last merge; infinite before the run's first."""
+        """The usual strength in the fragment's last merge; infinity before the first merge."""
         usual, _ = self._merges.get(fragment, (0.0, {}))
         return max(usual, self.typical(fragment)) or inf
 
@@ -159,7 +167,7 @@ def believed(
     backed = highest_backed(sizes, guests)
 
     # Rule 2. Idle work is only suspicious if it comes from a guest, or claims many tokens.
-    least = IDLE * min(backed, median_high(sizes.values()))  # of two, the stronger one
+    least = IDLE * min(backed, median_high(sizes.values()))  # with two, use the stronger
     idle = [each for each in kept if sizes[each.learner] < least]  # NaN is refused later
     strays += tuple(e.name for e in idle if e.is_guest or e.weight > BOLD * usual_weight)
     kept = [each for each in kept if not sizes[each.learner] < least]
@@ -183,7 +191,7 @@ def believed(
         limit = min(others.strongest(each, size), GUEST_ROOM * ceiling)
         sizes[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
-    if ceiling == inf:  # guests without backing don't get to say what is usual
+    if ceiling == inf:  # unbacked guests must not define the usual strength
         lately.keep(fragment, usual, sizes)
     return found or [replace(kept[0], scale=0.0)], strays
 
@@ -216,7 +224,7 @@ class _Others:
         self._do_agree = self._are_enough and self._usual_agreement > NOISE
 
     def is_contradicted(self, each: Displacement) -> bool:
-        """Whether to leave it out: rules 6, 8 and 3."""
+        """Whether to leave a contribution out: rules 6, 8 and 3."""
         agreement = self._agreement[each.name]
         if each.is_guest and self._are_enough:
             # Less data means more noise, so a slow guest isn't expected to agree as well.
@@ -233,7 +241,7 @@ class _Others:
         return self._do_agree and is_bold and self._agreement[each.name] < self._usual_agreement / 2
 
     def strongest(self, each: Displacement, size: float) -> float:
-        """How strong it may be: rules 5, 7 and 8."""
+        """The maximum strength allowed for a contribution: rules 5, 7 and 8."""
         agreement = self._agreement[each.name]
         earned = self._usual * (1 + ROOM * max(0.0, agreement)) if self._are_enough else size
         if each.is_guest:
@@ -252,7 +260,7 @@ def _like_earlier_merges(
     """A merge's only contribution is far too strong: scale it to the strength of earlier merges.
 
     Noise then cancels out over many merges, while real work adds up. A liar's work would add up
-    too, so a guest needs backing.
+    too, so an unbacked guest's work is scaled to zero.
     """
     usual = (1 - outer.momentum**2) * float(torch.linalg.vector_norm(momentum))
     size = max(_strength(fragment, lone), _exact_strength(fragment, lone))
@@ -268,7 +276,8 @@ def _agreements(
     """The cosine between each contribution and the sum of the others, after those that are too
     strong were scaled down.
 
-    This only looks at some chunks. Nobody can know which, as that depends on everybody's work.
+    In a large fragment, only some chunks are compared. A liar can't predict which, because the
+    choice depends on everybody's work.
     """
     parts = []
     for each in contributions:
@@ -296,8 +305,8 @@ def _far_too_strong(
     contributions: Sequence[Displacement],
     typical: float,
 ) -> tuple[str, ...]:
-    """Contributions that are much stronger than the others, than earlier merges, and than the
-    parameters allow.
+    """Contributions that break rule 1: they are much stronger than the others and than earlier
+    merges, and are also large relative to the parameters.
     """
     found = {each.name: _strength(fragment, each) / max(1.0, each.rounds) for each in contributions}
     usual = max(typical, median_low(found.values()) if len(found) > 1 else 0.0)
@@ -314,7 +323,7 @@ def _far_too_strong(
 
 
 def _exact_strength(fragment: FragmentLayout, each: Displacement) -> float:
-    """Slower than `_strength`, whose estimate a liar can fool by a factor of three."""
+    """The exact norm. Slower than `_strength`, but a liar can skew that estimate threefold."""
     part = split(*sections(each.codec, each.payload, fragment.numel, fragment.num_exact)[0])
     chunks = (decode_range(each.codec, part, *at) for at in chunk_bounds(fragment.first_buffer))
     return hypot(*(float(torch.linalg.vector_norm(chunk)) for chunk in chunks))
