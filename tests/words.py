@@ -303,7 +303,7 @@ class Ears:
         for each in news.fragments:
             if each.version > self.versions.get(each.fragment, -1):
                 self.versions[each.fragment] = each.version
-                mark = Mark(*who, each.merged, each.merged_in) if each.merged else None
+                mark = Mark(*who, each.merged_cut, each.merged_in) if each.merged_cut else None
                 what = (each.fragment, each.version, each.digest, mark)
                 new.append(Published(epoch, *what))
         again = set()

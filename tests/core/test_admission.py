@@ -56,7 +56,7 @@ def test_contradicting_counters_are_malformed(changes: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("life", [2, 4])
 def test_cut_of_another_life_is_refused(life: int) -> None:
-    assert code(replace(GOOD, id=CutId("a", life, 7))) == "stale_incarnation"
+    assert code(replace(GOOD, id=CutId("a", life, 7))) == "life_over"
 
 
 def test_nothing_is_accepted_after_the_last_round() -> None:

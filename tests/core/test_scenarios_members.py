@@ -185,7 +185,7 @@ def test_new_life_voids_the_work_of_the_earlier_one() -> None:
     syncer.join("b")
     assert old.id in [discard.cut for discard in of(syncer.out, fx.Discard)]
     syncer(ev.Arrived(late))
-    assert codes(syncer.out, fx.Discard) == ["stale_incarnation"]
+    assert codes(syncer.out, fx.Discard) == ["life_over"]
     syncer.arrive("a")
     syncer.close()
     assert syncer.merged_names() == ["a"]
@@ -520,12 +520,12 @@ def test_restored_cores_continue_exactly_as_before() -> None:
         (ev.Merged(0, 9, "x"), "unasked"),
         (ev.MergeFailed(0, 9, "x", "y"), "unasked"),
         (ev.InitialStored(7, "x"), "unasked"),
-        (words.Report("a", 9, 1, 100, 1.0), "stale_incarnation"),
-        (words.Report("z", 1, 1, 100, 1.0), "stale_incarnation"),
+        (words.Report("a", 9, 1, 100, 1.0), "life_over"),
+        (words.Report("z", 1, 1, 100, 1.0), "life_over"),
         (words.Report("a", 1, 9, 900, -1.0), "malformed"),
         (words.Report("a", 1, 9, 900, float("nan")), "malformed"),
         (words.Report("a", 1, 9, 900, 1e17), "malformed"),
-        (words.Beat("a", 9), "stale_incarnation"),
+        (words.Beat("a", 9), "life_over"),
         (words.Beat("a", 1, float("inf")), "malformed"),
         (words.Beat("a", 1, 0.0, 1e17), "malformed"),
     ],

@@ -524,7 +524,7 @@ def test_reconnected_learner_keeps_its_work() -> None:
 
 def test_learner_asks_for_a_new_life_until_it_gets_one() -> None:
     learner, _ = after_a_cut()
-    who = ("a", "stale_incarnation", "this session is over", False, "process-1", 1)
+    who = ("a", "life_over", "this session is over", False, "process-1", 1)
     over, hello = words.Rejected(1, *who), words.Hello("a", "process-1", LAYOUT)
     assert said(learner(over), words.Hello) == [hello]
     assert not said(learner(over), words.Hello), "it has already asked for a new life"

@@ -904,3 +904,12 @@ def test_learner_is_told_if_new_versions_discard_all_its_work(
     run = sail([1.0, step_s], P=2, H=8, receipt="overwrite", unmerged=unmerged).go(500.0)
     assert (run.share_of_rounds("b") < 0.05) == is_warned
     assert any(code == "discarded" for _, code, _ in run.notes) == is_warned
+
+
+def test_fragment_that_is_due_is_called_right_after_its_merge_fails_for_good() -> None:
+    syncer = HandSyncer("a")
+    syncer.steps(syncer.settings.H)
+    syncer.arrive("a")
+    syncer.steps(syncer.settings.H)
+    syncer(ev.MergeFailed(0, 1, "non_finite", "NaN", final=True))
+    assert syncer.fragment().round is not None

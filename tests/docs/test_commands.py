@@ -123,8 +123,8 @@ class Reader:
         return done.stdout
 
     def _start(self, *words: str, program: str = "atoll") -> None:
-        log = self._stack.enter_context(Path("terminals.log").open("ab"))
-        process = self._stack.enter_context(forked.python(["-m", program, *words], log, log))
+        with Path("terminals.log").open("ab") as log:
+            process = self._stack.enter_context(forked.python(["-m", program, *words], log, log))
         self._stack.callback(process.terminate)
         self._running[" ".join(words)] = process
         if words[0] == "learner":

@@ -269,7 +269,7 @@ def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:
         def _do(self, method: str) -> None:
             syncer.open.wait()
             url = urlsplit(self.path)
-            path = url.path.removeprefix("/atoll/v5/reef/")
+            path = url.path.removeprefix("/atoll/v6/reef/")
             rule = syncer.rule_for(method, path)
             length = int(self.headers.get("Content-Length", 0))
             if rule is not None and rule.cut_after_bytes >= 0 and method == "PUT":

@@ -35,7 +35,7 @@ from atoll.tensors import Layout
 from atoll.tensors.codecs import decode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
-from atoll.tensors.published import Chain, first_version, publish
+from atoll.tensors.published import Chain, first_version, next_version
 from atoll.wire.limits import MAX_FIGURES
 from learner.scripted_syncer import Rule, ScriptedSyncer, greet
 
@@ -105,7 +105,7 @@ def merge(syncer: ScriptedSyncer, place: str) -> None:
     chain = syncer.chains[fragment]
     body = bytearray(syncer.body_of(place))
     theta = chain.published.values + decode("fp32", body, chain.published.values.numel())
-    published, increment = publish(chain.published, theta, syncer.downlink)
+    published, increment = next_version(chain.published, theta, syncer.downlink)
     chain.append(published, increment)
     mark = Mark("ann", 1, said["id"]["number"], published.version)
     syncer.say(words.Published(1, fragment, published.version, published.digest, mark))
@@ -456,7 +456,7 @@ def test_late_download_of_an_older_version_is_ignored(
     old = FetchedVersion(0, syncer.chains[0].published)
     for fragment in (1, 0, 0):  # one install is ordered at a time, so that the second one waits
         chain = syncer.chains[fragment]
-        chain.append(*publish(chain.published, chain.published.values + 1, "fp32"))
+        chain.append(*next_version(chain.published, chain.published.values + 1, "fp32"))
         newest = chain.published
         teller = syncer.controls[0].teller
         assert teller is not None
@@ -584,7 +584,7 @@ def test_last_step_returns_false_and_leaves_the_final_model(
 ) -> None:
     syncer, model, learner = joined
     chain = syncer.chains[1]
-    chain.append(*publish(chain.published, chain.published.values + 1, syncer.downlink))
+    chain.append(*next_version(chain.published, chain.published.values + 1, syncer.downlink))
     last = chain.published
     syncer.say(words.Published(1, 1, last.version, last.digest))
     syncer.say(words.Ended(1, "the budget is trained"))
@@ -606,7 +606,9 @@ def test_joining_in_the_last_rounds_gives_the_final_model(
     def finishes(_: ScriptedSyncer, message: object) -> None:
         if isinstance(message, words.Hello):
             chain = syncer.chains[1]
-            chain.append(*publish(chain.published, chain.published.values + 1, syncer.downlink))
+            chain.append(
+                *next_version(chain.published, chain.published.values + 1, syncer.downlink)
+            )
             syncer.say(words.Rejected(1, "ann", "finishing", "last rounds", False, message.process))
             syncer.on_message = has_ended
 
@@ -753,7 +755,7 @@ def test_optimizer_is_not_blamed_for_steps_that_repeat_after_installs(
     chain = syncer.chains[0]
     with atoll.join(model, optimizer, invite=syncer.invite, name="ann", options=SOON) as learner:
         for version in range(1, 6):
-            published, increment = publish(
+            published, increment = next_version(
                 chain.published, chain.published.values - 1e-3, syncer.downlink
             )
             chain.append(published, increment)

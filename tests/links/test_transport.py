@@ -20,7 +20,7 @@ from atoll.links.over_network import NetworkTransport
 from atoll.links.transport import parcel_of
 from atoll.tensors import FragmentLayout, Piece
 from atoll.tensors.codecs import encode
-from atoll.tensors.published import Chain, Published, digest_of, first_version, publish
+from atoll.tensors.published import Chain, Published, digest_of, first_version, next_version
 from atoll.tensors.settings import Codec
 from atoll.wire.protocol import PART_BYTES
 from learner.scripted_syncer import Rule, ScriptedSyncer
@@ -140,7 +140,7 @@ def chain_of(num_versions: int, codec: Codec = "fp32") -> Chain:
     chain = Chain(first_version(values()))
     for version in range(num_versions):
         theta = chain.published.values + 0.01 * values(version + 1)
-        chain.append(*publish(chain.published, theta, codec, WHOLE.num_exact))
+        chain.append(*next_version(chain.published, theta, codec, WHOLE.num_exact))
     return chain
 
 

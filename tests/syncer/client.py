@@ -62,7 +62,7 @@ def authorization(role: Role = Role.LEARNER, name: str = "*", tokens: int = 0) -
     return issue(SECRET, name, role, tokens=tokens).authorization
 
 
-ROOT = f"/atoll/v5/{RUN}"
+ROOT = f"/atoll/v6/{RUN}"
 PART = 4 << 20
 DEADLINE_S = 20.0
 

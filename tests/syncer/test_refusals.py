@@ -122,7 +122,7 @@ def test_another_protocol_is_refused_with_both_named(http: Http, said: str) -> N
 
 
 def test_other_runs_and_unknown_paths_are_not_found(http: Http) -> None:
-    other = http.ask("GET", "/atoll/v5/other/settings")
+    other = http.ask("GET", "/atoll/v6/other/settings")
     assert (other.status, other.code) == (404, "run")
     unknown = http.ask("GET", f"{ROOT}/nothing")
     assert (unknown.status, unknown.code) == (404, "unknown_path")
@@ -333,7 +333,7 @@ def test_a_cut_that_cannot_be_merged_is_refused_with_the_syncers_reason(
     stranger = Cut(CutId("nobody", 1, 1), 0, 0, 0, 100, 1, 0, 1)
     body = bytes_of(encode("bf16", torch.ones(128)))
     part = http.ask("PUT", f"{place(stranger)}/parts/0", body, crc_of(body))
-    assert (part.status, part.code) == (409, "stale_incarnation")
+    assert (part.status, part.code) == (409, "life_over")
 
 
 def test_cut_is_refused_if_a_newer_one_starts_during_its_check(

@@ -18,7 +18,7 @@ from atoll.tensors.published import (
     apply_update,
     digest_of,
     first_version,
-    publish,
+    next_version,
 )
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import CODECS, Codec
@@ -40,7 +40,7 @@ def chain_of(codec: Codec, num_versions: int) -> tuple[Chain, list[Published]]:
     chain = Chain(first_version(path[0]))
     history = [chain.published]
     for theta in path[1:]:
-        chain.append(*publish(chain.published, theta, codec))
+        chain.append(*next_version(chain.published, theta, codec))
         history.append(chain.published)
     return chain, history
 
@@ -58,7 +58,7 @@ def test_every_holder_has_the_same_bytes(codec: Codec) -> None:
     history = [chain.published]
     each = chain.published
     for theta in path[1:]:
-        chain.append(*publish(chain.published, theta, codec))
+        chain.append(*next_version(chain.published, theta, codec))
         each = apply_update(each, chain.update_from(each.version), codec, NUMEL)
         assert_same_bytes(each, chain.published)
         history.append(each)
@@ -79,7 +79,7 @@ def test_coding_errors_do_not_add_up(codec: Codec) -> None:
 def test_step_rounds_after_the_product_and_after_the_sum() -> None:
     """Compared with float32 arithmetic on single values, with rounding after each operation."""
     base, theta = thetas(2)
-    published, payload = publish(first_version(base), theta, "int8")
+    published, payload = next_version(first_version(base), theta, "int8")
     num_blocks = -(-NUMEL // 256)
     scales = payload[: 4 * num_blocks].view(torch.float32).double()
     codes = payload[4 * num_blocks :].view(torch.int8).double()
@@ -148,5 +148,5 @@ def test_update_does_not_change_the_base() -> None:
 def test_a_step_that_is_not_finite_is_refused() -> None:
     base = first_version(torch.zeros(4))
     with pytest.raises(ValueError, match="infinite"):
-        publish(base, torch.tensor([1.0, float("inf"), 0.0, 0.0]), "int8")
+        next_version(base, torch.tensor([1.0, float("inf"), 0.0, 0.0]), "int8")
     assert torch.equal(decode("fp32", encode("fp32", base.values), 4), base.values)

@@ -1,7 +1,8 @@
 """Upgrades since 0.2.0 don't end a run: new versions read its files and understand its messages.
 
-`kept/0.2.0/` has a small run of version 0.2.0, and the schemas of its messages. If a version has to
-break compatibility, raise FORMAT or PROTOCOL, say so in the changelog, and make a new folder:
+`kept/0.2.0/` has a small run of version 0.2.0, its run file, and the schemas of its messages. If a
+version has to break compatibility, raise FORMAT or PROTOCOL, say so in the changelog, and make a
+new folder:
 
     PYTHONPATH=src:tests python tests/upgrades/test_upgrades.py 0.3.0
 """
@@ -12,6 +13,7 @@ import json
 import shutil
 import socket
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +22,8 @@ import pytest
 import torch
 
 from atoll.core.messages import News, Standing
+from atoll.run.run_file import parse, read_run_file, write_resolved
+from atoll.run.template import run_file_text
 from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.versions import read_parameters
 from atoll.wire.protocol import FORMAT, PROTOCOL
@@ -65,6 +69,12 @@ def test_messages_of_old_and_new_versions_are_compatible(version: str) -> None:
         assert {*old[name].get("required", ())} <= now.keys(), f"{name}: the old side needs these"
 
 
+@pytest.mark.parametrize("version", VERSIONS)
+def test_run_file_of_an_older_version_can_be_read(version: str) -> None:
+    """A run's folder lists every setting, so renaming one would stop it from resuming."""
+    assert read_run_file(KEPT / version / "run.toml").name == RUN
+
+
 def keep(version: str) -> None:
     """Store a run and the schemas of this version."""
     folder = KEPT / version
@@ -78,6 +88,8 @@ def keep(version: str) -> None:
         merger.client.leave()
     (folder / RUN).rename(folder / "state")
     (folder / "messages.json").write_text(json.dumps(schemas(), indent=1) + "\n")
+    text = run_file_text(RUN, 7420, "127.0.0.1", 2, "tiny", 10**6)
+    write_resolved(folder / "run.toml", parse(tomllib.loads(text)))
     print(f"kept {folder}: format {FORMAT}, protocol {PROTOCOL}")
 
 

@@ -25,6 +25,7 @@ than H steps is scaled by H / steps. With `receipt = "keep"` the learner keeps t
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -181,9 +182,7 @@ def weight_of(steps: float, tokens_per_step: float) -> float:
 
 def with_room_left(parts: list[Contribution], weight_to_come: float) -> tuple[Contribution, ...]:
     """Scale the parts by their share of the total weight, which includes work still to come."""
-    inside = 0.0
-    for part in parts:
-        inside += part.weight
+    inside = math.fsum(part.weight for part in parts)
     share = inside / (inside + weight_to_come)
     return tuple(replace(part, scale=part.scale * share) for part in parts)
 

@@ -73,6 +73,11 @@ class Merge:
     reason: Reason = VERSION_0
     spent: int = 0
 
+    @property
+    def is_rollback(self) -> bool:
+        """`atoll rollback` writes the older model to the log as a new version without parts."""
+        return self.version > 0 and not self.parts
+
 
 @dataclass(frozen=True, slots=True)
 class Discard:

@@ -14,7 +14,7 @@ The rule applies to what guests do (`are_backed`). Without backing they can't
 
     make a fragment due early, or while the others evaluate    `may_call`
     close a round while others are still sending               `must_wait`, `waited_for`
-    have a merge to themselves at full strength                `contribution`
+    have a merge to themselves at full strength                `contributions`
 
 It also applies to what they claim (`highest_backed`):
 
@@ -211,13 +211,24 @@ def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -
     return found
 
 
-def contribution(
-    cut: Cut, counted: Cut, is_backed: bool, version: int, settings: ProtocolSettings
-) -> Contribution:
-    """A guest's part in a merge, weighted by its capped cut and flagged for `tensors/trust.py`."""
-    weight = contribution_of(counted, version, settings).weight
-    part = contribution_of(cut, version, settings)
-    return replace(part, weight=weight, is_guest=True, is_backed=is_backed)
+def contributions(
+    state: SyncerState,
+    settings: ProtocolSettings,
+    fragment: Fragment,
+    cuts: dict[str, Cut],
+    counted: dict[str, Cut],
+) -> list[Contribution]:
+    """The parts of a merge, sorted by learner. A guest's part gets the weight of its `counted` cut,
+    and is flagged so that `tensors/trust.py` applies the rules for guests.
+    """
+    parts, is_backed = [], are_backed(cuts, state.roster.members, state.guests)
+    for name, cut in sorted(cuts.items()):
+        part = contribution_of(cut, fragment.version, settings)
+        if name in state.guests:
+            weight = contribution_of(counted[name], fragment.version, settings).weight
+            part = replace(part, weight=weight, is_guest=True, is_backed=is_backed)
+        parts.append(part)
+    return parts
 
 
 def has_had_its_share(state: SyncerState, member: Member, num_expected: int) -> bool:

@@ -91,6 +91,8 @@ class Round:
         """A cut for this round has arrived."""
         assert self.awaits(name), "nobody arrives uncalled, or twice"
         self.arrived[name] = cut
+        # Count what was expected, not what the cut has. A cut may carry the work of several rounds,
+        # and would then complete the quorum alone.
         self.arrived_tokens += self.expected[name]
         if self.missing.pop(name, None) is None:
             self.expected_tokens += self.expected[name]
@@ -215,7 +217,7 @@ def grace_s(settings: ProtocolSettings, tau: int, step_s: float, spent_s: float)
 
 def fewest_steps(settings: ProtocolSettings, step_s: float, needed_s: float) -> int:
     """tau = "auto": the fewest steps that take at least `needed_s`."""
-    if step_s <= 0:
+    if step_s <= 0:  # nothing is measured yet: allow a step for the cut, and one for the install
         return min(2, settings.tau_limit_steps)
     tau = 1
     while tau < settings.tau_limit_steps and tau * step_s < needed_s:

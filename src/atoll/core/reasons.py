@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 ENDED = "ended"
 REPLACED = "replaced"
-LIFE_OVER = "stale_incarnation"
+LIFE_OVER = "life_over"
 """Why a learner no longer takes part. `ENDED`: the run has ended. `REPLACED`: a newer process has
 taken its name. `LIFE_OVER`: the syncer ended its life while it was still training, and it may ask
 for a new one.

@@ -59,14 +59,14 @@ class Schedule:
     """The tracks of all learners, and counts over them. Lists are indexed by fragment.
 
     `num_due` counts the learners for which each fragment is due. `num_apart` counts the learners
-    that have reached their `apart_at`, and `num_counted` the live ones. `last_called` is the
+    that have reached their `apart_at`, and `num_counted` the live ones. `call_order` is the
     sequence number of each fragment's last call, so the lowest is the most overdue (negative means
     not called yet). `periods` is each fragment's current H, which grows during a run's first
     rounds.
     """
 
     num_due: list[int]
-    last_called: list[int]
+    call_order: list[int]
     periods: list[int]
     num_apart: int = 0
     num_counted: int = 0
@@ -88,7 +88,7 @@ class Schedule:
             if called < 0
             else step + period
             for fragment, (called, period) in enumerate(
-                zip(self.last_called, self.periods, strict=True)
+                zip(self.call_order, self.periods, strict=True)
             )
         ]
         self.tracks[name] = Track(step, False, thresholds, [0] * len(thresholds), step)
@@ -147,7 +147,7 @@ class Schedule:
         if self.num_apart < quorum:
             return -1
         due = [i for i, num in enumerate(self.num_due) if num >= quorum and not blocked[i]]
-        return min(due, key=lambda index: self.last_called[index], default=-1)
+        return min(due, key=lambda index: self.call_order[index], default=-1)
 
     def called(self, index: int, period: int) -> None:
         """A fragment was called: start counting steps again."""
@@ -170,15 +170,15 @@ class Schedule:
     def recovered(self, index: int, period: int) -> None:
         """A merge was read from the log, so the fragment was called after the snapshot."""
         self.num_calls += 1
-        self.last_called[index] = self.num_calls
+        self.call_order[index] = self.num_calls
         self.periods[index] = period
 
     def restarted(self) -> None:
         """The syncer restarted. Only the order of the last calls is known, so spread the next ones
         over H steps in that order.
         """
-        called = [index for index, number in enumerate(self.last_called) if number > 0]
-        called.sort(key=lambda index: self.last_called[index])
+        called = [index for index, number in enumerate(self.call_order) if number > 0]
+        called.sort(key=lambda index: self.call_order[index])
         for name, track in self.tracks.items():
             self.set_counts(name, False)
             for rank, index in enumerate(called, start=1):

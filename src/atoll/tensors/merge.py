@@ -27,7 +27,7 @@ from atoll.tensors.codecs import (
     split,
 )
 from atoll.tensors.pieces import FragmentLayout
-from atoll.tensors.published import Published, first_version, publish
+from atoll.tensors.published import Published, first_version, next_version
 from atoll.tensors.settings import MergeSettings, OuterSettings, Rule
 from atoll.tensors.trust import Displacement, Strengths, believed
 
@@ -129,7 +129,9 @@ class FragmentMerger:
         outer, codec = self.settings.outer.at(state.version + 1), self.settings.downlink_codec
         theta, momentum = outer_step(outer, self.fragment, state.theta, state.momentum, delta)
         try:
-            published, increment = publish(state.published, theta, codec, self.fragment.num_exact)
+            published, increment = next_version(
+                state.published, theta, codec, self.fragment.num_exact
+            )
         except ValueError as error:
             raise MergeError(f"the merged parameters aren't finite: {error}") from error
         return FragmentState(theta, momentum, published), increment

@@ -62,7 +62,7 @@ def first_version(theta: Tensor) -> Published:
 
 
 @torch.no_grad()
-def publish(
+def next_version(
     published: Published, theta: Tensor, codec: Codec, num_exact: int = 0
 ) -> tuple[Published, Tensor]:
     """The next version and its increment. Raises ValueError if the increment isn't finite."""

@@ -45,7 +45,7 @@ def _are_figures(value: dict[str, float]) -> bool:
 _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _COUNTS = (
     "incarnation number first_token end_token steps call at_step cut version ahead tokens lease "
-    "step epoch turn first stop merged budget fragment tau base heard versions"
+    "step epoch turn first stop merged merged_cut budget fragment tau base heard versions"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
