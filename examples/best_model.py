@@ -2,9 +2,9 @@
 
 python examples/best_model.py --invite tuned --model gpt2 --text held-out.txt --out best
 
-Run it next to the learners of trainer.py. `--invite` is the run's folder, or an operator's invite
-on other machines. Replace `judge` with your own evaluation. `from_pretrained` loads the best model.
-If you restart this script, it continues from there.
+Run it alongside the trainer.py learners. `--invite` is the run's folder or, on another machine,
+an operator's invite. Replace `judge` with your own evaluation. The best model is saved in `--out`,
+ready for `from_pretrained`. If you restart this script, that model is the one to beat.
 """
 
 from __future__ import annotations

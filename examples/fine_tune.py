@@ -1,11 +1,11 @@
-"""Two sites on this machine fine-tune one model. Then you see what each would get alone.
+"""Fine-tunes one model at two sites on this machine, and compares that with training alone.
 
 python examples/fine_tune.py
 python examples/fine_tune.py --model gpt2 --text ours.txt theirs.txt --steps 400 --lora
 
-The first command takes some minutes on a laptop. One site has Python's manual, the other one Python
-code. Each site runs `trainer.py`, which you can copy and change. The script prints every command.
-On two machines they are the same, with `--address HOST` for `atoll init`.
+The first command takes a few minutes on a laptop. One site trains on Python's manual, the other on
+Python code. Each site runs `trainer.py`, which you can copy and adapt. This script prints every
+command it runs. On two machines, use the same commands, but pass `--address HOST` to `atoll init`.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def begin(folder: Path, num_steps: int) -> None:
 
 
 def train_together(folder: Path, options: list[str]) -> None:
-    """On real sites, you would run each of these commands in its own terminal."""
+    """At real sites, you would run each of these commands in its own terminal."""
     commands = {"syncer": [*ATOLL, "syncer", folder / f"{folder.name}.toml"]}
     for name in SITES:
         who = ["--invite", folder / "run.invite", "--name", name]
@@ -103,7 +103,7 @@ def train_alone(folder: Path, options: list[str]) -> None:
 
 
 def run(folder: Path, others: dict[str, list[Any]], shown: list[Any]) -> None:
-    """Run commands at the same time, until all have ended.
+    """Run commands in parallel, and wait for all of them to exit.
 
     `shown` prints to the terminal, the others to log files. If one fails, or after Ctrl-C, all are
     stopped.
@@ -140,7 +140,7 @@ def show(*command: object) -> list[str]:
 
 def compare(folder: Path, base: str, texts: list[str]) -> None:
     """Compare all models on held-out text: their loss, and how they continue a line of it."""
-    import torch  # these are late, so that the first command starts at once
+    import torch  # deferred, so that the first command starts immediately
     from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
     logging.set_verbosity_error()

@@ -5,8 +5,8 @@ atoll syncer taught
 python examples/grpo.py --invite taught/run.invite --name site-a
 atoll watch taught --open
 
-Run the third command at a second site too, as site-b. The task is a toy that works within minutes
-on a CPU: continue a sentence with words that begin with "s". The page shows each site's reward.
+Run the third command at a second site too, as site-b. The toy task takes minutes to learn on a
+CPU: continue a sentence with words that begin with "s". The run's page shows each site's reward.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DOES = ["walked to the", "wrote about the", "looked at the", "dreamed of the", "
 
 
 def share_of_s(completions: list[str], **_: Any) -> list[float]:
-    """The reward: how many of the words begin with an s."""
+    """The reward: the fraction of words that begin with an s."""
     words = [each.lower().split() for each in completions]
     return [sum(word.startswith("s") for word in each) / max(1, len(each)) for each in words]
 
@@ -50,7 +50,7 @@ def main() -> None:
         share_of_s,
         GRPOConfig(
             "taught-here",
-            max_steps=options.steps,  # more than needed: the Trainer stops with the run
+            max_steps=options.steps,  # more than needed: the Trainer stops when the run ends
             learning_rate=options.rate,
             per_device_train_batch_size=16,
             num_generations=8,

@@ -21,7 +21,7 @@ Params = list[dict[str, jax.Array]]
 
 
 def as_torch_has_it(params: Params) -> dict[str, jax.Array]:
-    """Names and shapes as in own_loop.py, where every second module is a Linear."""
+    """Convert to the names and shapes in own_loop.py, where every other module is a Linear."""
     named = {}
     for number, layer in enumerate(params):
         named[f"{2 * number}.weight"] = layer["kernel"].T

@@ -55,7 +55,7 @@ class GPT(nn.Module):
 
 @dataclass
 class Windows(Dataset[tuple[Tensor, Tensor]]):
-    """Windows of a text, each with the same window one byte later."""
+    """Windows of text, each paired with its targets: the same window shifted by one byte."""
 
     text: Tensor
 
@@ -68,7 +68,7 @@ class Windows(Dataset[tuple[Tensor, Tensor]]):
 
 
 def warmup_then_cosine(progress: float) -> float:
-    """The learning rate's factor, by the progress of the run."""
+    """The learning-rate multiplier, as a function of the run's progress."""
     if progress < WARMUP:
         return max(0.01, progress / WARMUP)
     return 0.1 + 0.45 * (1 + math.cos(math.pi * progress))
@@ -90,7 +90,7 @@ def evaluate(model: GPT, loader: DataLoader[tuple[Tensor, Tensor]]) -> float:
 
 def train(model: GPT, learner: atoll.learner.Learner, text: Tensor, num_workers: int) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE, betas=(0.9, 0.95))
-    # atoll: the schedule follows the run's progress, also after a restart
+    # atoll: the schedule follows the run's progress, even after a restart
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, atoll.lr_lambda(warmup_then_cosine))
     cut = int(0.9 * len(text))
     loader = DataLoader(Windows(text[:cut]), BATCH_SIZE, shuffle=True, num_workers=num_workers)
@@ -107,7 +107,7 @@ def train(model: GPT, learner: atoll.learner.Learner, text: Tensor, num_workers:
         nn.utils.clip_grad_norm_(model.parameters(), CLIP)
         optimizer.step()
         schedule.step()
-        # atoll: after each optimizer step, with the tokens of all its micro-batches
+        # atoll: call this after each optimizer step, counting the tokens in all micro-batches
         on = learner.step(tokens=tokens, loss=torch.stack(losses).sum())
         step += 1
         if step % EVALUATE_EVERY == 0 or not on:

@@ -30,7 +30,7 @@ def main() -> None:
     with atoll.join(model, optimizer, invite=options.invite, name=options.name) as learner:
         on, step = True, 0
         while on:
-            # Each learner gets other data, because `join` has set the seed.
+            # Each learner gets different data, because `join` has set the seed.
             inputs = torch.randn(BATCH_SIZE, 16)
             loss = (model(inputs) - inputs.sin().sum(1, keepdim=True)).square().mean()
             optimizer.zero_grad()

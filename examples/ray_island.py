@@ -1,4 +1,4 @@
-"""A Ray Train job whose workers are one learner. Ray restarts them if they fail.
+"""A Ray Train job whose workers together form one learner. Ray restarts them if they fail.
 
 atoll init reef --preset own --learners 2 --tokens 200000
 atoll syncer reef
@@ -50,7 +50,7 @@ def main() -> None:
 
     trainer = TorchTrainer(
         train,
-        # The invite's content, because the workers' machines may not have the file.
+        # Pass the invite's contents, because the workers' machines may not have the file.
         train_loop_config={"invite": read_invite(options.invite), "name": options.name},
         scaling_config=ScalingConfig(
             num_workers=options.workers, use_gpu=torch.cuda.is_available()

@@ -1,4 +1,4 @@
-"""Generates text with the newest model of a run, and says which version wrote it.
+"""Generates text with a run's newest model, and records which version produced it.
 
 python examples/rollouts.py --invite taught/run.invite > rollouts.jsonl
 

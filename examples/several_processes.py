@@ -1,16 +1,16 @@
-"""Several processes as one learner: each has the same lines as `own_loop.py`.
+"""Several processes as one learner: each runs the same loop as `own_loop.py`.
 
 atoll init reef --preset own --learners 3 --tokens 6000000
 atoll syncer reef
 
-export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1  # or restarted processes may hang
+export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1  # otherwise restarted processes may hang
 torchrun --standalone --nproc-per-node 2 --max-restarts 9 \
     examples/several_processes.py --invite reef/run.invite --name site-a --shard
 torchrun --standalone --nproc-per-node 2 --max-restarts 9 \
     examples/several_processes.py --invite reef/run.invite --name site-b
 python examples/own_loop.py --invite reef/run.invite --name site-c
 
-Use a terminal for each command. It takes three minutes on two cores.
+Use a separate terminal for each command. The run takes three minutes on two cores.
 """
 
 from __future__ import annotations

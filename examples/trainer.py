@@ -25,7 +25,7 @@ from transformers import (
 from atoll.integrations.transformers import AtollCallback  # atoll: one
 
 WINDOW = 64
-"""Tokens per row. This is short, to be fast without a GPU."""
+"""Tokens per row. Rows are short so that training is fast without a GPU."""
 
 
 def main() -> None:
@@ -59,11 +59,11 @@ def main() -> None:
         model,
         TrainingArguments(
             options.out,
-            max_steps=options.steps,  # more than needed: the Trainer stops with the run
+            max_steps=options.steps,  # more than needed: the Trainer stops when the run ends
             learning_rate=options.rate,
             per_device_train_batch_size=4,
             logging_steps=5,
-            # The progress bar would count to max_steps. The log has run_progress instead.
+            # The progress bar would count to max_steps. The log shows run_progress instead.
             disable_tqdm=bool(options.invite),
             save_strategy="no",
             report_to="none",
@@ -75,7 +75,7 @@ def main() -> None:
     )
     trainer.train()
     trainer.save_model()  # the model is now the merged one
-    trainer.save_state()  # with the number of steps and the losses
+    trainer.save_state()  # saves the step count and the losses
 
 
 if __name__ == "__main__":

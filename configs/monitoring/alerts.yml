@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: name this file under rule_files. They take the scrape job to be "atoll".
+# Alert rules for Prometheus: list this file under rule_files. They assume the scrape job is named "atoll".
 groups:
   - name: atoll
     rules:

@@ -3,7 +3,7 @@
 #
 #   examples/two_sites/run.sh [FOLDER [TOKENS]]
 #
-# ATOLL is the command (default: atoll), and PORT the syncer's port (default: 7420).
+# Set ATOLL to change the command (default: atoll), and PORT to change the syncer's port (default: 7420).
 set -eu
 folder=${1:-two-sites}
 tokens=${2:-500000}

@@ -31,16 +31,16 @@ _PUBLIC: Final[dict[str, str]] = {
     "lr_by_progress": "atoll.learner",
     "lr_lambda": "atoll.learner",
 }
-"""Public names and the module that each is taken from."""
+"""Maps each public name to the module that provides it."""
 
 
 def __getattr__(name: str) -> Any:
-    """Look up a public name in the module that owns it."""
+    """Import a public name from its module."""
     if name not in _PUBLIC:
         raise AttributeError(f"module 'atoll' has no attribute '{name}'")
     return getattr(importlib.import_module(_PUBLIC[name]), name)
 
 
 def __dir__() -> list[str]:
-    """Public names too, for completion."""
+    """Include the public names, for tab completion."""
     return sorted([*globals(), *_PUBLIC])

@@ -57,7 +57,7 @@ def as_ip_or_name(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | 
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach it."""
+    """Whether the host is reachable only from this machine."""
     parsed = as_ip_or_name(host)
     if isinstance(parsed, str):
         return parsed.lower() == "localhost"

@@ -1,7 +1,7 @@
 """The invite: a file with everything that a learner needs to join a run.
 
-It is JSON with the run's name, its address, the syncer's certificate, and a pass. The file is
-refused unless only its owner can read it (mode 0600).
+It is a JSON file containing the run's name, its address, the syncer's certificate, and a pass. The
+file is refused unless only its owner can read it (mode 0600).
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Invite:
 def invite_to(
     run: str, addresses: Sequence[Address], ca_pem: str, secret: Secret, store: str = ""
 ) -> Invite:
-    """Make an invite for learners with any name."""
+    """Make an invite that learners can use under any name."""
     return Invite(run, run_id(secret), tuple(addresses), ca_pem, issue(secret), store)
 
 
@@ -90,7 +90,7 @@ def write_invite(path: Path, invite: Invite) -> None:
 
 
 def text_of(invite: Invite) -> bytes:
-    """The content of an invite's file."""
+    """The contents of an invite file."""
     addresses = tuple(str(address) for address in invite.addresses)
     file = _File(
         invite.run, invite.run_id, invite.pass_.text, addresses, invite.ca_pem, invite.store
@@ -99,7 +99,7 @@ def text_of(invite: Invite) -> bytes:
 
 
 def read_invite(path: Path) -> Invite:
-    """Read an invite from its file, or from the run's folder. Raises AccessError with the fix."""
+    """Read an invite from its file, or the run's folder. An AccessError says what to do."""
     path = path / INVITE if path.is_dir() else path
     if not path.exists():
         raise AccessError(f"{path} doesn't exist: pass the run.invite file or the run's folder")
@@ -107,7 +107,7 @@ def read_invite(path: Path) -> Invite:
 
 
 def invite_in(raw: bytes, path: Path) -> Invite:
-    """Parse the content of an invite's file. Raises AccessError with the fix."""
+    """Parse the contents of an invite file. If that fails, the AccessError says what to do."""
     file = _decoded(raw, path)
     addresses = tuple(parse_address(text) for text in file.addresses)
     pass_ = read_pass(file.pass_)

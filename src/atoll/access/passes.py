@@ -2,11 +2,11 @@
 
     gpu-*.learner.1797870000000.0.4096.8.5b1f…   name, role, issued, ends, tokens, learners, seal
 
-The seal is an HMAC of everything before it, with the run's secret as the key. So only the syncer's
-machine can make passes, and it can check them without a list.
+The seal is an HMAC of everything before it, with the run's secret as the key. Only the syncer's
+machine can therefore issue passes, and it can check them without keeping a list.
 
-The holder of a pass can turn it into one that only allows watching (`watch_only`). Its seal is an
-HMAC with the old seal as the key. The address of the run's page contains such a pass.
+The holder of a pass can turn it into one that only allows watching (`watch_only`). The new seal is
+an HMAC with the old seal as the key. The URL of the run's page contains such a pass.
 
 A `repr` never shows a secret or a seal. Seals are compared in constant time.
 """
@@ -45,7 +45,7 @@ class Role(IntEnum):
     LEARNER = 2
     """Train."""
     TRUSTED = 3
-    """Train, without the limits for guests."""
+    """Train, without the limits that apply to guests."""
     OPERATOR = 4
     """End the run, retire sites, and revoke passes."""
 
@@ -87,7 +87,7 @@ class Pass:
     """A pass for one learner, or for all whose names match a pattern such as `gpu-*`.
 
     `ends` is when it expires, in seconds since 1970 (0: never). `tokens` limits the tokens per step
-    (0: what is usual in the run), because work with more tokens has more weight. `learners` limits
+    (0: the run's usual amount), because work with more tokens has more weight. `learners` limits
     how many learners may use it at the same time (0: no limit).
     """
 
@@ -99,21 +99,22 @@ class Pass:
     learners: int
     seal: str = field(repr=False)
     looks: bool = False
-    """Only allows watching, whatever its role is."""
+    """Only allows watching, regardless of the role."""
 
     def admits(self, learner: str) -> bool:
-        """Whether it is valid for this learner."""
+        """Whether the pass is valid for this learner."""
         return fnmatchcase(learner, self.name)
 
     def allows(self, role: Role) -> bool:
-        """Whether it allows what this role may do."""
+        """Whether the pass grants this role's permissions."""
         return role <= (Role.OBSERVER if self.looks else self.role)
 
     @property
     def is_guest(self) -> bool:
         """Whether the limits for guests apply.
 
-        They don't for a pass that allows any name, whose holder could evade them with new names.
+        They don't apply to a pass that allows any name: its holder could evade them by switching
+        names.
         """
         return self.name != ANYBODY and self.role < Role.TRUSTED
 

@@ -1,4 +1,4 @@
-"""Reads and writes files with secrets, which only their owner may read (mode 0600).
+"""Reads and writes files that contain secrets. Only their owner may read them (mode 0600).
 
 An existing file is never overwritten.
 """
@@ -38,7 +38,7 @@ def read_private(path: Path, check: Callable[[bytes], T]) -> T:
 
     Parsing comes first. Otherwise, users who pass the wrong file would be told to `chmod` it.
     """
-    # The mode is that of the opened file, so nobody can swap the file in between.
+    # Take the mode from the open file, so nobody can swap the file between the read and the check.
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
@@ -53,7 +53,7 @@ def read_private(path: Path, check: Callable[[bytes], T]) -> T:
 
 
 def refuse_if_open(path: Path, status: os.stat_result) -> None:
-    """Raise AccessError if the group or others have any permission for this file."""
+    """Raise AccessError if the group or others have any permissions on this file."""
     mode = stat.S_IMODE(status.st_mode)
     if mode & 0o077:
         raise AccessError(

@@ -1,6 +1,6 @@
-"""TLS with a certificate for each run, which is in its invites.
+"""TLS with one certificate per run, distributed in the run's invites.
 
-Clients trust only this certificate, and need TLS 1.2 or newer. Verification can't be turned off.
+Clients trust only this certificate, and require TLS 1.2 or newer. Verification can't be turned off.
 The certificate can't sign others, so only a server with the run's key is accepted. Checking its
 host name would add nothing, and would keep the syncer from moving to another address.
 """
@@ -25,8 +25,8 @@ from atoll.access.private import refuse_if_open, write_private
 VALID_DAYS = 825
 CLOCK_SKEW = timedelta(days=1)
 CURVE = "prime256v1"
-"""The only curve for key exchanges. Otherwise strangers could choose P-384, which costs the syncer
-ten times as much processor time. All clients support this one. X25519 isn't faster, and FIPS
+"""The only curve allowed for key exchange. Otherwise strangers could choose P-384, which costs the
+syncer ten times as much processor time. All clients support this one. X25519 isn't faster, and FIPS
 forbids it."""
 LONGEST_COMMON_NAME = 64
 
@@ -40,7 +40,7 @@ class Credentials:
 
 
 def make_certificate(run: str, hosts: Sequence[str], valid_days: int = VALID_DAYS) -> Credentials:
-    """Make a run's certificate, self-signed. The hosts are for browsers and Prometheus."""
+    """Make a self-signed certificate for a run. `hosts` is for browsers and Prometheus."""
     if not hosts:
         raise AccessError("a certificate needs at least one host name or IP address")
     names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
@@ -73,7 +73,7 @@ def write_credentials(credentials: Credentials, certificate: Path, key: Path) ->
 
 
 def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
-    """The TLS settings of a syncer. Raises AccessError if others can read the key's file."""
+    """The syncer's TLS context. Raises AccessError if others can read the key file."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ecdh_curve(CURVE)
@@ -89,7 +89,7 @@ def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
 
 
 def client_context(ca_pem: str) -> ssl.SSLContext:
-    """The TLS settings of a client that trusts only this certificate."""
+    """A TLS context for a client that trusts only this certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ecdh_curve(CURVE)  # offering another curve first would cost a round trip

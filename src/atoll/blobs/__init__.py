@@ -1,11 +1,11 @@
-"""Stores for the files of a run: a folder, a bucket, or anything else with four simple methods.
+"""Storage for a run's files: a folder, a bucket, or anything else with four simple methods.
 
     create   write a new file, completely or not at all. False if its name is taken
     get      read a file, if it exists
     names    list the files in a folder, in order
     delete   delete files
 
-A run never overwrites a file, and needs no locks and no clocks. So all of this works with a folder
+A run never overwrites a file, and needs no locks or clocks, so it works equally well with a folder
 (`folder.py`), a bucket (`bucket.py`), or a dictionary in tests.
 
 Everything depends on `create`: if several processes create the same name at the same time, exactly
@@ -19,7 +19,7 @@ from pathlib import Path
 
 
 class StoreError(Exception):
-    """The base of all errors of a store, and of the run in it."""
+    """Base class for errors from a store or from the run that it holds."""
 
 
 class DiskFull(StoreError):
@@ -43,7 +43,7 @@ class DiskFailed(StoreError):
 
 
 DENIED = ("PermissionDeniedError", "UnauthenticatedError")
-"""The client's errors for missing permissions. A refused listing only has the status 403."""
+"""The client's errors for missing permissions. A denied listing shows up only as status 403."""
 
 
 class BucketFailed(StoreError):

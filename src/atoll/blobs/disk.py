@@ -1,6 +1,6 @@
-"""All disk operations of a store, so that tests can make each one fail.
+"""All of a store's disk operations, in one place so that tests can make each one fail.
 
-`Disk` has the individual operations, without any buffers. `write_file` combines them.
+`Disk` provides the individual operations, unbuffered. `write_file` combines them.
 
 `write_whole` and `append_line` are for text files. If they fail, for example because the disk is
 full, the old content is still there.
@@ -60,7 +60,7 @@ class Disk:
             os.close(fd)
 
     def fsync_dir(self, path: Path) -> None:
-        """Wait until a folder's list of names is on the disk."""
+        """Flush a folder's directory entries to disk."""
         fd = os.open(path, os.O_RDONLY)
         try:
             os.fsync(fd)
@@ -76,16 +76,16 @@ class Disk:
         path.unlink()
 
     def mkdir(self, path: Path) -> None:
-        """Make a folder that only the owner can use, and its parents, unless they exist."""
+        """Create an owner-only folder and any missing parents, unless it already exists."""
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def free_bytes(self, path: Path) -> int:
-        """The free space on the disk of this path."""
+        """The free space on the disk that holds this path."""
         return shutil.disk_usage(path).free
 
 
 def write_file(disk: Disk, path: Path, data: Buffer) -> None:
-    """Write a new file, and wait until its content is on the disk. For its name, call `fsync_dir`.
+    """Write a new file and flush it to disk. Call `fsync_dir` to make its name durable too.
 
     After an error, this tries to delete the incomplete file.
     """
@@ -125,7 +125,7 @@ def read_errors(path: Path) -> Iterator[None]:
 
 
 def write_whole(path: Path, text: str) -> None:
-    """Write a text file. It replaces an older one only when it is complete and on the disk."""
+    """Write a text file. The old file is replaced only once the new one is fully on disk."""
     new = path.with_name(f".{path.name}.new")
     try:
         with new.open("w", encoding="utf-8") as file:

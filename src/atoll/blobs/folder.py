@@ -2,12 +2,12 @@
 
 A new file is first written under a temporary name. Then it gets its real name, as a hard link:
 
-    .new/3f9a-17            written, and on the disk
+    .new/3f9a-17            written and flushed to disk
     log/000000000042        the same file under its real name
 
-So readers never see an incomplete file. And if several processes write the same name, only one
-succeeds, because `link` fails if a name is taken. If a process is killed in between, a file may
-stay in `.new`. `remove_leftovers` deletes it.
+This way, readers never see an incomplete file. If several processes write the same name, only one
+succeeds, because `link` fails if a name is taken. If a process is killed in between, a file may be
+left in `.new`. `remove_leftovers` deletes it.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class FolderBlobs:
         path = self.root / name
         with read_errors(path), suppress(FileNotFoundError):
             status = path.stat()
-            is_endless = not stat.S_ISREG(status.st_mode)  # such as a link to /dev/zero
+            is_endless = not stat.S_ISREG(status.st_mode)  # e.g. a symlink to /dev/zero
             return b"" if is_endless or status.st_size > max_bytes else path.read_bytes()
         return None
 
@@ -79,14 +79,14 @@ class FolderBlobs:
                 self._disk.unlink(path)
 
     def remove_leftovers(self) -> None:
-        """Delete incomplete files of killed processes. Only the run's owner may do this."""
+        """Delete temporary files left by killed processes. Only the run's owner may do this."""
         self.delete(self.names(TEMPORARY))
 
     def _link(self, temporary: Path, path: Path) -> bool:
         try:
             self._disk.link(temporary, path)
         except FileExistsError:
-            # NFS may lose the answer, and try again. Then our own link is in the way.
+            # NFS may lose the reply and retry, in which case the existing link is our own.
             return path.samefile(temporary)
         except OSError as error:
             if error.errno in _NO_LINKS:
@@ -98,7 +98,7 @@ class FolderBlobs:
         return True
 
     def _make_folder(self, folder: Path) -> None:
-        """Make a folder, and wait until its name is on the disk. Otherwise a power loss could
+        """Create a folder, and flush its directory entry to disk. Otherwise a power loss could
         delete the folder with all its files.
         """
         if folder in self._known:

@@ -11,18 +11,18 @@ ANY = sys.maxsize
 
 
 class Blobs(Protocol):
-    """A store with files. Their names are paths, such as `log/000000000042`.
+    """A store of files. File names are paths, such as `log/000000000042`.
 
-    All methods raise `StoreError` if the store is full, broken or can't be reached. A file is then
-    either complete or not there. But after an error it may exist, because perhaps only the answer
-    was lost. To find out, read it.
+    All methods raise `StoreError` if the store is full, broken or can't be reached. Even then, a
+    file is either complete or absent. A `create` that raised may still have succeeded, if only the
+    response was lost. To find out, read the file.
     """
 
     look_s: float
     """How often to look for new files."""
 
     def create(self, name: str, body: Body) -> bool:
-        """Write a new file, so that it survives a power loss. False if the name is taken."""
+        """Write a new file durably: it survives a power loss. False if the name is taken."""
 
     def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
         """Read a file. None if it doesn't exist. If it is longer than `max_bytes`, the result is

@@ -1,4 +1,4 @@
-"""Opens the store at an address, such as a folder or s3://bucket, and checks if it is reliable."""
+"""Opens the store at an address, such as a folder or s3://bucket, and checks its reliability."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ NUM_WRITERS = 16
 def check_store(blobs: Blobs) -> None:
     """Raise StoreError if several writers can create the same file.
 
-    Some servers ignore the condition "only if it doesn't exist". Most of them even accept a second
-    write by the same client; others only fail if many clients write at the same time.
+    Some servers ignore the condition "only if it doesn't exist". Most of these accept even a second
+    write from the same client; others only fail if many clients write at the same time.
     """
     name = f"probe/{secrets.token_hex(8)}"
     with ThreadPoolExecutor(NUM_WRITERS) as pool:

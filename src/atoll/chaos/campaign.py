@@ -1,8 +1,8 @@
 """A run with injected faults, from start to finish.
 
-The faults begin when all learners are training, and end with the plan. After that, the processes
-that were hit last get time to recover, and the run is stopped. Whatever happens, no process and no
-fault is left behind.
+The faults begin once all learners are training, and stop when the plan ends. Then the processes
+that were hit last get time to recover, and the run is stopped. Whatever happens, all processes are
+stopped and all faults are lifted.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from atoll.run.run_file import RunFile, with_leases
 from atoll.run.run_folder import LOOPBACK, RunFolder, refuse_taken
 
 TOGETHER_S = 600.0
-"""How long to wait until all learners are training."""
+"""The time allowed for all learners to start training."""
 HEAL_S = 120.0
 """The time allowed for recovery after the plan ends."""
 WARM_ROUNDS = 2.0
@@ -117,7 +117,7 @@ class Campaign:
 
     @property
     def is_over(self) -> bool:
-        """Whether the plan is over, and all processes have recovered or had enough time to."""
+        """Whether the plan is over, and all processes have recovered or run out of time."""
         late_s = self.storm_s - 60 * self.minutes
         if self.begun_s < 0 or late_s < 0:
             return False
@@ -146,7 +146,7 @@ class Campaign:
 
     @property
     def _round_s(self) -> float:
-        """How long it takes until every fragment has been merged once."""
+        """How long it takes to merge every fragment once."""
         return self.run_file.syncer.protocol.H * self.run_file.local.min_step_s
 
     def _write_invites(self, folder: RunFolder, names: list[str]) -> None:

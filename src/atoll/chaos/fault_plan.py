@@ -1,15 +1,15 @@
 """A fault plan: which faults happen and when, either listed in a TOML file or drawn at random.
 
     run = "../../configs/laptop.toml"   the run file, relative to the plan
-    minutes = 10                        how long faults may happen
+    minutes = 10                        how long the plan lasts
     seed = 0                            decides the times, kinds and targets of a storm
 
     [[fault]]                           a fault at a fixed time
-    at_s = 20                           counted from when all learners train
+    at_s = 20                           counted from the start of the plan, after a warm-up
     kind = "kill"
     who = "island-1"                    omit it for kinds that hit the syncer
 
-    [storm]                             random faults, instead or in addition
+    [storm]                             random faults, with or without fixed ones
     faults_per_hour = 125
     spares = ["island-0"]               never killed, but other faults may hit them
     [storm.mix]                         how often each kind occurs. Omit it for the default mix
@@ -60,7 +60,7 @@ class PlannedFault:
 
 @dataclass(frozen=True, slots=True)
 class StormSettings:
-    """Random faults: how many, of which kinds, and the pause between two on the same process."""
+    """Random faults: how many, of which kinds, and how long a process rests between faults."""
 
     faults_per_hour: float = 125.0
     mix: dict[str, float] = field(default_factory=dict)
@@ -129,7 +129,7 @@ def read_plan(path: Path) -> FaultPlan:
 
 
 def parse_plan(plain: Mapping[str, Any]) -> FaultPlan:
-    """Make a plan from the content of its file."""
+    """Build a plan from the contents of its file."""
     if "run" not in plain:
         raise SettingsError('run is missing: name the run file, as in run = "laptop.toml"')
     return from_table(FaultPlan, plain)
@@ -139,7 +139,7 @@ def parse_plan(plain: Mapping[str, Any]) -> FaultPlan:
 
 
 def faults_of(plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
-    """All faults of a plan, in order of time."""
+    """All faults in a plan, in chronological order."""
     for fault in plan.fault:
         if fault.who != SYNCER:
             _check_learner(f"fault '{fault.kind}'", fault.who, learners)
@@ -157,7 +157,7 @@ def _check_learner(where: str, name: str, learners: Sequence[str]) -> None:
 def _draw_storm(
     storm: StormSettings, plan: FaultPlan, learners: Sequence[str]
 ) -> list[PlannedFault]:
-    """The random faults of a storm. All of them end before the plan does."""
+    """Draw a storm's random faults. All of them end before the plan does."""
     for name in storm.spares:
         _check_learner("storm.spares", name, learners)
     if storm.shares.get("kill") and set(learners) <= set(storm.spares):
@@ -184,7 +184,7 @@ def _draw_storm(
 
 
 def _target(kind: Kind, free_s: dict[str, float], at_s: float, dice: random.Random) -> str:
-    """Pick a random target that has had its rest, or else the one whose rest ends first."""
+    """Pick a random target whose rest period is over, or else the one that is ready first."""
     if kind.aim == SYNCER:
         return SYNCER
     learners = [name for name in free_s if name != SYNCER]

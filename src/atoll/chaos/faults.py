@@ -53,7 +53,7 @@ class Struck:
     back_s: float = NEVER_S
     """When the syncer's status showed that the target had recovered."""
     merges: int | None = None
-    """The run's number of merges when the target could first recover. See `_has_recovered`."""
+    """The run's merge count when recovery could begin. See `Injector._has_recovered`."""
 
     @property
     def who(self) -> str:
@@ -73,7 +73,7 @@ class Struck:
 
 @dataclass(slots=True)
 class Targets:
-    """Everything that faults can hit: processes by name, and the links of the learners.
+    """Everything that faults can hit: processes by name, and the learners' links.
 
     `link_of` maps a learner's name to the number of its link.
     """
@@ -154,11 +154,11 @@ def tear_log(run_dir: Path) -> str:
 
 
 def tear_snapshot(run_dir: Path) -> str:
-    """Remove the second half of the newest snapshot, if the one before it is undamaged."""
+    """Truncate the newest snapshot to half its size, if it and the previous one are intact."""
     blobs = FolderBlobs(run_dir)
     last_two = blobs.names(SNAPSHOTS)[-2:]
     if len(last_two) < 2 or not all(_is_whole(blobs, name) for name in last_two):
-        return "no damage: there was only one snapshot"
+        return "no damage: there weren't two intact snapshots"
     newest = run_dir / last_two[-1]
     os.truncate(newest, newest.stat().st_size // 2)
     return f"the second half of {newest.name} is gone"

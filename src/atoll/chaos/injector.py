@@ -1,7 +1,7 @@
 """The injector: a thread that starts and ends each fault on schedule.
 
-A fault waits while its target isn't running. It also waits while the target hasn't recovered from
-its last fault, but only for `PATIENCE_S`. The main thread watches the syncer's status to see which
+A fault is delayed until its target is running. It is also delayed, by up to `PATIENCE_S`, until the
+target has recovered from its last fault. The main thread watches the syncer's status to see which
 targets have recovered. `stop` ends all faults.
 """
 
@@ -25,13 +25,13 @@ STOP_S = 60.0
 
 
 def versions_in(status: dict[str, Any]) -> list[int]:
-    """The version of each fragment, from the syncer's status. Empty if it has none."""
+    """The version of each fragment, from the syncer's status. Empty if none are listed."""
     return [each["version"] for each in status.get("fragments", [])]
 
 
 @dataclass(slots=True)
 class Injector:
-    """Call `begin` when all learners train, `look` with each new status, and finally `stop`."""
+    """Call `begin` once all learners are training, `look` with each new status, then `stop`."""
 
     faults: list[PlannedFault]
     targets: Targets
@@ -45,12 +45,12 @@ class Injector:
     error: BaseException | None = None
     begun_s: float = 0.0
     _incarnations: dict[str, int] = field(default_factory=dict)
-    """The newest incarnation of each learner that a status has shown."""
+    """Each learner's newest incarnation seen in any status."""
     _stop: threading.Event = field(default_factory=threading.Event)
     _thread: threading.Thread | None = None
 
     def begin(self) -> None:
-        """Start the thread. The times of the faults count from now."""
+        """Start the thread. Fault times are measured from now."""
         self.begun_s = self.clock()
         self._thread = threading.Thread(target=self._run, name="atoll-faults", daemon=True)
         self._thread.start()
@@ -73,8 +73,8 @@ class Injector:
                 self.say(each.who, f"is back, {now_s - each.done_s:.1f} s after {each.fault.kind}")
 
     def _has_recovered(self, struck: Struck, status: dict[str, Any]) -> bool:
-        """The syncer has recovered once it merges again. A learner has recovered once there have
-        been as many merges as fragments since the fault ended, and recent ones include its work.
+        """The syncer has recovered once it merges again. A learner has recovered once P merges
+        (P = number of fragments) have followed the fault, and recent ones include its work.
 
         After a kill, counting starts at the restarted learner's first step, because work from
         before the kill may still be merged.

@@ -15,7 +15,7 @@ Group = Literal["kill", "freeze", "link", "disk", "clock", "lie"]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of fault. `for_s` is the range of its duration in a storm, (0, 0) if it's instant."""
+    """A kind of fault. `for_s` is its duration range in a storm, or (0, 0) if it's instant."""
 
     name: str
     aim: Aim
@@ -32,7 +32,7 @@ class Kind:
         return self.for_s[1] > 0
 
 
-# docs/contributing/chaos.md says what each kind does, and `faults.py` does it.
+# docs/contributing/chaos.md says what each kind does, and `faults.py` implements them.
 _ALL = (
     Kind("kill", "learner", "kill", (0, 0), 30),
     Kind("freeze", "learner", "freeze", (4, 20), 12),
@@ -50,12 +50,12 @@ _ALL = (
     Kind("torn_snapshot", "syncer", "disk", (0, 0), 1),  # a kill that leaves half a snapshot
     Kind("clock", "learner", "clock", (4, 15), 2),  # the wall clock jumps ahead, then back
     Kind("clock_syncer", "syncer", "clock", (4, 15), 2),
-    Kind("opposite", "learner", "lie", (20, 60), 0),  # sends its work times -9
+    Kind("opposite", "learner", "lie", (20, 60), 0),  # sends its work multiplied by -9
     Kind("noise", "learner", "lie", (20, 60), 0),  # sends noise, 9 times as large as its work
     Kind("boast", "learner", "lie", (20, 60), 0),  # sends zeros, and claims 60 times its tokens
 )
 KINDS: dict[str, Kind] = {each.name: each for each in _ALL}
-"""All kinds by name, in the order of the documentation."""
+"""All kinds by name, in the same order as in the documentation."""
 
 
 def kind_named(name: str) -> Kind:

@@ -62,11 +62,11 @@ class Links:
         self._order({"links": links, "up": asdict(up), "down": asdict(down)})
 
     def act(self, links: list[int], what: str) -> None:
-        """Break the current connections of these links: `what` is `reset` or `half_open`."""
+        """Break the open connections on these links: `what` is `reset` or `half_open`."""
         self._order({"links": links, "act": what})
 
     def frozen(self, pids: list[int]) -> None:
-        """Tell the proxy which processes are frozen. It wakes them if this process is killed."""
+        """Tell the proxy which processes are frozen. It resumes them if this process dies."""
         self._order({"frozen": pids})
 
     def close(self) -> None:

@@ -41,7 +41,7 @@ class DiskOnOrders(Disk):
 
 
 def make_obey(child: Child, orders: Path) -> None:
-    """Change a child's command, so that it obeys orders from its next start on."""
+    """Change a child's command, so that it obeys orders the next time it starts."""
     python, _, _, *arguments = child.command  # python -m atoll ...
     child.command = [python, "-m", "atoll.chaos.victim", str(orders), child.name, *arguments]
 
@@ -57,7 +57,7 @@ def lie_order(orders: Path, name: str) -> Path:
 
 
 def jump_on_orders(orders: Path, name: str) -> None:
-    """From now on, this process's wall clock is off by as much as the orders say."""
+    """Patch this process's wall clock to add the offset in its clock order, if there is one."""
     order = clock_order(orders, name)
 
     def time_s() -> float:

@@ -2,7 +2,7 @@
 
     python -m atoll.chaos.proxy TARGET_PORT NUM_LINKS
 
-It needs no root. It is a separate process, so that it doesn't compete with the run for the GIL.
+It doesn't need root. It is a separate process, so that it doesn't compete with the run for the GIL.
 First it prints a JSON list with the port of each link on 127.0.0.1. Then it reads orders from
 standard input, one JSON object per line, and answers each one with `ok`:
 
@@ -11,8 +11,8 @@ standard input, one JSON object per line, and answers each one with `ok`:
     {"links": [0], "act": "reset"}                    break its connections: `reset` or `half_open`
     {"frozen": [1234]}                                which processes are frozen now
 
-When standard input ends, it wakes the frozen processes and exits. That way, none of them stays
-frozen if `atoll chaos` is killed.
+When standard input closes, the proxy resumes the frozen processes and exits. That way, none of them
+stays frozen if `atoll chaos` is killed.
 
 The proxy never loses bytes. Like real packet loss under TCP, `loss` only delays them.
 """
@@ -44,11 +44,11 @@ class Shape:
     """How one direction of a link behaves."""
 
     mbit_s: float = 0.0
-    """The speed limit for all its connections together. 0: none."""
+    """The speed limit, shared by all connections. 0: no limit."""
     delay_s: float = 0.0
     """Added latency."""
     loss: float = 0.0
-    """The share of packets that are lost and sent again, from 0 to below 1."""
+    """The share of packets that are lost and retransmitted: at least 0, and less than 1."""
     cut: bool = False
     """Nothing gets through, but connections aren't closed."""
 
@@ -100,14 +100,14 @@ class ProxiedLink:
                 _break(end)
 
     def half_open(self) -> None:
-        """Break only the syncer's ends. The learner doesn't notice."""
+        """Break only the syncer's end of each connection. The learner doesn't notice."""
         for ends in self._connections:
             for end in ends[1:]:
                 _break(end)
             del ends[1:]
 
     async def connect(self, reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
-        """Forward a new connection. While the link is cut, it hangs, as a real one would."""
+        """Forward a new connection. If the link is cut, the attempt hangs, as a real one would."""
         for direction in (self.up, self.down):
             await direction.passes.wait()
         try:
@@ -154,7 +154,7 @@ def _break(end: asyncio.StreamWriter) -> None:
 
 
 async def main() -> None:
-    """Run the proxy until standard input ends."""
+    """Run the proxy until standard input closes."""
     port, num_links = int(sys.argv[1]), int(sys.argv[2])
     links = [ProxiedLink(port, number) for number in range(num_links)]
     servers = [await asyncio.start_server(each.connect, "127.0.0.1", 0) for each in links]

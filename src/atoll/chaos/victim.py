@@ -2,8 +2,8 @@
 
     python -m atoll.chaos.victim ORDERS NAME learner --invite ...
 
-It patches the clock, the disk and what a learner sends. So the commands themselves know nothing
-about chaos, and a lie passes through encoding and the syncer's checks like any other contribution.
+It patches the clock, the disk and what a learner sends. The commands themselves know nothing about
+chaos, and a lie passes through encoding and the syncer's checks like any other contribution.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from atoll.learner.transfers import Transfers
 from atoll.tensors.codecs import decode, encode
 
 CLAIMS = 60
-"""With `boast`, a learner claims this many times its tokens. Just below the syncer's limit."""
+"""With `boast`, a learner multiplies its token count by this. Just below the syncer's limit."""
 
 
 def _noise(work: Tensor) -> Tensor:
@@ -43,7 +43,7 @@ LIES: dict[str, Callable[[Tensor], Tensor]] = {
 
 
 def lie_on_orders(orders: Path, name: str) -> None:
-    """From now on, this process's learner lies while there is an order for `name`."""
+    """Patch this process's learner to lie whenever there is an order for `name`."""
     order = lie_order(orders, name)
     honest, step = Transfers.encoded, Learner.step
 

@@ -8,12 +8,12 @@ inside the function.
 Rules for every command:
 
 * Exit codes: 0 success; 1 a check failed, or the same command may work later; 2 the user has to
-  change something; 130 Ctrl-C. So a supervisor should restart a command after 1, but not after 2.
-* If the user can fix an error, raise one of our own exception classes. Its message names the fix,
-  or its attribute `fix` does. It is printed here without a traceback. Any other exception is a bug
-  in Atoll and keeps its traceback, and so does a failed assertion.
+  change something; 130 Ctrl-C. A supervisor should restart a command after 1, but not after 2.
+* If the user can fix an error, raise one of our own exception classes. Put the fix in its message
+  or in its `fix` attribute. The error is printed here without a traceback. Any other exception,
+  including a failed assertion, is a bug in Atoll and keeps its traceback.
 * With `--json`, standard output holds one JSON document and nothing else. A command that reports
-  while it runs writes one document per line, the result last. An error is
+  progress writes one document per line, with the result last. An error is
   `{"error": {"kind", "message", "fix"}}`. Progress and other text go to standard error.
 """
 
@@ -53,7 +53,7 @@ COMMANDS: Final[dict[str, str]] = {
     "verify": "Check a run's recordings for wrong decisions and double-counted work.",
     "chaos": "Break a run on purpose, and check that it recovers.",
 }
-"""Every command and its line in `atoll --help`, in the order of the help."""
+"""Every command and its line in `atoll --help`, in the order shown there."""
 OTHER_FOLDER = "use a folder that you can write to"
 FREE_SPACE = "free some disk space, or use another disk"
 DISK_FIXES: Final[dict[int | None, str]] = {
@@ -87,7 +87,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _report(arguments: list[str], error: Exception, message: str, fix: str) -> int:
-    """Print an error, and return the exit code. `fix` is empty if the message already names it."""
+    """Print an error, and return the exit code. `fix` is empty if the message includes one."""
     if "--json" in arguments:
         kind = type(error).__name__
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
@@ -121,7 +121,7 @@ def _help_of(function: Callable[..., Any]) -> str:
 
 
 def load(name: str) -> Callable[..., Any]:
-    """Import the file of a command, and return its function."""
+    """Import a command's module, and return its function."""
     command: Callable[..., Any] = getattr(importlib.import_module(f"atoll.cli.{name}"), name)
     return command
 

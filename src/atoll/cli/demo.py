@@ -36,6 +36,6 @@ def demo(
 
 
 def _kill_one(session: Session) -> None:
-    """Kill one learner, once, when `KILL_AT` of the budget is merged."""
+    """Kill one learner, once, when the merged share of the budget reaches `KILL_AT`."""
     if not session.faults and session.local.progress.share >= KILL_AT:
         session.kill(VICTIM)

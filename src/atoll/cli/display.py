@@ -44,7 +44,7 @@ class RunDisplay:
         self._live.update(view(progress), refresh=True)
 
     def show_stage(self, what: str) -> None:
-        """Name the current startup stage, which may take a while on a slow machine."""
+        """Show the current startup stage, which may take a while on a slow machine."""
         if what == self._stage.what:
             return
         self._stage = StartupStage(what)
@@ -64,7 +64,7 @@ class RunDisplay:
 
 
 class StartupStage:
-    """A line that names a slow startup stage, and counts its seconds."""
+    """A line that names a slow startup stage, with the elapsed time."""
 
     def __init__(self, what: str) -> None:
         self.what = what

@@ -73,7 +73,7 @@ def examine(directory: Path) -> list[Finding]:
 
 
 def examine_place(place: str) -> Finding:
-    """Check whether a run can be kept in this place, and how long requests take."""
+    """Check whether a run can be stored in this place, and how long requests take."""
     times: dict[str, list[float]] = {"write": [], "read": [], "list": []}
     try:
         address = checked_place(place)
@@ -129,7 +129,7 @@ def examine_torch() -> Finding:
 
 
 def examine_disk(directory: Path) -> Finding:
-    """Free space on the disk for runs, and whether we may write there."""
+    """Free space on the disk for runs, and whether we can write there."""
     nearest = next(
         each for each in [directory.absolute(), *directory.absolute().parents] if each.exists()
     )
@@ -148,7 +148,7 @@ def examine_congestion_control() -> Finding:
     try:
         with socket.socket() as probe:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
-    except (OSError, AttributeError):  # AttributeError: not on this system
+    except (OSError, AttributeError):  # AttributeError: this OS has no TCP_CONGESTION
         note = (
             "BBR improves throughput on lossy links. To enable it on Linux, run as root: "
             "modprobe tcp_bbr && "

@@ -41,7 +41,7 @@ def export(
     You can do this at any time, even during the run. Models that aren't from transformers or
     PEFT are saved as safetensors, under their original tensor names.
     """
-    from atoll.learner.join import fetch_run_file  # deferred: torch takes seconds
+    from atoll.learner.join import fetch_run_file  # deferred: importing torch takes seconds
     from atoll.run.export import write_model
     from atoll.run.parameters import parameters_at, snapshots_of
 

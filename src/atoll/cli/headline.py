@@ -17,7 +17,7 @@ COLOURS = {"healthy": "green", "finished": "green", "degraded": "yellow", "stopp
 
 
 def headline(status: dict[str, Any]) -> str:
-    """Such as "degraded for 3 min, 24%, 2 h 10 min left: ..."."""
+    """The one-line summary, such as "degraded for 3 min, 24%, 2 h 10 min left: ..."."""
     health = status["health"]
     if health["state"] == "finished":
         return f"finished: {summary(status)}"
@@ -84,8 +84,8 @@ def truncated(line: str) -> Text:
 def next_step(run: Path) -> str:
     """The command to suggest after a run has ended. `run` is the path that the user passed.
 
-    The syncer exits when the run ends, so an invite is no longer enough to export the model. That
-    takes the run's folder or bucket.
+    The syncer exits when the run ends, so an invite is no longer enough to export the model. The
+    export needs the run's folder or bucket.
     """
     place = address_of(run)
     if run.is_dir() or is_bucket(place):

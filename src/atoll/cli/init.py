@@ -1,4 +1,4 @@
-"""`atoll init`: make the folder of a new run, with its run file, certificates and invite."""
+"""`atoll init`: create a new run's folder, with its run file, certificates and invite."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def init(
 ) -> None:
     """Prepare a run: run file, certificates, invite.
 
-    This starts nothing and overwrites nothing. It prints the commands to run next.
+    This doesn't start or overwrite anything. It prints the commands to run next.
     """
     try:
         name = checked_name(directory.resolve().name)
@@ -77,7 +77,7 @@ def init(
         text = run_file_text(
             name, public.port, _host(public), learners, preset, tokens, steps, second
         )
-        parse(tomllib.loads(text))  # raises if a value can't work
+        parse(tomllib.loads(text))  # raises if a value is invalid
         (new_folder / _run_file_of(name)).write_text(text, encoding="utf-8")
         try:
             RunFolder(new_folder).admit(name, addresses, _needs_tls(addresses), store)

@@ -1,4 +1,4 @@
-"""`atoll invite`: write an invite for one learner, or for all whose names match a pattern."""
+"""`atoll invite`: write an invite for one learner, or for all learners matching a name pattern."""
 
 from __future__ import annotations
 
@@ -59,9 +59,9 @@ def invite(
     """Write an invite for a single learner.
 
     Use this for sites that you don't fully trust, because `run.invite` lets anyone join under any
-    name. A learner with its own invite is a guest: Atoll doesn't trust the speed it reports, and
-    caps its weight at the level of your best trusted learner or the level most learners reach,
-    whichever is higher. `atoll revoke` cancels an invite.
+    name. A learner with its own invite is a guest: Atoll doesn't trust the speed it reports. Its
+    weight is capped at that of your best trusted learner, or at the weight that most learners
+    reach, whichever is higher. `atoll revoke` cancels an invite.
     """
     folder = RunFolder(run)
     expires = int(time.time() + days * DAY_S) if days else 0

@@ -22,7 +22,7 @@ def move(
     """Move a run into a bucket or a shared folder.
 
     Learners then only need access to that location, not to the syncer. Moving stops the syncer:
-    start it again with the same command, and copy the new invite to the learners. The old files
+    restart it with its usual command, and copy the new invite to the learners. The old files
     aren't deleted, but the run can't continue from them.
     """
     folder = RunFolder(run)

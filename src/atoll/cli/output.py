@@ -28,13 +28,13 @@ def print_json(document: Mapping[str, Any]) -> None:
 
 
 def page() -> Console:
-    """A console for tables. In a file or a pipe, it is wider than rich's default."""
+    """A console for tables. If output is redirected, it is wider than rich's default."""
     console = Console()
     return console if console.is_terminal else Console(width=max(PAGE_COLUMNS, console.width))
 
 
 def log_to_stderr(level: str) -> None:
-    """Write the log to standard error, each line with the local time."""
+    """Write the log to standard error, with the local time on each line."""
     logging.basicConfig(
         level=level.upper(),
         stream=sys.stderr,

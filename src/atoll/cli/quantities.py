@@ -1,4 +1,4 @@
-"""Reads counts such as 12e9, 12B or 500M, and formats counts, times and sizes."""
+"""Parses counts such as 12e9, 12B or 500M, and formats counts, times and sizes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ SUFFIXES = {"K": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 
 
 def count_of(text: str, option: str) -> int:
-    """Read a whole number of at least 1. K, M, B and T stand for thousands to trillions."""
+    """Parse a positive integer. K, M, B and T mean thousand, million, billion and trillion."""
     plain = text.strip().replace("_", "")
     factor = SUFFIXES.get(plain[-1:].upper(), 1.0)
     try:
@@ -24,7 +24,7 @@ def count_of(text: str, option: str) -> int:
 
 
 def short_count(count: int) -> str:
-    """Such as 5.0 M, 282 k or 960."""
+    """Format a count, such as 5.0 M, 282 k or 960."""
     for suffix, factor in (("T", 1e12), ("B", 1e9), ("M", 1e6)):
         if count >= 0.9995 * factor:
             return f"{count / factor:.1f} {suffix}"
@@ -32,7 +32,7 @@ def short_count(count: int) -> str:
 
 
 def short_duration(seconds: float) -> str:
-    """Such as 42 s, 6 min, 3 h 20 min or 2 days 4 h."""
+    """Format a duration, such as 42 s, 6 min, 3 h 20 min or 2 days 4 h."""
     if seconds < 99.5:
         return f"{seconds:.0f} s"
     minutes = round(seconds / 60)
@@ -45,5 +45,5 @@ def short_duration(seconds: float) -> str:
 
 
 def mega(num_bytes: int) -> str:
-    """Such as 12.5 MB."""
+    """Format a size in megabytes, such as 12.5 MB."""
     return f"{num_bytes / 1e6:.1f} MB"

@@ -29,7 +29,7 @@ def retire(
     for site in sites:
         ask_to_retire(watcher.invite, site)
     while {*sites} & {*(look := watcher.look()).status.get("missing", [])}:
-        time.sleep(POLL_S)  # the status changes when the syncer has written it to disk
+        time.sleep(POLL_S)  # the status only changes once the syncer has saved the change
     if as_json:
         print_json(summary(look, watcher.invite.run))
     else:

@@ -40,7 +40,7 @@ def revoke(
                 raise
         note = "" if "*" in name or file.exists() else _note_on_rejoining(run, name)
         if is_own and file != folder.invite and file.exists():
-            file.unlink()  # so that `atoll invite` can make another one
+            file.unlink()  # so that `atoll invite` can write a new one
             note = f"; deleted {file}. Other invites aren't affected"
         if not as_json:
             print(f"the invites for {name} no longer work{note}")

@@ -1,4 +1,4 @@
-"""`atoll syncer`: start the syncer of a run, or a standby that can take over."""
+"""`atoll syncer`: start a run's syncer, or a standby that can take over."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def syncer(
     syncers need the same folder on a shared disk, and the run has to be prepared with `atoll init
     --standby`.
     """
-    from atoll.syncer.main import (  # deferred: torch takes seconds
+    from atoll.syncer.main import (  # deferred: importing torch takes seconds
         STOPPED,
         ProcessOptions,
         serve_run,
@@ -94,7 +94,7 @@ def syncer(
 
 
 def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
-    """The run's folder. Raises SettingsError if `directory` isn't one, perhaps after a typo."""
+    """The run's folder. Raises SettingsError if `directory` isn't a run folder."""
     if RunFolder(directory).invite.exists():
         return RunFolder(directory)
     if RunFolder(run_file.parent).invite.exists():
@@ -117,7 +117,7 @@ def _refuse_second_syncer(folder: RunFolder) -> None:
 
 
 def _standby_port(run: RunFile) -> int:
-    """The port at which learners look for a standby."""
+    """The port on which learners look for a standby."""
     service = run.syncer.service
     if not service.standby:
         raise SettingsError(

@@ -1,7 +1,7 @@
-"""The training behind `atoll learner`, in a file of its own because importing torch takes seconds.
+"""The training behind `atoll learner`, in a separate file because importing torch takes seconds.
 
-The run file comes from the syncer, which someone else may operate. So it must never decide which
-files this machine reads: only the command line does.
+The run file comes from the syncer, which someone else may operate. The run file must therefore
+never decide which files this machine reads: only the command line does.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def fetch_run(invite: Path, options: IslandOptions) -> RunFile:
 def with_site_options(
     run: RunFile, device: str, data: str, batch_size: int, threads: int
 ) -> RunFile:
-    """Apply the command line's options for this machine to the run file."""
+    """Apply this machine's command-line options to the run file."""
     train, local = run.train, run.local
     kind = train.data.kind
     if data and kind == "stdlib":
@@ -69,7 +69,7 @@ def with_site_options(
     train = replace(train, device=device or train.device, batch_size=batch_size or train.batch_size)
     try:
         torch.empty(0, device=train.device)
-    except (RuntimeError, AssertionError) as error:  # AssertionError: torch is built without it
+    except (RuntimeError, AssertionError) as error:  # AssertionError: not in this torch build
         why = str(error).partition("\n")[0]
         raise SettingsError(
             f"can't train on {train.device!r} here ({why}): use another --device"
@@ -115,7 +115,7 @@ def _train(
     """Train until the run is over. Yields the metrics of each step.
 
     Three things differ from an ordinary loop: the learning rate follows the progress of the whole
-    run, batches come from the run's leases on data, and `learner.step` reports each step.
+    run, batches come from the run's data leases, and `learner.step` reports each step.
     """
     settings, device = run.train, torch.device(run.train.device)
     batches: Iterator[Batch] = learner.batches(source, settings.batch_size, collate=stack)
@@ -142,7 +142,7 @@ def _train(
 
 
 class Output:
-    """Writes metrics to a file and to standard output. A full disk only drops lines."""
+    """Writes metrics to a file and to standard output. If the disk is full, lines are dropped."""
 
     def __init__(self, path: Path | None, as_json: bool):
         self.as_json = as_json

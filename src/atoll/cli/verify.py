@@ -1,4 +1,4 @@
-"""`atoll verify`: replay the recordings of a run, and check every decision."""
+"""`atoll verify`: replay a run's recordings, and check every decision."""
 
 from __future__ import annotations
 

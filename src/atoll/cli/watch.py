@@ -95,7 +95,7 @@ def _looks(watcher: Watcher, run: Path, every_s: float) -> Iterator[Look]:
 
 
 def _raised_budget(folder: RunFolder) -> str:
-    """A sentence if the run file has a larger budget than the last syncer had, otherwise empty."""
+    """A message if the budget has been raised since the last syncer ran; otherwise empty."""
     try:
         file = folder.written_file
         new = read_run_file(file).syncer.run
@@ -167,7 +167,7 @@ def summary(look: Look, run: str) -> dict[str, Any]:
 
 
 def _learner(each: dict[str, Any]) -> dict[str, Any]:
-    """A learner's status without `merged`, because that also counts overwritten and lost work."""
+    """A learner's status without `merged`, which also counts overwritten and lost work."""
     plain = {key: value for key, value in each.items() if key != "merged"}
     return plain | {"tokens_since_merge": each["tokens"] - each["merged"]}
 
@@ -176,7 +176,7 @@ def first_line(look: Look, run: str) -> str:
     """The headline, or an explanation if the syncer doesn't answer."""
     if look.answers or is_over(look):
         return f"run '{run}' {headline(look.status)}"
-    if not look.silent_s:  # this command has never reached it
+    if not look.silent_s:  # this is the first poll that went unanswered
         return (
             f"run '{run}' unknown: no syncer is responding ({look.why}); start one if none is "
             "running"

@@ -1,8 +1,8 @@
 """The history of a run, for its page: metrics over time, what each learner was doing, and events.
 
-It gets a status about once a second, off the control thread. Its size is bounded: the last few
-minutes are kept in full, and older samples are thinned out. It is saved next to the run's log, so a
-restarted syncer can continue it, and the page of a finished run needs no syncer.
+A status is added about once a second, off the control thread. The history's size is bounded: the
+last few minutes are kept in full, and older samples are thinned out. The history is saved next to
+the run's log, so a restarted syncer can add to it, and a finished run's page needs no syncer.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from atoll.run_log import documents
 KEEP_EVERY_S = 10.0
 MAX_FIGURES = 2000
 RECENT_FIGURES = 600
-"""The newest figures are not thinned out."""
+"""This many of the newest samples are never thinned out."""
 LONGEST_GAP_S = 60.0
 """At most this much of a syncer's downtime counts against goodput. A longer gap probably means that
 the run was paused on purpose."""
@@ -33,7 +33,7 @@ MAX_EVENTS = 1000
 MAX_CHANGES = 5000
 
 JUMP = 1.25
-"""A held-out loss more than this many times the best one is too large to be noise."""
+"""If the held-out loss exceeds the best one by more than this factor, it isn't just noise."""
 
 JOINING = "joining"
 TRAINING = "training"
@@ -56,7 +56,7 @@ class Sample(NamedTuple):
     trained: int = 0
     merged: int = 0
     loss: float | None = None
-    """The median of the learners' newest losses. The lowest and the highest follow."""
+    """The median of the learners' latest losses. `lowest` and `highest` give the range."""
     lowest: float | None = None
     highest: float | None = None
     held_out: float | None = None
@@ -94,10 +94,10 @@ class Activity(NamedTuple):
 
 
 class Lost(NamedTuple):
-    """The state of a learner when it was lost. It is kept until its work is merged again."""
+    """A learner's state when it was lost, kept until that learner's work is merged again."""
 
     at: float
-    """When it took its last step. The syncer notices the loss later."""
+    """When it took its last step. The syncer only notices later that it is missing."""
     incarnation: int
     tokens: int
     merged: int
@@ -144,7 +144,7 @@ class History:
         self._doing = {name: doing_of(each) for name, each in learners.items()}
 
     def best_held_out(self) -> tuple[float, float]:
-        """The lowest held-out loss, and when it was first seen. Ignores what a rollback undid."""
+        """The lowest held-out loss, and when it was first seen. Ignores rolled-back results."""
         first_seen: list[Sample] = []
         last = None
         for each in self.past.figures:
@@ -170,7 +170,7 @@ class History:
         now = round(max(self._wall_s + time.monotonic(), past.at + 0.001), 3)
         is_over = past.status.get("phase") == ENDED
         if is_over and status["phase"] != ENDED:
-            # Its budget was raised, so it continues, at first without learners.
+            # The budget was raised, so the run continues, initially without learners.
             is_over, self._doing = False, {}
         if status["phase"] == ENDED:  # learners that leave now aren't lost
             status = status | {"learners": at_the_end(past.status.get("learners", {}))}
@@ -213,7 +213,7 @@ class History:
         """Add an event if the run's health has changed, unless it would only be noise."""
         health = status["health"]
         state, text = health["state"], ": ".join(filter(None, [health["state"], health["why"]]))
-        # After a restart of the syncer, all learners are away.
+        # After a syncer restart, all learners are away.
         away = [name for name, each in status["learners"].items() if each["state"] == AWAY]
         lost = {*self.past.lost, *away}
         if state == "degraded" and lost and {*status["troubles"]} <= lost:
@@ -229,9 +229,9 @@ class History:
     def _note_learners(
         self, now: float, learners: dict[str, dict[str, Any]], is_restarted: bool
     ) -> None:
-        """Note what each learner does now, and events such as "joined" and "lost".
+        """Record what each learner is doing, and events such as "joined" and "lost".
 
-        After a restart of the syncer, all learners are away. That doesn't mean that they were lost,
+        After a syncer restart, all learners are away. That doesn't mean that they were lost,
         so there is no event for it. What they did while there was no syncer is unknown.
         """
         known_at = self.past.at
@@ -274,7 +274,7 @@ class History:
                     self._add_event(now, "healed", name, _healed(lost, each, now))
 
     def _count_bytes(self, name: str, before: dict[str, Any], now: dict[str, Any]) -> None:
-        """Add a learner's new bytes to its total. Each of its connections counts from 0."""
+        """Add a learner's new bytes to its total. The counters restart at 0 on each connection."""
         received, sent = self.past.carried.get(name, (0, 0))
         if now["bytes_in"] >= (since := before.get("bytes_in", 0)):
             received -= since
@@ -324,8 +324,8 @@ class History:
 
 
 def doing_of(learner: dict[str, Any]) -> str:
-    """The state that the page shows. A live learner is troubled, training, or joining if
-    none of its work has been merged yet.
+    """The state that the page shows. A live learner is shown as troubled if it has a problem.
+    Otherwise it is joining until its first merge, and training after that.
     """
     if learner["state"] != LIVE:
         return str(learner["state"])
@@ -335,7 +335,7 @@ def doing_of(learner: dict[str, Any]) -> str:
 
 
 def lost_of(learner: dict[str, Any], at: float, is_told: bool) -> Lost:
-    """The last known state of a learner that is lost."""
+    """The last known state of a lost learner."""
     tokens, merged = learner["tokens"], learner["merged"]
     return Lost(at, learner["incarnation"], tokens, merged, token_s_of(learner), is_told)
 

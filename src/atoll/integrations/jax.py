@@ -1,10 +1,10 @@
-"""`join` for JAX training loops, whose parameters are a pytree with new arrays after each step.
+"""`join` for JAX training loops, where each step returns the parameters as a new pytree.
 
 The learner works on a copy in host memory. When a step copies or installs a fragment, the
 fragment's tensors move between the device and that copy, so the step waits for the device. Other
 steps don't wait.
 
-JAX and PyTorch learners can train the same model, if `to_run` returns the names and shapes of the
+JAX and PyTorch learners can train the same model if `to_run` returns the names and shapes of the
 PyTorch model.
 """
 
@@ -44,8 +44,9 @@ def join(
     """Join a run. Returns the learner and the run's current parameters.
 
     `to_run` maps your parameters to the names and shapes that the run uses, for example those of a
-    PyTorch model. It may transpose, reshape, split and join arrays, but not change any value. Atoll
-    works out the inverse mapping automatically. Save the optimizer's state yourself.
+    PyTorch model. It may transpose, reshape, split and concatenate arrays, but it must not change
+    any values. Atoll works out the inverse mapping automatically. Save the optimizer's state
+    yourself.
     """
     arrays = to_run(params)  # without jit, which would sort the names
     back = _from_run(to_run, params, arrays)
@@ -100,12 +101,12 @@ class JaxLearner:
 
     @property
     def progress(self) -> float:
-        """Progress of the run from 0 to 1."""
+        """The run's progress from 0 to 1."""
         return self.learner.progress
 
     @property
     def data_seed(self) -> int:
-        """A seed for your data's order. It differs between learners, and after each restart."""
+        """A seed for shuffling your data. It differs between learners and changes on restart."""
         return self.learner.data_seed
 
     def _refresh(self, names: Sequence[str]) -> None:
@@ -132,7 +133,7 @@ class JaxLearner:
 def _from_run(
     to_run: Callable[[Params], dict[str, jax.Array]], params: Params, arrays: dict[str, jax.Array]
 ) -> Params:
-    """The inverse of `to_run`. It only rearranges values, so its transpose is its inverse."""
+    """The inverse of `to_run`. Since `to_run` only rearranges values, this is its transpose."""
     _, transpose = jax.vjp(to_run, params)
     return transpose(arrays)[0]
 

@@ -1,4 +1,4 @@
-"""A callback that makes Lightning's `Trainer` a learner.
+"""A callback that turns Lightning's `Trainer` into a learner.
 
 It joins before Lightning creates the data loaders, so that each learner gets its own data order.
 """
@@ -23,7 +23,7 @@ from atoll.learner.attach import num_tokens
 class AtollCallback(Callback):
     """For Lightning: `Trainer(..., callbacks=[AtollCallback("run.invite", name="site-a")])`.
 
-    The arguments are those of `atoll.join`. During `fit`, `callback.learner` is the learner.
+    The arguments are the same as for `atoll.join`. During `fit`, `callback.learner` is the learner.
     """
 
     learner: Learner
@@ -41,7 +41,7 @@ class AtollCallback(Callback):
         """Join, and load the run's current parameters into the model."""
         options = with_default_checkpoint(trainer.default_root_dir, self._name, self._options)
         self.learner = self._join(pl_module, trainer.optimizers, options=options)
-        # Lightning uses this seed for the samplers that it creates for several processes.
+        # Lightning uses this seed for the samplers that it creates in multi-process training.
         os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)
 
         def stepped(*_: object) -> None:
@@ -63,7 +63,7 @@ class AtollCallback(Callback):
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """End the pause for an evaluation or a save, if any, and count the batch's tokens."""
+        """End any pause for evaluation or saving, and count the batch's tokens."""
         self._pause.close()
         self._tokens += num_tokens(batch)
 
@@ -71,11 +71,11 @@ class AtollCallback(Callback):
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: object
     ) -> None:
         """Show the loss and the module's logged metrics on the run's page."""
-        self._loss = (outputs or {}).get("loss")  # manual optimization may return none
+        self._loss = (outputs or {}).get("loss")  # manual optimization may return no loss
         self.learner.show(**trainer.callback_metrics)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Evaluate and save the merged model. The run doesn't wait for this learner meanwhile."""
+        """Swap in the merged model for Lightning to evaluate and save. The run doesn't wait."""
         if trainer.state.fn == "fit":
             self._pause.close()
             self._pause.enter_context(self.learner.merged())

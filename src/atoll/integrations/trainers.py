@@ -1,4 +1,4 @@
-"""Helpers that the callbacks for Hugging Face's and Lightning's trainers share."""
+"""Helpers shared by the Hugging Face and Lightning callbacks."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def with_default_checkpoint(folder: str, name: str, options: IslandOptions) -> I
 
 
 def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:
-    """Give a loader a different order at each learner, or warn if that is impossible.
+    """Make a loader shuffle differently in each learner, or warn if that is impossible.
 
-    Most samplers use torch's global random numbers, which `join` has seeded. But some have their
-    own seed or generator, the same at every site: those of accelerate and TRL, and those that
-    split data between processes. Samplers may also wrap each other.
+    Most samplers use torch's global RNG, which `join` has seeded. But some have their own seed or
+    generator, which is the same at every site. These include the samplers in accelerate and TRL,
+    and distributed samplers. Samplers may also wrap each other.
     """
     if isinstance(loader.dataset, IterableDataset):
         log.warning(

@@ -1,9 +1,9 @@
-"""A callback that makes the `Trainer` of Hugging Face's transformers a learner.
+"""A callback that turns the Hugging Face `Trainer` into a learner.
 
 `Trainer` decides when to take a step, evaluate and save. The callback shuffles the data with this
 learner's seed, makes the learning rate follow the run's progress, and stops the `Trainer` when the
 run is over. `Trainer` evaluates and saves the merged model, so early stopping and
-`load_best_model_at_end` use that one too.
+`load_best_model_at_end` are also based on the merged model.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ log = logging.getLogger("atoll.learner")
 class AtollCallback(TrainerCallback):
     """For the Trainer: `Trainer(..., callbacks=[AtollCallback("run.invite", name="site-a")])`.
 
-    The arguments are those of `atoll.join`. During training, `callback.learner` is the learner.
+    The arguments are the same as for `atoll.join`. During training, `callback.learner` is the
+    learner.
     """
 
     learner: Learner
@@ -87,7 +88,7 @@ class AtollCallback(TrainerCallback):
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
-        """If the Trainer evaluates or saves before its next step, give it the merged model."""
+        """Swap in the merged model if the Trainer is about to evaluate or save."""
         may_load_best = control.should_training_stop and args.load_best_model_at_end
         if control.should_evaluate or control.should_save or may_load_best:
             self._merged.close()
@@ -106,9 +107,9 @@ class AtollCallback(TrainerCallback):
         logs: dict[str, float],
         **_: object,
     ) -> None:
-        """Show the Trainer's figures on the run's page, and the run's progress in its log."""
-        if hasattr(self, "learner"):  # not if the Trainer evaluates before it trains
-            # The page only has room for a few figures, so the most important ones come first.
+        """Show the Trainer's metrics on the run's page, and add the run's progress to its logs."""
+        if hasattr(self, "learner"):  # unset if the Trainer evaluates before it trains
+            # The page only has room for a few metrics, so the most important ones come first.
             names = sorted(logs, key=lambda name: not name.startswith(("loss", "eval", "reward")))
             figures = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
             self.learner.show(**figures)
@@ -135,7 +136,7 @@ class AtollCallback(TrainerCallback):
 
 
 def is_quality_metric(name: str, value: object) -> bool:
-    """Whether a figure is about quality. Times and counts are on the run's page already."""
+    """Whether a metric measures model quality. The run's page already shows times and counts."""
     is_count = name in ("epoch", "total_flos", "num_tokens")
     is_time = name.endswith(("_runtime", "_per_second", "_time"))
     return isinstance(value, int | float) and not is_count and not is_time

@@ -1,7 +1,8 @@
-"""What a training loop uses: `attach` or `join`, the learner they return, and learning rates.
+"""The API for training loops: `attach`, `join`, the learner they return, and LR schedules.
 
-The model's parameters only change inside `join()` and `Learner.step()`. `step()` never waits for
-anything. `join()` and `close()` may wait, up to a deadline.
+Atoll changes the model's parameters only inside calls such as `join()` and `Learner.step()`, never
+in the background. `step()` never waits for the syncer or other learners. `join()` and `close()` may
+wait, up to a deadline.
 """
 
 from atoll.learner.attach import attach

@@ -1,7 +1,7 @@
 """`attach`: turns a training loop into a learner, without changes inside the loop.
 
-A torch hook detects each optimizer step, so gradient accumulation, and steps that a GradScaler
-skips, need no special care. Another hook counts the tokens that go through the model. Tokens from a
+A torch hook detects each optimizer step, so gradient accumulation and steps skipped by a GradScaler
+need no special handling. Another hook counts the tokens that go through the model. Tokens from a
 skipped step count towards the next one. The loop doesn't check whether the run is over, so the
 optimizer's hook ends it with an exception, `TrainingOver`.
 """
@@ -41,10 +41,10 @@ def attach(
 ) -> Learner:
     """Turn the training loop that follows into a learner. The loop itself is unchanged.
 
-    Call it right before the loop, with the model that the loop calls. Pass several models, such as
-    a GAN's, as one `nn.ModuleList`, and several optimizers as a list in the order of their steps.
-    `tokenizer` is saved with the model when somebody exports it. The other arguments are those of
-    `join`.
+    Call it right before the loop, with the same model object that the loop calls. If you have
+    several models, as in a GAN, pass them as one `nn.ModuleList`. If you have several optimizers,
+    list them in the order in which they step. `tokenizer` is included when the model is exported.
+    The other arguments are the same as for `join`.
 
     Use it in a `with` block. When the run is over, the block ends, and the script continues after
     it. Without `with`, the script exits with code 0 at that point, unless it catches
@@ -72,14 +72,14 @@ def attach(
 
 
 class Forwards:
-    """Watches the calls of a model: counts tokens, and reports a long evaluation."""
+    """Watches a model's forward passes to count tokens and report long evaluations."""
 
     def __init__(self, learner: Learner):
         self._learner = learner
         self._evaluation = ExitStack()
         self._evaluates = False
         self.tokens = 0
-        """Tokens trained since this was last reset to 0."""
+        """Tokens trained on since this counter was last reset."""
         self.loss: Tensor | None = None
         """The loss of the last micro-batch, if the model returns one."""
 
@@ -109,7 +109,7 @@ class Forwards:
 
 
 def num_tokens(batch: object) -> int:
-    """A batch's tokens: the size of its largest integer tensor, or else its number of items."""
+    """A batch's token count: the size of its largest integer tensor, or else the batch size."""
     tensors = [each for each in _tensors(batch) if each.dim()]
     whole = [each.numel() for each in tensors if not each.is_floating_point()]
     return max(whole or [len(each) for each in tensors], default=0)

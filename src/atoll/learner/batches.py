@@ -5,7 +5,7 @@ still tell which batches the loop received before a step. Only those count as us
 
 The loop waits only for the first lease, up to a deadline. After that, if it has no lease, it
 repeats items in its own order: that is better than an idle GPU. Atoll counts the repeated items,
-and logs when repeating begins and ends.
+and logs when the repetition starts and stops.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class DataGroup:
 
 @dataclass(frozen=True, slots=True)
 class Loop:
-    """What readers of data need to know about the loop."""
+    """What the data readers need to know about the loop."""
 
     mailbox: Mailbox
     terms: DataTerms
@@ -77,7 +77,7 @@ class Drawn:
 
 
 class Batches:
-    """Draws batches. `open` gives them to the loop, and each step calls `acknowledge`."""
+    """Draws batches. `open` supplies them to the loop, and each step calls `acknowledge`."""
 
     def __init__(self, loop: Loop):
         self._loop = loop
@@ -102,7 +102,7 @@ class Batches:
     def open(
         self, data: Any, batch_size: int, options: Mapping[str, Any], run_seed: int, own_seed: int
     ) -> Iterator[Any]:
-        """See `Learner.batches`. The seeds are for the run's order and for this learner's own."""
+        """See `Learner.batches`. The seeds set the run's item order and this learner's own."""
         terms = self._loop.terms
         if terms.num_streams:
             raise DataError(
@@ -165,10 +165,10 @@ class Batches:
     # ------------------------------------------------------------ the sampler's side
 
     def indices(self, batch_size: int) -> Iterator[list[int]]:
-        """Batches of indices, until the leased items run out. There is always at least one.
+        """Yield batches of indices until the leased items run out, but always at least one.
 
-        `_read` restarts the loader only when the loop has used all prefetched batches. So if the
-        loader wants more than is leased, prefetching pauses, and no items are repeated.
+        `_read` restarts the loader only when the loop has used all prefetched batches. If the
+        loader wants more than is leased, prefetching just pauses and no items are repeated.
         """
         num_items = batch_size * self._loop.data_group.num_groups
         yield self._draw(num_items)
@@ -196,7 +196,7 @@ class Batches:
         return items[self._loop.data_group.group :: self._loop.data_group.num_groups]
 
     def _take_new_leases(self) -> None:
-        """Take new leases, and forget those of an earlier life."""
+        """Take new leases, and drop those from an earlier life."""
         self._reader.begin_life(self._loop.mailbox.incarnation)
         leases = self._loop.mailbox.leases
         while leases:
@@ -238,8 +238,8 @@ def _loader_for(
 ) -> tuple[DataLoader[Any], int]:
     """A loader that gets its batches from `reader`, and the size of its data set.
 
-    It keeps the options of a given DataLoader, except for those about the order of items. `seed` is
-    for its workers.
+    If `data` is a DataLoader, its options are reused, except for those that affect the item order.
+    `seed` seeds the workers.
     """
     chosen = {key: value for key, value in options.items() if value is not None}
     for key in _ORDER:
@@ -267,7 +267,7 @@ def _loader_for(
         raise DataError("the data set is empty")
     if chosen.get("num_workers"):
         chosen.setdefault("persistent_workers", True)
-    # Without its own generator, a DataLoader uses torch's global random numbers.
+    # Without its own generator, a DataLoader uses torch's global RNG.
     generator = torch.Generator().manual_seed(seed)
     sampler = _Sampler(reader, batch_size)
     return DataLoader(data, batch_sampler=sampler, generator=generator, **chosen), num_items

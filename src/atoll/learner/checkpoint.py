@@ -7,9 +7,9 @@ A learner's optimizer starts in one of these ways:
     first       fresh, because nothing has been merged in this run yet
     fresh       fresh, with a warm-up of the learning rate over `REWARM_STEPS` steps
 
-A thread writes the file while the loop trains, so the values come from different steps. That does
-no harm, because most of the state is averages over many steps. If the disk fails, training
-continues with a warning.
+A thread writes the file while the loop trains, so the values come from different steps. That is
+harmless, because most of the state consists of averages over many steps. If the disk fails,
+training continues with a warning.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from atoll.tensors.describe import is_sharded, local_part
 from atoll.tensors.raw_bytes import byte_view
 
 REWARM_STEPS = 20
-"""Steps of the warm-up after a fresh start."""
+"""Number of warm-up steps after a fresh start."""
 FIRST_S, EVERY_S = 10.0, 60.0
 """The first save comes after `FIRST_S`. The interval then doubles until it reaches `EVERY_S`."""
 WRITTEN_PER_S = 32 << 20
-"""Average limit in bytes per second, to spare the disk: a large state is written less often."""
+"""Limit on the average write rate, in bytes per second. A large state is saved less often."""
 LEFT_FREE_BYTES = 256 << 20
 """Leave this much disk space free, because the syncer's log may be on the same disk."""
 DTYPES = {
@@ -72,7 +72,7 @@ class Restored:
 
 @dataclass(frozen=True, slots=True)
 class _State:
-    """One optimizer's state: per parameter, plus the numbers that it changes in its groups."""
+    """One optimizer's per-parameter state, plus the numbers it has changed in `param_groups`."""
 
     numbers: list[dict[str, float]]
     parameters: dict[int, dict[str, Any]] = field(default_factory=dict)
@@ -90,8 +90,9 @@ def restore(
 ) -> Restored:
     """Give the optimizers the best available state.
 
-    `is_under_way`: the run has already merged something. `agreed` takes this process's reason and
-    returns the first non-empty one of all processes, so that they all start in the same way.
+    `is_under_way` is true if the run has already merged something. `agreed` takes this process's
+    reason and returns the first non-empty reason from any process, so that all processes start the
+    same way.
     """
     states = [state for each in optimizers for state in each.state.values()]
     has_state = any(not isinstance(s, dict) or float(s.get("step", 1)) > 0 for s in states)
@@ -117,7 +118,7 @@ def restore(
 
 def warm_up(optimizer: torch.optim.Optimizer) -> None:
     """Use lower learning rates for the first `REWARM_STEPS` steps."""
-    if optimizer in _warmed_up:  # by an earlier join
+    if optimizer in _warmed_up:  # already set up by an earlier join
         return
     _warmed_up.add(optimizer)
     num_steps = 0
@@ -143,7 +144,7 @@ def warm_up(optimizer: torch.optim.Optimizer) -> None:
 
 
 class Checkpoint:
-    """Saves the state of optimizers to a file. `about` identifies the run and the learner."""
+    """Saves optimizer state to a file. `about` identifies the run and the learner."""
 
     def __init__(
         self,
@@ -160,7 +161,7 @@ class Checkpoint:
             [_numbers(o.defaults if o.state else group) for group in o.param_groups]
             for o in optimizers
         ]
-        """The initial numbers in each optimizer's groups."""
+        """The initial numbers in each optimizer's `param_groups`."""
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="atoll-checkpoint", daemon=True)
 
@@ -170,7 +171,7 @@ class Checkpoint:
         self._thread.start()
 
     def stop(self, limit_s: float) -> None:
-        """Stop writing. The last complete file stays."""
+        """Stop writing. The last complete file remains on disk."""
         self._stopping.set()
         if self._thread.is_alive():
             self._thread.join(limit_s)
@@ -202,7 +203,7 @@ class Checkpoint:
         return states
 
     def install(self, states: Sequence[_State]) -> None:
-        """Give each optimizer its state, but keep the settings of its groups."""
+        """Give each optimizer its state, but keep the settings in its `param_groups`."""
         for optimizer, state in zip(self._optimizers, states, strict=True):
             parameters = [each for group in optimizer.param_groups for each in group["params"]]
             for index, values in state.parameters.items():
@@ -271,7 +272,7 @@ class Checkpoint:
         return True
 
     def _state(self) -> tuple[dict[str, Tensor], list[str], list[list[dict[str, float]]]]:
-        """All tensors by name, the names of the plain numbers, and each group's changed numbers."""
+        """All tensors by name, the names of those that were scalars, and each group's changes."""
         found: dict[str, Tensor] = {}
         plain = []
         for number, optimizer in enumerate(self._optimizers):
@@ -310,7 +311,7 @@ def _numbers(group: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _shard_like(parameter: Tensor, value: Any) -> Any:
-    """Shard the state like its parameter if it has the same shape."""
+    """Shard a state tensor the same way as its parameter, if their shapes match."""
     if not is_sharded(parameter) or getattr(value, "shape", None) != local_part(parameter).shape:
         return value
     from torch.distributed.tensor import DTensor

@@ -1,8 +1,8 @@
 """Reads numbers from a GPU without waiting for it.
 
-`step()` gets the tokens and the loss of a step that may not have run on the GPU yet. Reading such a
-tensor would block until the step has run, so it is copied to pinned memory, and read at a later
-step. At the end, `wait_and_take` waits for all values, so that none is lost.
+`step()` receives the token count and loss for a step that may not have run on the GPU yet. Reading
+such a tensor would block until the step has run, so the tensor is copied to pinned memory and read
+at a later step. At the end, `wait_and_take` waits for all values, so that none is lost.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class DeviceScalars:
 
 
 def one_number(value: object) -> Scalar | None:
-    """A figure from the loop, detached from its graph; None if it isn't a single number.
+    """A metric from the loop, detached from its graph; None if it isn't a single number.
 
     A sharded tensor doesn't count as a number: the loop has to call `full_tensor()` first.
     """

@@ -1,4 +1,4 @@
-"""The exceptions that a training loop may get."""
+"""The exceptions that Atoll may raise in a training loop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class DriverDiedError(LinkError):
-    """The thread that talks to the syncer crashed. Its exception is the cause."""
+    """The thread that talks to the syncer crashed. `__cause__` holds the original exception."""
 
     retryable = True
 
@@ -40,7 +40,7 @@ def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
 
 
 def trim_traceback(error: BaseException) -> None:
-    """Drop the last frames in torch and Atoll, so that a traceback ends in the user's code."""
+    """Drop trailing torch and Atoll frames, so that the traceback ends in the user's code."""
     last = each = error.__traceback__
     while each is not None:
         if each.tb_frame.f_globals.get("__name__", "").split(".")[0] not in ("torch", "atoll"):
@@ -59,8 +59,8 @@ class DataError(LinkError, ValueError):
 
 
 class TrainingOver(SystemExit, KeyboardInterrupt):
-    """Ends the loop of an attached learner when the run is over, or after a signal.
+    """Ends an attached learner's loop when the run is over, or after a signal.
 
-    `except Exception` doesn't catch it, but `except KeyboardInterrupt` does. If nobody catches it,
+    `except Exception` doesn't catch it, but `except KeyboardInterrupt` does. If it isn't caught,
     the process exits with code 0.
     """

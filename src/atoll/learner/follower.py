@@ -31,16 +31,16 @@ CLOSE_S = 2.0
 
 
 class Follower(AbstractContextManager["Follower"]):
-    """The newest downloaded version of each fragment. Made by `follow_run`."""
+    """The newest downloaded version of each fragment. Created by `follow_run`."""
 
     def __init__(self, layout: Layout):
         self.layout = layout
         self._held: dict[int, Published] = {}
 
     def poll(self, timeout_s: float = 60.0) -> tuple[int, ...]:
-        """Download newer versions. Returns the number of each fragment's version.
+        """Download newer versions. Returns each fragment's version number.
 
-        Raises LinkBrokenError or RefusedError if that isn't possible in time.
+        Raises LinkBrokenError or RefusedError on a permanent error or a timeout.
         """
         until_s = time.monotonic() + timeout_s
         while True:
@@ -71,7 +71,7 @@ class Follower(AbstractContextManager["Follower"]):
         return self._held[fragment]
 
     def load_into(self, tensors: Mapping[str, Tensor]) -> None:
-        """Write the model into these tensors, given by canonical name."""
+        """Write the model into these tensors, which are keyed by canonical name."""
         for fragment, published in self._held.items():
             scatter_(self.layout, fragment, published.values, tensors)
 
@@ -126,7 +126,7 @@ class _LogFollower(Follower):
         self._held = {fragment: each.published for fragment, each in held.items()}
 
     def close(self) -> None:
-        """See `Follower`. Nothing is open."""
+        """See `Follower`. There is nothing to close."""
 
 
 def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Follower:

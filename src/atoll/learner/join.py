@@ -1,4 +1,4 @@
-"""`join`: creates a learner, and gives its model the run's current parameters.
+"""`join`: creates a learner and loads the run's current parameters into its model.
 
 `join` may wait for the syncer, and logs why. If a learner has several processes, all of them call
 `join`, and the first talks to the syncer. If one of them fails, all raise the same error within
@@ -53,7 +53,7 @@ from atoll.tensors.shares import local_layout
 from atoll.tensors.start import is_norm
 
 LONGEST_PROCESS = 200
-"""In characters; the protocol has this limit."""
+"""The protocol's limit on the length of a process name, in characters."""
 OTHER_WEIGHTS = (
     "%s: this model's pretrained weights were replaced, because the run began with different ones. "
     "To fine-tune this model, load it at every site, and start a new run"
@@ -71,9 +71,9 @@ class IslandOptions:
     proxy: str = ""
     """Address of an HTTP proxy: `http://host:port`."""
     max_up_mbit_s: float = 0.0
-    """Upload speed limit; 0: no limit."""
+    """Upload speed limit in Mbit/s. 0 means no limit."""
     join_s: float = 300.0
-    """How long `join` may wait without any progress: for the syncer, and then for the model."""
+    """How long `join` may wait without progress, first for the syncer and then for the model."""
     leave_s: float = LEAVE_S
     """How long the learner may take to send its remaining work when it leaves."""
     leave_on: tuple[signal.Signals, ...] = ()
@@ -81,17 +81,17 @@ class IslandOptions:
     to send its remaining work. A second signal ends the process immediately.
     """
     checkpoint: Path | None = None
-    """A local file for the optimizer's state, read when this learner next starts. With several
-    processes, each adds its number to the name. None: the Trainer callbacks save it in the
-    Trainer's folder, and other loops don't save it.
+    """A local file in which to save the optimizer's state, so that it is restored after a restart.
+    With several processes, each appends its rank to the filename. If None, the Trainer callbacks
+    save the state in the Trainer's folder, and other loops don't save it.
     """
     max_alone_s: float = 0.0
-    """After this long without the syncer, `step()` returns False. 0: keep training."""
+    """After this long without the syncer, `step()` returns False. 0 means no limit."""
     same_data: dist.ProcessGroup | None = None
-    """With several processes: those that train on the same batches, as in tensor parallelism. Pass
-    `mesh["tp"].get_group()`. None: each process has its own batches."""
+    """The group of processes that train on the same batches. For tensor parallelism, pass
+    `mesh["tp"].get_group()`. If None, each process has its own batches."""
     tapes: Path | None = None
-    """A folder for a recording of this learner's decisions. None: no recording."""
+    """A folder in which to record this learner's decisions. If None, nothing is recorded."""
 
 
 @short_traceback
@@ -110,8 +110,7 @@ def join(
     `optimizer` is the model's optimizer, or a list of them. `invite` is the invite file, or the
     address of a run in a bucket. `name` must stay the same across restarts; the default is the
     hostname. `params` lists the tensors to merge, if they aren't simply the model's parameters.
-    `tokenizer` is saved with the model when somebody exports it. Raises `JoinError` with the
-    reason.
+    `tokenizer` is included when the model is exported. Raises `JoinError` if joining fails.
 
     This reseeds Python, NumPy and torch, so that learners running the same script draw different
     batches. To use your own seed, set it after joining. A DataLoader with its own generator should
@@ -182,7 +181,7 @@ def join(
             log.info(text, name, run.name, run.endpoint, restored)
             if checkpoint is not None:
                 log.info("%s: the optimizer's state will be saved to %s", name, checkpoint.path)
-            same = (  # allowing for the rounding of the dtypes
+            same = (  # allow for rounding between dtypes
                 torch.allclose(access.tensors[key], norm, rtol=0.01)
                 for key, norm in own_norms.items()
             )
@@ -197,7 +196,7 @@ def join(
 
 
 def fetch_run_file(invite: str | Path | Invite, options: IslandOptions = IslandOptions()) -> str:
-    """The run file, from the syncer. Raises JoinError."""
+    """Fetch the run file from the syncer. Raises JoinError."""
     with _contact(endpoint_to(invite, options), time.monotonic() + options.join_s) as syncer:
         return syncer.run_file()
 
@@ -255,7 +254,7 @@ def unwrap_optimizers(
         return ()
     found = []
     for each in optimizer if isinstance(optimizer, Sequence) else (optimizer,):
-        inner = getattr(each, "optimizer", None)  # as in those of accelerate and Lightning
+        inner = getattr(each, "optimizer", None)  # accelerate and Lightning wrap it like this
         found.append(each if inner is None or inner.state is not each.state else inner)
     return found
 
@@ -330,7 +329,7 @@ def _agree_on_run(
         if endpoint is None:
             return None
         with _contact(endpoint, until_s) as syncer:
-            # Plain tensors don't say which of them are embeddings, but the run's layout does.
+            # We can't tell which plain tensors are embeddings, so ask the run's layout.
             theirs = None if local.params is None else syncer.layout()
             specs = () if theirs is None else theirs.tensors
             embeddings = [each.name for each in specs if each.kind == "embedding"]
@@ -399,8 +398,8 @@ def _cannot_join(
 def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
     """Copies of the norm weights that are no longer all equal, which means they were trained.
 
-    They are small, and they tell two pretrained models apart. Other layers don't, because they may
-    be new and random, such as a classifier's head.
+    They are small, and they tell two pretrained models apart. Other layers are unreliable for this,
+    because they may be freshly initialised, like a classifier head.
     """
     norms = {
         each.name: access.tensors[each.name] for each in access.layout.tensors if is_norm(each)
@@ -411,7 +410,7 @@ def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
 def _make_processes(
     ranks: Ranks | Alone, local: _LocalModel, run: _Run, name: str, options: IslandOptions
 ) -> tuple[OneProcess | Together, ModelAccess]:
-    """Set up what carries out the driver's jobs in this process, and its access to the model."""
+    """Create the object that does the driver's jobs in this process, and its `ModelAccess`."""
     tensors = {key: local_part(tensor) for key, tensor in local.tensors().items()}
     mailbox = Mailbox()
 
@@ -440,9 +439,9 @@ def _make_processes(
 
 
 def _close_earlier_learners(claims: set[object]) -> None:
-    """Close an earlier learner of this process with the same name or the same model.
+    """Close any earlier learner in this process that has the same name or the same model.
 
-    That happens when a notebook's cell is run again. Two learners would overwrite each other's
+    This happens when a notebook cell is rerun. Two learners would overwrite each other's
     parameters, or kick each other out of the run.
     """
     for earlier, theirs in list(_joined.items()):
@@ -463,7 +462,7 @@ def _seed_the_process(who: Membership, incarnation: int) -> None:
     """Reseed torch, Python and NumPy, differently for each life.
 
     Scripts usually have the same seed at every site. Without this, all learners would draw the same
-    batches, and a restarted one would repeat its own.
+    batches, and a restarted learner would repeat its earlier batches.
     """
     seed = who.seed(f"{torch.initial_seed()}/{who.name}/{incarnation}")
     torch.manual_seed(seed)

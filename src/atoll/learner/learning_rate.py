@@ -1,4 +1,4 @@
-"""Learning rates that follow the progress of the run, not the steps of this process.
+"""Learning rates that follow the run's progress rather than this process's step count.
 
 This way a restarted learner picks up the schedule at the run's current point.
 """
@@ -17,7 +17,7 @@ from atoll.learner.learner import Learner
 
 log = logging.getLogger("atoll.learner")
 _current: list[weakref.ReferenceType[Learner]] = []
-"""The learner that joined last in this process. Schedules may be made before it exists."""
+"""The most recent learner to join in this process. Schedules may be created before it exists."""
 
 
 def set_current(learner: Learner) -> None:
@@ -28,7 +28,7 @@ def set_current(learner: Learner) -> None:
 def lr_lambda(fn: Callable[[float], float]) -> Callable[[int], float]:
     """Make the learning rate follow the run's progress: `LambdaLR(optimizer, atoll.lr_lambda(fn))`.
 
-    `fn` gets the progress, from 0 to 1, and returns the factor for the learning rate.
+    `fn` takes the progress, from 0 to 1, and returns the learning-rate multiplier.
     """
 
     def factor(_num_steps: int) -> float:
@@ -41,7 +41,8 @@ def lr_lambda(fn: Callable[[float], float]) -> Callable[[int], float]:
 def lr_by_progress(scheduler: Any, num_steps: float) -> None:
     """Make an existing scheduler, built for `num_steps` steps, follow the run's progress.
 
-    It has to be a `LambdaLR`, which most libraries use. Any other is left as is, with a warning.
+    The scheduler must be a `LambdaLR`, which is what most libraries use. Any other kind is left
+    unchanged, with a warning.
     """
     scheduler = getattr(scheduler, "scheduler", scheduler)  # accelerate wraps it
     if not isinstance(scheduler, LambdaLR) or not 0 < num_steps < math.inf:

@@ -1,8 +1,8 @@
 """Lets a learner leave in time after a signal, such as SIGTERM before a spot machine is reclaimed.
 
-The handler only notes the time. From then on `step()` returns False, and `close` sends the last
-work in the remaining time. A second signal ends the process immediately. Loops have to opt in with
-`leave_on`.
+The handler only records the time. From then on `step()` returns False, and `close` sends the
+remaining work in the time that is left. A second signal ends the process immediately. Loops have to
+opt in with `leave_on`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class LeaveSignal:
 
     def __init__(self) -> None:
         self.is_given = False
-        """The learner has to leave."""
+        """Whether the signal to leave has arrived."""
         self.name = ""
         """The name of the signal that was received."""
         self._given_s = 0.0
@@ -53,7 +53,7 @@ class LeaveSignal:
             signal.signal(number, handler)  # type: ignore[arg-type]  # what signal() returned
 
     def left_s(self, leave_s: float) -> float:
-        """How much of `leave_s` is left since the signal."""
+        """How much of `leave_s` is left, counting from the signal."""
         return max(0.0, self._given_s + leave_s - time.monotonic())
 
     def limits_s(self, leave_s: float) -> tuple[float, float]:

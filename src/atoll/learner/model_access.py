@@ -1,12 +1,12 @@
 """Copies fragments out of the learner's model, and installs new versions in it.
 
 While the loop trains, only `carry_out` reads or writes the model. The training thread calls it
-between two steps. It never waits for a device or the driver: if the values of an install aren't on
-the device yet, the install is left for the next boundary.
+between two steps. It never waits for a device or the driver: if an install's values aren't on the
+device yet, the install is left for the next boundary.
 
-**A copy** goes to its own buffer (`Staging`). On a CUDA device it is first made there, on the
-current stream. A side stream then moves it to pinned memory, so the training thread waits for
-neither.
+**A copy** goes to its own buffer (`Staging`). With CUDA, the copy is first made on the device, on
+the current stream. A side stream then moves it to pinned memory. The training thread doesn't wait
+for either operation.
 
 **An install** (`receive_`) works on flat fp32 values:
 
@@ -15,13 +15,13 @@ neither.
 
 `base` is the last installed version, rounded to this model's dtypes. Otherwise a bf16 model's
 rounding would count as work. `accepted` is this learner's own work that `published` already
-contains. So if nothing was trained since a merged cut, "keep" gives exactly `published`.
+contains. If there has been no training since a merged cut, "keep" gives exactly `published`.
 
-**Buffers**, such as BatchNorm statistics, are measurements, not work that adds up. So an install
-always sets them to the published value, and a cut contains the values themselves, not a difference:
-differences from different versions could make a variance negative. If a boundary installs a
-fragment and then copies it, the cut gets the buffers from before the install. After the install,
-they no longer reflect this learner's training.
+**Buffers**, such as BatchNorm statistics, are measurements, not work that adds up. An install
+therefore always sets them to the published value, and a cut contains the values themselves, not a
+difference: differences from different versions could make a variance negative. If a boundary
+installs a fragment and then copies it, the cut gets the buffers from before the install. The
+installed values would not reflect this learner's training.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class CutJob:
 
 @dataclass(eq=False, slots=True)
 class InstallJob:
-    """Install this version at the next boundary. On a GPU, wait until `ready` has passed."""
+    """Install this version at the next boundary. On a GPU, not before `ready` has completed."""
 
     fragment: int
     published: Published
@@ -104,7 +104,7 @@ class TakenCut:
     """The encoded bytes."""
     wanted: bool = True
     tried: bool = False
-    """An upload was started before, so the syncer may already have some of the parts."""
+    """Whether an upload was already attempted, in which case the syncer may have some parts."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -140,10 +140,10 @@ class DriversModel(ABC):
 
     @torch.no_grad()
     def to_upload(self, fragment: int, copied: Tensor, base: Tensor) -> Tensor:
-        """Turn a copy into what a cut sends: the difference from `base`, and the values of buffers.
+        """Turn a copy into an upload: parameters as differences from `base`, buffers as values.
 
-        If a buffer didn't change, the published value is sent, because a bf16 model has only a
-        rounded one.
+        If a buffer didn't change, the published value is sent, because a bf16 model only holds a
+        rounded copy of it.
         """
         first_buffer = self.layout.fragments[fragment].first_buffer
         held, buffers = self.rounded(fragment, base), copied[first_buffer:]
@@ -157,8 +157,8 @@ class DriversModel(ABC):
         """Take back a copy's memory, once the copy is no longer needed."""
 
     def bring(self, received: Received) -> tuple[Received, Event | None]:
-        """Start moving an install's values to the model's device. The event marks their arrival,
-        and is None if nothing has to move.
+        """Start moving an install's values to the model's device. The returned event marks their
+        arrival, and is None if nothing has to move.
         """
         return received, None
 
@@ -179,11 +179,11 @@ class ModelAccess(DriversModel):
         self._scratch = torch.empty(0, dtype=torch.float32, device=self.device)
         self._side: torch.cuda.Stream | None = None
         self.held: dict[int, Published] = {}
-        """The installed version of each fragment. For the training thread."""
+        """The installed version of each fragment. Only the training thread may use this."""
         self.refresh: Callable[[Sequence[str]], None] | None = None
         """If the tensors are only copies of the trained ones, this updates the named copies."""
         self.after_write: Callable[[], None] = lambda: None
-        """Called after the tensors were changed."""
+        """Called after the tensors have been changed."""
 
     def prepare(self) -> None:
         """Allocate the memory that boundaries need."""
@@ -251,7 +251,7 @@ class ModelAccess(DriversModel):
         self.held[job.fragment] = job.published
         for tensor in (received.published, received.base, received.accepted):
             if tensor is not None and tensor.is_cuda:
-                # Its memory was allocated on the side stream: tell torch that this one uses it.
+                # Its memory was allocated on the side stream: tell torch this stream uses it too.
                 tensor.record_stream(torch.cuda.current_stream(self.device))
         return measured
 
@@ -297,12 +297,12 @@ Event = torch.cuda.Event
 
 
 def new_event() -> Event:
-    """A mark in a CUDA stream."""
+    """Create a CUDA event."""
     return Event()  # type: ignore[no-untyped-call]
 
 
 def has_passed(event: Event | None) -> bool:
-    """Whether the device has passed this mark; true if there is none."""
+    """Whether this CUDA event has completed. True for None."""
     return event is None or bool(event.query())  # type: ignore[no-untyped-call]
 
 

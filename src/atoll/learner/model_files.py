@@ -1,4 +1,4 @@
-"""Gets the configuration and tokenizer files of a model from transformers or PEFT.
+"""Collects the configuration and tokenizer files of a transformers or PEFT model.
 
 Neither library is imported unless the model uses it.
 """
@@ -19,7 +19,7 @@ from atoll.wire.model_files import ModelFiles
 def files_of(
     model: nn.Module | None, tensors: Mapping[str, Tensor], tokenizer: Any = None
 ) -> ModelFiles:
-    """What `from_pretrained` needs apart from the weights; empty for other models.
+    """What `from_pretrained` needs besides the weights. Empty for other kinds of model.
 
     `tensors` are the tensors to merge, under the names that the run uses.
     """
@@ -36,7 +36,7 @@ def files_of(
             inside.peft_config[adapter].save_pretrained(made)  # type: ignore[index,union-attr]
             stored = get_peft_model_state_dict(inside, stored, adapter, save_embedding_layers=False)
             inside = inside.get_base_model()  # type: ignore[operator]
-        if _has_config(inside):  # for an adapter too: the base config has the number of labels
+        if _has_config(inside):  # adapters too: the base config gives the number of labels
             config: Any = inside.config
             config.architectures = [type(inside).__name__.removeprefix("FSDP")]
             config.save_pretrained(made)

@@ -2,8 +2,8 @@
 
 New versions are written into the model's tensors. Some optimizers would overwrite them: those that
 train other tensors, such as fp32 copies, and those that keep copies of the parameters in their
-state and write them back (schedule-free, Lookahead). Such copies are recognised by their values,
-which are close to the parameters. Once training has begun, this never waits for a device.
+state and write them back (schedule-free, Lookahead). Such copies are detected because their values
+are close to the parameters. Once training has begun, the check never waits for a device.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ from atoll.learner.errors import OptimizerError
 from atoll.tensors.describe import local_part
 
 LOOK_AFTER = (1, 32)
-"""When to look. Most state exists after the first step, but Lookahead's only after about five."""
+"""When to check. Most state exists after the first step, but Lookahead's takes about five steps."""
 NEAR = 0.5
 """State this close to the parameters, relative to their norm, counts as a copy. Real copies stay
 below 0.3 for a long time; moments are at 0.9 or above.
 """
 HARMLESS = ("ax", "p0", "momentum_buffer", "exp_avg")
 """State to ignore: copies that ASGD and Prodigy never write back, and averages of gradients. An
-average can be close to the parameters if weight decay is large, or the loss is their square."""
+average can be close to the parameters if weight decay is large, or if the loss is the square of the
+parameters."""
 NUM_TENSORS, VALUES_PER_TENSOR = 8, 64
 """A sample is enough, because such optimizers copy every parameter."""
 log = logging.getLogger("atoll.learner")
@@ -65,10 +66,10 @@ def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
 
 
 def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:
-    """Raise if torch's own optimizer would ruin fp16 parameters in its first steps.
+    """Raise if a built-in torch optimizer would ruin fp16 parameters in its first steps.
 
-    It computes in fp16, where the squares of most gradients round to 0, as does an `eps` of 1e-8,
-    so it divides by 0. Optimizers from other libraries mostly compute in fp32.
+    These optimizers compute in fp16, where most squared gradients round to 0. So does an `eps` of
+    1e-8, which leads to a division by 0. Optimizers from other libraries mostly compute in fp32.
     """
     smallest = torch.finfo(torch.float16).smallest_normal
     for optimizer in optimizers:
@@ -86,7 +87,7 @@ def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:
 
 
 class CopySearch:
-    """Looks for copies of the parameters in the state of optimizers."""
+    """Looks for copies of the parameters in optimizer state."""
 
     def __init__(self, optimizers: Sequence[Optimizer]):
         wrapped = [w for o in optimizers for w in vars(o).values() if isinstance(w, Optimizer)]
@@ -106,7 +107,7 @@ class CopySearch:
         self.is_on = self._step < LOOK_AFTER[-1] or bool(self._distances)
 
     def look_and_wait(self) -> None:
-        """Raise if there are copies now."""
+        """Check now, waiting for the device. Raises if copies are found."""
         self._measure()
         self._raise_if_close(self._distances.wait_and_take())
 

@@ -1,8 +1,8 @@
 """How the processes of one learner communicate with each other.
 
-Atoll has its own process groups, with gloo and host memory. It never uses the training loop's
-groups, so it never waits for a device. At each boundary, every process sends one row of figures.
-The rows are gathered during the next step, and read after it.
+Atoll creates its own process groups, which use gloo and host memory. It never uses the training
+loop's groups, so it never waits for a device. At each boundary, every process sends one row of
+status values. The rows are gathered during the next step, and read after it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from atoll.tensors.shares import Box, box_of
 
 FOREVER = timedelta(days=300)
 WARN_S = 10.0
-"""Log it when waiting for other processes takes longer than this."""
+"""Log a warning after waiting this long for other processes."""
 PATIENCE_S = 600.0
 """How long one process may save or evaluate while the others wait."""
 EVERY_PROCESS = (
@@ -46,15 +46,15 @@ T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """What a process sends at a boundary. Only the first process fills in `stop` and the rest."""
+    """What a process sends at a boundary. Only the first process sets the fields from `stop` on."""
 
     ready: int = 0
     """How many jobs it has done or is ready to do, in total."""
     trained: int = 0
-    """Steps of its optimizer."""
+    """How many steps its optimizer has taken."""
     tokens: int = 0
     leaves_within_s: float = math.inf
-    """The time left for leaving. Infinite until it is told to leave or ends its loop."""
+    """Time left before exit. Infinite until the process is told to leave or ends its loop."""
     is_closing: bool = False
     stop: bool = False
     """Ends `Together.cross_until` in all processes."""
@@ -71,7 +71,7 @@ class Row(NamedTuple):
     """A code and a sentence: why the learner ended, or its current trouble."""
 
     def pack(self, into: memoryview) -> None:
-        """Write the row, always with the same size."""
+        """Write the row in a fixed-size format."""
         text = self.text.encode()[:TEXT_BYTES].decode(errors="ignore").encode()
         _ROW.pack_into(into, 0, *self[:-1], text)
 
@@ -97,16 +97,16 @@ class Alone:
 
 
 class Ranks:
-    """This process, and the others of its learner. The first one talks to the syncer."""
+    """This process and its peers in the same learner. The first one talks to the syncer."""
 
     def __init__(self, join_s: float):
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self.is_first = self.rank == 0
-        """This process has the driver."""
+        """Whether this process runs the driver."""
         self.patience_s = PATIENCE_S
         """How long to wait for the others at a boundary."""
         self._turn = 0
-        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public way to it
+        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
         self._store = PrefixStore("atoll", store)
         self._store.set(f"{self._turn}/{self.rank}", "")
         warning = threading.Timer(WARN_S, lambda: log.warning("%s", self._who_is_late()))
@@ -141,7 +141,7 @@ class Ranks:
         self._work = self.steps.allgather([self._rows], [self._mine])
 
     def finish_gather(self) -> list[Row]:
-        """The rows of the last boundary; none at the first. Waits for slower processes."""
+        """The rows from the previous boundary, if there was one. Waits for slower processes."""
         work, self._work = self._work, None
         if work is None:
             return []
@@ -172,7 +172,7 @@ class Ranks:
         self._wait(dist.broadcast(tensor, 0, group=self.steps, async_op=True))
 
     def _who_is_late(self) -> str:
-        """A sentence that names the late processes. The others have left a key in the store."""
+        """A sentence that names the late processes. Those on time have set a key in the store."""
         try:
             there = [self._store.check([f"{self._turn}/{rank}"]) for rank in range(self.size)]
             missing = ", ".join(str(rank) for rank, is_here in enumerate(there) if not is_here)
@@ -184,7 +184,7 @@ class Ranks:
     # ------------------------------------------------------------ while joining
 
     def exchange(self, plain: Any) -> list[Any]:
-        """The values of all processes, sent as JSON. Waits."""
+        """Gather a value from every process, as JSON. Blocks until all have sent theirs."""
         body = torch.frombuffer(bytearray(json.dumps(plain).encode()), dtype=torch.uint8)
         sizes = [torch.empty(1, dtype=torch.int64) for _ in range(self.size)]
         dist.all_gather(sizes, torch.tensor([body.numel()]), group=self.steps)

@@ -77,9 +77,9 @@ class FirstContact:
             raise LinkError(f"can't read the run's layout: {error}") from error
 
     def agree(self, mine: Layout) -> Layout:
-        """Send the layout if the run has none, or check that it matches. Returns the run's.
+        """Send our layout if the run has none, or else compare them. Returns the run's layout.
 
-        It is sent even if it doesn't match, so that the syncer can report the mismatch too.
+        A layout that doesn't match is sent anyway, so that the syncer can report the mismatch too.
         """
         theirs = self.layout()
         if theirs is None or theirs.fingerprint() != mine.beside(theirs).fingerprint():
@@ -99,9 +99,9 @@ class FirstContact:
         return theirs
 
     def send_model_files(self, files: ModelFiles) -> None:
-        """Send the model's files, for its export. The syncer keeps the first ones.
+        """Send the files needed to export the model. The syncer keeps the first set it receives.
 
-        They are sent even if they don't match the run, for the same reason as the layout.
+        They are sent even if they don't match the run, so that the syncer can report the mismatch.
         """
         if files.texts:
             self._ask("PUT", MODEL_FILES, msgspec.json.encode(files))
@@ -168,10 +168,10 @@ class RunTerms:
     seed: Count = 0
     data: DataTerms = DataTerms()
     conventions: dict[str, str] | None = None
-    """`ModelFiles.conventions` of the run; None if no learner has sent such files."""
+    """The run's `ModelFiles.conventions`. None if no learner has sent such files."""
 
 
-msgspec.json.Decoder(RunTerms)  # msgspec may crash if two threads are the first to use a class
+msgspec.json.Decoder(RunTerms)  # msgspec may crash if two threads race to first use a class
 
 
 def terms_from(plain: Any) -> RunTerms:

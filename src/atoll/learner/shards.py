@@ -1,10 +1,10 @@
 """Shared data streams: which one this learner reads, and how far it has read.
 
-Atoll doesn't interpret a position. It is the JSON of the stream's `state_dict()`, or any text that
+A position is opaque to Atoll. It is the stream's `state_dict()` as JSON, or any text that
 the loop passes to `acknowledge`. A position is reported with the step that used the data, so a
 crash may repeat data but never skips any.
 
-A learner holds only one stream at a time, so that there are enough for all learners. While it waits
+A learner holds only one stream at a time, so that there are enough to go around. While it waits
 for the next stream, it repeats the previous one (`is_repeat`).
 """
 
@@ -31,7 +31,7 @@ log = logging.getLogger("atoll.learner")
 
 
 class Shard:
-    """One data stream, for this learner alone.
+    """A data stream that is assigned to this learner.
 
         for shard in learner.shards(8):
             stream = dataset.shard(num_shards=8, index=shard.index)
@@ -39,8 +39,9 @@ class Shard:
                 ...
                 learner.step(tokens=...)
 
-    `read` needs a stream with `state_dict` and `load_state_dict`. For others, start at `position`
-    yourself, call `acknowledge` with the new position before each step, and `finish` at the end.
+    `read` needs a stream with `state_dict` and `load_state_dict`. With any other stream, seek to
+    `position` yourself, call `acknowledge` with the new position before each step, and call
+    `finish` at the end.
 
     With several processes, all read the same stream, and each takes every n-th item.
     """
@@ -50,7 +51,7 @@ class Shard:
         self.turn = granted.turn
         self.position = "" if is_repeat else granted.position
         self.is_repeat = is_repeat
-        """Whether this stream is repeated because no new one is free."""
+        """Whether this stream is being repeated because no new one is available."""
         self.granted = granted
         self.incarnation = incarnation
         self.finished = False
@@ -61,7 +62,7 @@ class Shard:
         self._is_used = False
 
     def read(self, stream: Iterable[Any]) -> Iterator[Any]:
-        """Read the stream from where the last learner stopped."""
+        """Read the stream from where the previous learner left off."""
         _refuse_old_datasets(stream)
         if self.position:
             load = getattr(stream, "load_state_dict", None)
@@ -82,7 +83,7 @@ class Shard:
         self.finish()
 
     def acknowledge(self, position: str) -> None:
-        """Report the position that will be reached once the next step has been taken."""
+        """Report how far the stream will have been read after the next step."""
         if len(position) > LONGEST_POSITION:
             raise DataError(
                 f"the position passed to acknowledge() is too long: {len(position)} characters "
@@ -115,7 +116,7 @@ class Shard:
 
 
 def _refuse_old_datasets(stream: Iterable[Any]) -> None:
-    """Refuse versions of datasets up to 5.0, which save the wrong position.
+    """Refuse `datasets` 5.0 and earlier, which save the wrong position.
 
     A restart would silently skip or repeat up to a thousand rows.
     """
@@ -132,7 +133,7 @@ class Shards:
     """Reads one stream after another. Each step calls `acknowledge`."""
 
     wants = False
-    """Unlike `Batches`, this doesn't ask in advance, but only when the current stream ends."""
+    """Unlike `Batches`, this class asks for a lease only when the current stream ends."""
 
     def __init__(self, loop: Loop):
         self._loop = loop
@@ -168,7 +169,7 @@ class Shards:
         held = shard is not None and not shard.is_repeat and not self._is_over(shard)
         self._loop.mailbox.inbox.put(ev.DataLow(0 if held or self._has_lease() else 1))
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _next(self) -> Shard:
         last = self._shard
@@ -215,7 +216,7 @@ class Shards:
         )
 
     def _has_lease(self) -> bool:
-        """Whether a new stream is waiting. Drops the leases of an earlier life."""
+        """Whether a new stream is waiting. Drops leases from an earlier life."""
         mailbox = self._loop.mailbox
         while mailbox.leases and mailbox.leases[0].incarnation != mailbox.incarnation:
             mailbox.leases.popleft()

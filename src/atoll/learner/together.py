@@ -1,9 +1,10 @@
 """A learner with several processes: they all do the same jobs between the same two steps.
 
-At each boundary, every process reports which jobs it could do by now (`Row`), and reads the rows of
-the last boundary. If every process had a job ready then, they all do it now. The rows are one
-step old, so no process waits longer than the training's own collectives take. The run's progress
-and the decision to stop come from the same rows, so all processes agree on them.
+At each boundary, every process reports which jobs it is ready to do (`Row`), and reads the rows
+from the previous boundary. If a job was ready in every process then, they all do it now. The rows
+are one step old, so no process waits longer than it already does for the training loop's
+collectives. The run's progress and the decision to stop come from the same rows, so all processes
+agree on them.
 
 Jobs and tensors travel in background threads (`Courier`), which never touch the model:
 
@@ -57,7 +58,7 @@ PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
 GOES_ON, IS_OVER, HAS_FAILED, HAS_DIED = range(4)
 JOBS_AHEAD = 4
-"""How many jobs may be ready at a time. Their tensors take memory."""
+"""How many jobs may be ready at a time. Their tensors take up memory."""
 NAP_S = 0.5
 _NO_CUT = CutId("", 0, 0)
 NO_VERSION = Published(-1, torch.empty(0), "")
@@ -85,13 +86,13 @@ class Together:
     ):
         self.ranks, self.driver = ranks, driver
         self.mailbox = Mailbox()
-        """Not the driver's mailbox: it is filled from the rows, so it is equal in all processes."""
+        """Not the driver's mailbox. It is filled from the rows, so every process sees the same."""
         self.tokens = 0
-        """Tokens trained by all processes, as of the last boundary."""
+        """Tokens that all processes have trained on, as of the previous boundary."""
         self.leaves_within_s = math.inf
-        """The time left for leaving. Infinite until a process is told to leave or ends its loop."""
+        """Time left before exit. Infinite until a process is told to leave or ends its loop."""
         self.now_s = 0.0
-        """The clock of the first process, so that all agree on deadlines."""
+        """The first process's clock, so that all processes agree on deadlines."""
         self._model = model
         self._whole, self._box = whole, boxes[ranks.rank]
         fragments = range(whole.num_fragments)
@@ -125,9 +126,9 @@ class Together:
         return self.leaves_within_s < math.inf
 
     def cross(self, report: StepReport, *, is_closing: bool = False, stop: bool = False) -> None:
-        """Do the jobs that all processes had at the last boundary, and send this one's row.
+        """Do the jobs that were ready everywhere at the previous boundary, and send our row.
 
-        This only waits for processes that haven't reached the last boundary.
+        This only waits for processes that haven't yet reached the previous boundary.
         """
         self._raise_if_out_of_step()
         rows = self._rows = self.ranks.finish_gather()
@@ -178,7 +179,7 @@ class Together:
         return self.mailbox.why_not_joined()
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
-        """Send the remaining work, when the loops of all processes have ended."""
+        """Send the remaining work once every process has ended its loop."""
         until_s, limit_s = math.inf, leave.limit_s
 
         def should_stop(driver: LearnerDriver) -> bool:
@@ -249,7 +250,7 @@ class Together:
             mailbox.over, mailbox.failed = Reason(code, sentence), first.end == HAS_FAILED
 
     def _raise_if_out_of_step(self) -> None:
-        """Raise, in all processes after the same step, so that none waits for another forever."""
+        """Raise after the same step in every process, so that none of them hangs."""
         if self._out_of_step and self._num_trained >= self._raise_at_step:
             raise LearnerOverError(self._out_of_step)
 
@@ -277,7 +278,7 @@ class Together:
         )
 
     def _carry_out(self, jobs: Sequence[Ready]) -> CarriedOut:
-        """Do this process's part of the jobs. The first one returns what to tell the driver."""
+        """Do this process's part of the jobs. The first process returns a report for the driver."""
         ordered = {}
         for job in jobs:
             if isinstance(job.mine, NewLease):
@@ -315,7 +316,7 @@ def reshard(model: nn.Module | None) -> None:
 
 
 class GatheredCut(Staging):
-    """A whole fragment, put together from the processes' parts. They arrive a little later."""
+    """A whole fragment, assembled from the processes' parts, which arrive asynchronously."""
 
     def __init__(self, numel: int):
         super().__init__(numel, torch.device("cpu"))
@@ -343,7 +344,7 @@ class CopyJob(CutJob):
 
 
 class GatheredModel(DriversModel):
-    """The model for the driver, if it is spread over several processes."""
+    """The driver's view of a model that is spread over several processes."""
 
     def __init__(self, layout: Layout, dtypes: Mapping[str, torch.dtype], mailbox: Mailbox):
         super().__init__(layout, dtypes)
@@ -375,11 +376,11 @@ class Ready(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class JobHeader:
-    """What the other processes get for a job. Their parts of the tensors follow."""
+    """Describes a job to the other processes. It is followed by their parts of the tensors."""
 
     fragment: int = -1
     rule: str = ""
-    """For an install; empty for a cut."""
+    """The receipt rule for an install. Empty for a cut."""
     has: tuple[bool, ...] = ()
     """Which of an install's tensors follow."""
     lease: NewLease | None = None
@@ -437,7 +438,7 @@ class Courier:
         try:
             work()
         except Exception as error:  # top of the thread: the training thread re-raises it
-            is_at_work = torch.distributed.is_initialized()  # a script may destroy it on exit
+            is_at_work = torch.distributed.is_initialized()  # scripts may destroy the group on exit
             if not self._stopped and is_at_work:
                 trace = None if isinstance(error, LinkError) else error
                 log.error("this learner's processes lost contact: %s", error, exc_info=trace)
@@ -475,7 +476,7 @@ class Courier:
             while mailbox.jobs:
                 if not mailbox.jobs[0].withdrawn:
                     self._hand_out(mailbox.jobs[0])
-                mailbox.jobs.popleft()  # only now, or `_is_idle` could miss this job
+                mailbox.jobs.popleft()  # not earlier, or `_is_idle` could miss this job
         for rank in range(1, self._ranks.size):
             self._ranks.send_plain(None, rank, self._ranks.shares)
 
@@ -535,7 +536,7 @@ class Courier:
     # ------------------------------------------------------------ cuts
 
     def _send_cuts(self) -> None:
-        """In the other processes: send this one's part of each copy, if it is needed."""
+        """In the other processes: send the local part of each copy, if it is needed."""
         while (item := self._copied.get()) is not None:
             fragment, staging, _ = item
             if self._ranks.rank in self._givers[fragment]:

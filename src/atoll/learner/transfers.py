@@ -1,7 +1,7 @@
-"""Uploads and downloads for the driver, in their own threads, with encoding and decoding.
+"""Runs the driver's uploads and downloads, including encoding and decoding, in worker threads.
 
-Each result, or failure, goes to the driver's inbox. These threads never use the core. They read the
-model's tensors only for version 0, when `join` is still waiting and so the model isn't training.
+Each result or failure goes to the driver's inbox. These threads never use the core. They read the
+model's tensors only for version 0, while `join` is still waiting and training hasn't started.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class FetchedVersion:
 
 
 class Transfers:
-    """Uploads and downloads for the driver. `tell` gets the results."""
+    """Runs the driver's uploads and downloads, and passes the results to `tell`."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class Transfers:
 
     @torch.no_grad()
     def encoded(self, taken: TakenCut) -> Tensor:
-        """The bytes of a cut, encoded only once. Call it with the lock held."""
+        """A cut's bytes, encoded on first use. Call this with the lock held."""
         if taken.payload is None:
             assert taken.staging is not None, "a cut keeps its copy until it is encoded"
             fragment = taken.job.fragment
@@ -108,7 +108,7 @@ class Transfers:
         return taken.payload
 
     def decoded(self, taken: TakenCut, scale: float) -> Tensor:
-        """A merged cut's work as the syncer decoded it, times the scale of the `InstallOrder`."""
+        """A merged cut's work as the syncer decoded it, times the `InstallOrder`'s scale."""
         assert taken.payload is not None, "a merged cut was encoded"
         codec, whole = self.terms.codecs.uplink, self.model.layout.fragments[taken.job.fragment]
         work = decode(codec, taken.payload, whole.numel, num_exact=whole.num_exact)
@@ -127,7 +127,7 @@ class Transfers:
             taken.staging = None
 
     def why_late(self, pace_s: float) -> str:
-        """A hint if the link is too slow to upload every fragment once in H steps."""
+        """A hint if the link is too slow to upload every fragment once every H steps."""
         codec, fragments = self.terms.codecs.uplink, self.model.layout.fragments
         num_bytes = sum(encoded_bytes(codec, each.numel, each.num_exact) for each in fragments)
         return self._uplink.why_too_slow(num_bytes, self.terms.protocol.H * pace_s)

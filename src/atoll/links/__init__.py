@@ -10,8 +10,8 @@ There are two subclasses of `Transport` (`transport.py`), and `choice.py` picks 
     the syncer's end      atoll.syncer           relay.py, which forwards to atoll.syncer
     helpers               packets.py, forks.py
 
-Both use `endpoint.py` (where the syncer is, and who we are), `transfer_threads.py`, the `Request`
-and `Answer` of `bulk_connection.py`, and the errors in this file.
+Both use `endpoint.py` (where the syncer is, and who we are), `transfer_threads.py`, `Request` and
+`Answer` from `bulk_connection.py`, and the errors in this file.
 
 A third transport needs:
 
@@ -29,7 +29,7 @@ import ssl
 
 
 class LinkError(Exception):
-    """The base of all errors between a learner and the syncer.
+    """The base class for all errors between a learner and the syncer.
 
     `retryable` means that trying again later may help, so it is worth restarting the process.
     """
@@ -48,7 +48,7 @@ class LinkBrokenError(LinkError):
 
 
 class OtherServerError(LinkBrokenError):
-    """A different server answers at the syncer's address, so retrying won't help."""
+    """A different server is answering at the syncer's address, so retrying won't help."""
 
     retryable = False
 
@@ -84,11 +84,11 @@ class BadCopyError(LinkError):
 
 
 RESEND = ("checksum", "missing")
-"""Refusal codes that are fixed by sending the damaged or missing parts again."""
+"""After a refusal with one of these codes, resending the damaged or missing parts will help."""
 
 
 def is_final(error: LinkError) -> bool:
-    """Whether an upload failed for good, so that sending the same bytes again is useless."""
+    """Whether an upload has failed permanently, so that resending the same bytes is pointless."""
     if isinstance(error, RefusedError):
         return error.status in (409, 410, 413, 422) and error.code not in RESEND
     return isinstance(error, GivenUpError)

@@ -1,8 +1,8 @@
 """An HTTP connection for large transfers, such as fragments.
 
-A connection blocks, and only one thread may use it. Bodies are never copied: they are sent from
-the caller's memory and received into it. A failure raises LinkBrokenError, and the next request
-reconnects. If the syncer refuses a request, RefusedError carries the reason.
+Calls are blocking, and only one thread may use a connection. Bodies are never copied: they are sent
+from the caller's memory and received into it. A failure raises LinkBrokenError, and the next
+request reconnects. If the syncer refuses a request, RefusedError carries the reason.
 
 `RateLimit` caps the combined upload rate of a learner's connections. Without a cap, uploads can
 fill the queue in front of a slow link and delay heartbeats. `Uplink` measures the upload speed.
@@ -37,7 +37,8 @@ SEND_BYTES = 1 << 16
 """The most bytes to pass to TLS in one call, which has to finish within the socket's timeout."""
 UNSENT_BYTES = 1 << 17
 """The most unsent bytes that the kernel may queue. The timeout for the answer starts when the
-kernel accepts the last byte. With a longer queue, it could expire while a slow link still sends.
+kernel accepts the last byte. With a longer queue, it could expire while a slow link is still
+sending.
 """
 UPLINK_S = 30.0
 """After this much upload time, the weight of earlier speed measurements is halved."""
@@ -56,8 +57,8 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The syncer's answer. If the caller supplied a buffer, the body is in its first `num_bytes`,
-    and `body` is empty.
+    """The syncer's answer. If the caller supplied a buffer, the body is in its first `num_bytes`
+    bytes, and `body` is empty.
     """
 
     status: int
@@ -81,8 +82,8 @@ class BulkConnection:
     def ask(self, request: Request, into: memoryview | None = None) -> Answer:
         """Send a request and read its answer.
 
-        The syncer may have closed an older connection in the meantime, so if the request fails, try
-        once more on a new one.
+        If a request fails on a reused connection, retry it once on a new one, because the syncer
+        may have closed the old one in the meantime.
         """
         if self._place != self.endpoint.where.place:
             self.close()
@@ -101,14 +102,14 @@ class BulkConnection:
             connection.close()
 
     def abort(self) -> None:
-        """From another thread: interrupt the current request, and refuse all later ones."""
+        """Interrupt the current request and refuse all later ones. Called from another thread."""
         self._aborted = True
         self.reconnect()
 
     def reconnect(self) -> None:
-        """From another thread, after the control connection reconnected: interrupt the current
-        request, so that it is sent again on a new connection. The old one may be half-open, and
-        would only fail after `stall_s`.
+        """Interrupt the current request, so that it is resent on a new connection. Another thread
+        calls this after the control connection has reconnected. The old connection may be
+        half-open, and would take `stall_s` to fail.
         """
         sock = self.sock
         if sock is not None:
@@ -210,7 +211,7 @@ def break_off(sock: socket.socket) -> None:
 def ask_for_bbr(sock: socket.socket) -> None:
     """Use BBR if the kernel has it: it doesn't slow down after every lost packet."""
     if option := getattr(socket, "TCP_CONGESTION", None):
-        with suppress(OSError):  # the kernel doesn't have it, or we may not use it
+        with suppress(OSError):  # the kernel doesn't have it, or we aren't allowed to use it
             sock.setsockopt(socket.IPPROTO_TCP, option, b"bbr")
 
 
@@ -241,7 +242,7 @@ def _read(response: http.client.HTTPResponse, into: memoryview | None) -> Answer
 
 
 def refusal_in(status: int, body: bytes) -> RefusedError:
-    """The error for an answer that refuses a request, with the syncer's reason."""
+    """Turn an error response into a RefusedError that carries the syncer's reason."""
     code, sentence = "", ""
     try:
         plain = json.loads(body or b"{}")
@@ -284,7 +285,7 @@ class RateLimit:
 
 @dataclass(slots=True)
 class Uplink:
-    """Measures how fast contributions are uploaded. Time without an upload doesn't count."""
+    """Measures how fast contributions are uploaded. Idle time doesn't count."""
 
     busy_s: float = 0.0
     sent_bytes: float = 0.0

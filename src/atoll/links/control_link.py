@@ -6,7 +6,7 @@ only the newest frame is sent, and why frames can be dropped while there is no c
 
 The link reconnects only when the core asks it to. Attempts back off exponentially, with jitter so
 that learners don't all reconnect at once. If there are several addresses, they are tried
-in turn, with a longer pause after each round.
+in turn, with a longer pause after each full cycle.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ LONGEST_PAUSE_S = 5.0
 HOP_S = 0.02
 """Pause before trying the next address."""
 PING_S = 10.0
-"""If a ping isn't answered for this long, the connection is closed. With several addresses it is
-divided by their number, because another syncer may have taken over at the next one."""
+"""If a ping isn't answered for this long, the connection is closed. This timeout is divided by the
+number of addresses, because a standby may have taken over at another address."""
 PACE_S = 0.005
 """Minimum time between two frames, so that very short steps don't flood the syncer."""
 
@@ -46,7 +46,7 @@ _websocket_log.setLevel(logging.CRITICAL)
 
 
 class ControlLink:
-    """The network's `transport.Control`. See there for what `tell` gets."""
+    """Implements `transport.Control` over the network. That class lists what `tell` receives."""
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None]):
         self.endpoint = endpoint
@@ -77,13 +77,13 @@ class ControlLink:
         self._has_frame.set()
 
     def close(self, limit_s: float) -> None:
-        """Send the waiting frame and disconnect. Each thread gets `limit_s` to end."""
+        """Send any pending frame and disconnect. Each thread gets `limit_s` to exit."""
         self._closing.set()
         self._connect_wanted.set()
         self._has_frame.set()
         for thread in reversed(self._threads):
             thread.join(limit_s)
-        if (connection := self._connection) is not None:  # wakes a thread that still uses it
+        if (connection := self._connection) is not None:  # wakes any thread still using it
             _drop(connection)
 
     # ------------------------------------------------------------ the link's own threads
@@ -119,7 +119,7 @@ class ControlLink:
                 self._tell(ev.LinkDown(f"{addresses[place]}: {_reason(error)}"))
 
     def _serve(self, connection: ClientConnection) -> None:
-        """Pass on what is received, until the connection is lost."""
+        """Pass incoming frames to `tell` until the connection is lost."""
         keep_from_children(connection.socket)
         ask_for_bbr(connection.socket)
         # Have Linux close the connection if our data goes unacknowledged for 1.5 * PING_S. Pings

@@ -1,7 +1,7 @@
-"""The learner's end of a transport through a store: requests and control messages as letters.
+"""The learner's end of the store transport: sends requests and control messages as letters.
 
-One thread writes letters, and another polls for replies (`letters.py` has the format). Callers only
-change the state that the next letter is made from, and wake the writer. One lock, `_changed`,
+One thread writes letters, and another polls for replies (see `letters.py` for the format). Callers
+only change the state that the next letter is made from, and wake the writer. One lock, `_changed`,
 guards that state. With no open request and no control connection, neither thread touches the store,
 so an idle conversation costs nothing.
 """
@@ -27,11 +27,11 @@ from atoll.links.letters import NOBODY, Asked, Letter, Postbox, Reply, open_lett
 GAP_S = 1.0
 """How long to delay a letter that only carries a new frame. Buckets charge for every write."""
 SILENT_S = 20.0
-"""After this long without a reply, the syncer counts as gone. It writes every `relay.ALIVE_S`."""
+"""After this long without a reply, assume the syncer is gone. It writes every `relay.ALIVE_S`."""
 
 
 class Conversation:
-    """Sends requests, and is the store's `transport.Control`. Its threads start on first use."""
+    """Sends requests and implements `transport.Control` for a store. Threads start on first use."""
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
@@ -42,7 +42,7 @@ class Conversation:
         self._asked: dict[int, tuple[Asked, Future[Answer]]] = {}
         """The unanswered requests, by number. Every letter repeats them."""
         self._num_links = self._link = 0
-        """`_link` numbers the control connection, to recognize replies to older ones. 0: none."""
+        """`_link` numbers the control connection (0 for none), so we can spot stale replies."""
         self._heard = 0
         """The number of the last reply that was read."""
         self._frame = ""
@@ -52,8 +52,8 @@ class Conversation:
         self._threads: list[threading.Thread] = []
 
     def store(self) -> Blobs:
-        """The store, opened on first use. A bucket's client starts threads, and those wouldn't
-        survive a fork.
+        """The store. It is opened on first use, because a bucket client starts threads that
+        wouldn't survive a fork.
         """
         with self._changed:
             if self._store is None:

@@ -1,7 +1,7 @@
 """Everything needed to connect to a syncer: its addresses, and our credentials.
 
-An invite may have several addresses: the syncer's and those of standbys. Only one of them serves at
-a time. All connections of a learner go to the same address, the last one that worked.
+An invite may list several addresses, for the syncer and its standbys. Only one of them is active at
+a time. All of a learner's connections go to the same address: the last one that worked.
 """
 
 from __future__ import annotations
@@ -84,11 +84,11 @@ class Endpoint:
     learner: str = ""
     """The learner's name. Empty for other clients, such as `atoll watch`."""
     store: str = ""
-    """The run's folder or bucket, if all messages go through it. Then `addresses` isn't used."""
+    """The run's folder or bucket, if messages go through it. If set, `addresses` is unused."""
     where: Destination = field(default_factory=Destination, compare=False)
 
     def path(self, below: str) -> str:
-        """The URL path of `below` in this run."""
+        """The full URL path for `below`, which is relative to this run."""
         return f"{ROOT}/{quote(self.run, safe='')}/{below}"
 
     def headers(self) -> dict[str, str]:

@@ -1,6 +1,6 @@
-"""Closes the learner's sockets in forked child processes, and detects such a process.
+"""Detects forks, and closes the learner's sockets in the child processes.
 
-A DataLoader's worker is a fork of the training process. If it kept the learner's sockets, a dead
+A DataLoader worker is a fork of the training process. If it kept the learner's sockets, a dead
 learner would look connected until its workers exit. The child calls `close`, not `shutdown`, which
 would end the connection for the parent as well.
 """
@@ -18,7 +18,7 @@ _open: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def keep_from_children(sock: socket.socket) -> None:
-    """Close this socket's copy in every child that is forked from now on."""
+    """Close the inherited copy of this socket in every child forked from now on."""
     _open.add(sock)
 
 

@@ -6,12 +6,12 @@
 
 `5f3c91` is a random token that identifies one process.
 
-Each letter repeats all unanswered requests. So only the newest letter matters, and a syncer that
+Each letter repeats all unanswered requests, so only the newest letter matters, and a syncer that
 takes over needs nothing from its predecessor. Replies are read in order, and each letter names the
 last one read. The syncer deletes letters and replies once they have been read.
 
 Both sides sign with the learner's pass: a file holds the pass's claim, a signature and the content.
-So write access to the store isn't enough to impersonate another learner.
+This means that write access to the store isn't enough to impersonate another learner.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ class Asked(msgspec.Struct, frozen=True):
 
 
 class Letter(msgspec.Struct, frozen=True):
-    """From a learner. `heard` is the last reply that it has read. `link` is the number of its
-    control connection (0: it wants none), and `frame` the newest frame for that.
+    """A message from a learner. `heard` is the number of the last reply it has read. `link` is the
+    number of its control connection, or 0 if it wants none. `frame` is the newest frame for that
+    connection.
     """
 
     heard: int
@@ -70,8 +71,9 @@ class Answered(msgspec.Struct, frozen=True):
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """From the syncer. `frames` arrived on control connection number `link`. If that connection was
-    lost, `down` says why. `refused` is set if the syncer doesn't accept the learner's pass.
+    """A message from the syncer. `frames` arrived on control connection number `link`. If that
+    connection was lost, `down` says why. `refused` is set if the syncer doesn't accept the
+    learner's pass.
     """
 
     link: int = 0
@@ -96,7 +98,7 @@ class Postbox(NamedTuple):
         return f"{IN}/{self.learner}/{self.token}/{PARTS}/{what.replace('/', '-')}"
 
     def is_part(self, name: str) -> bool:
-        """Whether a name in a letter really is one of the sender's own parts."""
+        """Whether a filename given in a letter really refers to one of the sender's own parts."""
         return name.startswith(self.parts("")) and ".." not in name.split("/")
 
     def reply(self, number: int) -> str:

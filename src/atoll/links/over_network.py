@@ -1,4 +1,4 @@
-"""The transport over the network: moves tensors in parts, over several connections at once.
+"""The network transport: moves tensors in parts, over several connections at once.
 
 An upload sends its parts and then a commit. After a failure, it resends only the missing parts.
 
@@ -44,7 +44,7 @@ class NetworkTransport(Transport):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._buffers: deque[bytearray] = deque()
-        """The buffers of finished downloads, for reuse."""
+        """Buffers from finished downloads, kept for reuse."""
 
     def connect(self) -> BulkConnection:
         """See `Transport`."""
@@ -186,7 +186,7 @@ def _update_in(
 
 
 def _ask_again(connection: Connection, request: Request, into: memoryview) -> Answer:
-    """Send a request, and repeat it if the connection breaks."""
+    """Send a request, and retry if the connection breaks."""
     for _ in range(TRIES - 1):
         try:
             return connection.ask(request, into)

@@ -1,4 +1,4 @@
-"""The transport through a store, such as a bucket: moves tensors as files.
+"""The store transport: moves tensors as files in a store, such as a bucket.
 
 A learner writes each contribution to the store in parts, and commits it with a letter. It reads new
 versions straight from the run's files, because the syncer saves a version before announcing it.
@@ -24,7 +24,7 @@ from atoll.tensors.settings import Codec
 
 
 class StoreConnection:
-    """Sends requests as letters. All connections of a process share one conversation."""
+    """Sends requests as letters. All connections in a process share one conversation."""
 
     sock: socket.socket | None = None
 
@@ -114,7 +114,7 @@ class StoreTransport(Transport):
 
         self.workers.carry(own, range(len(files)), read)
         try:
-            # The files are an optional full copy, followed by the changes since.
+            # The files are an optional full copy, followed by the later changes.
             if files and (first := read_name(files[0])).form == ALL:
                 update = Update(first.version, first.digest, "full", (bodies.pop(0),))
                 base = apply_update(None, update, "fp32", whole.numel)

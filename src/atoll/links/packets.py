@@ -1,6 +1,6 @@
-"""Detects when packets get lost on the way to the syncer. Works only on Linux.
+"""Detects packet loss on the way to the syncer. Works only on Linux.
 
-If a link drops large packets, or every other packet, the learner only sees that answers don't come,
+If a link drops large packets, or every other packet, the learner only sees that no answers arrive,
 which looks like a slow syncer. The kernel's retransmission counters tell the two apart.
 """
 
@@ -23,7 +23,7 @@ through. If the whole link were down, the control connection would have noticed 
 has to stay below `STALL_S` (30 s), after which both ends close the connection.
 """
 LOSSY_SHARE = 0.1
-"""A link is lossy if more than this share of packets had to be sent again. On the internet, the
+"""A link is lossy if more than this share of packets had to be retransmitted. On the internet, the
 share is usually below 1%."""
 MIN_PACKETS = 100
 RECENT_PACKETS = 5000
@@ -50,8 +50,9 @@ class Packets:
 
     _known: dict[socket.socket, Counted] = field(default_factory=dict)
     _waits_since_s: dict[socket.socket, float] = field(default_factory=dict)
-    """Since when each connection has had packets in flight at every check. The time since the last
-    acknowledgement isn't enough, because an idle connection gets none either.
+    """For each connection, the time since which every check has found packets in flight. The time
+    since the last acknowledgement isn't enough, because idle connections get no acknowledgements
+    either.
     """
     _again: float = 0.0
     _sent: float = 0.0
@@ -69,7 +70,7 @@ class Packets:
         }
         for each, since_s in self._waits_since_s.items():
             if min(now_s - since_s, now[each].unheard_ms / 1000) >= UNHEARD_S:
-                return {UNSENT: True}  # until an upload succeeds
+                return {UNSENT: True}  # the driver clears this when an upload succeeds
         if self._sent < MIN_PACKETS:
             return {}
         if self._sent > RECENT_PACKETS:

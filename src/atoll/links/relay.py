@@ -1,16 +1,16 @@
-"""The syncer's end of a transport through a store: forwards letters to its HTTP server.
+"""The syncer's end of the store transport: forwards letters to the syncer's HTTP server.
 
     learner ── letter ──► store ──► relay ── HTTP, WebSocket ──► syncer, on the same machine
             ◄─ reply ───       ◄──        ◄──────────────────
 
-So a run in a bucket has the same syncer as any other run, with the same checks and limits.
+This way a run in a bucket uses the same syncer as any other run, with the same checks and limits.
 
-The relay keeps nothing that it can't afford to lose, because every letter repeats its sender's
+The relay can safely lose all of its state, because every letter repeats its sender's
 unanswered requests. If another syncer takes over, its relay starts from the newest letters, and the
 learners only notice a new epoch.
 
-`Relay` has one `_Caller` for each process that sends letters. A caller acts for that process: it
-makes its requests, holds its control connection, and collects what comes back in its next reply.
+`Relay` has one `_Caller` for each process that sends letters. A caller is a proxy for that process:
+it makes the requests, holds the control connection, and collects the results for the next reply.
 
     thread              runs                  what it does
     reader (one)        `Relay._read_loop`    verifies letters and hands them to `_Caller.take`.
@@ -24,7 +24,7 @@ One lock, `Relay.changed`, guards the callers' requests, control connections and
 wakes the writer. It is never held while waiting for the store or the syncer.
 
 Anybody who can write to the store can send letters, so the relay treats them as hostile. It checks
-their signatures, lets a postbox use only one pass, reads and deletes only the sender's own parts,
+their signatures, allows only one pass per postbox, reads and deletes only the sender's own parts,
 and limits the work that a sender can cause (the `MAX_` constants).
 """
 
@@ -74,8 +74,8 @@ SILENT_S = 30.0
 GOODBYE_S = 2.0
 """How long a closing control connection gets to send its last frame."""
 MAX_DELETED = 1000
-"""The maximum number of replies to delete because of one letter. Without a limit, a letter with a
-false number could keep the relay busy forever.
+"""The maximum number of replies to delete in response to one letter. Without a limit, a letter with
+a bogus `heard` number could keep the relay busy forever.
 """
 MAX_PROCESSES = 50
 """The maximum number of processes with the same learner name. Each needs a connection and threads
@@ -85,13 +85,13 @@ SWEEP_S = 60.0
 RETRY_S = 1.0
 NUM_THREADS = 8
 MAX_ASKED = 16
-"""The limit for open requests per process. An honest learner has one per transfer thread."""
+"""The limit on open requests per process. An honest learner has one per transfer thread."""
 
 log = logging.getLogger("atoll.syncer")
 
 
 class Relay:
-    """Call `start` when the syncer listens, and `stop` before it ends."""
+    """Call `start` once the syncer is listening, and `stop` before it exits."""
 
     def __init__(self, store: Blobs, run: str, secret: Secret, address: Address) -> None:
         self.store = store
@@ -142,7 +142,7 @@ class Relay:
                 self._stopping.wait(RETRY_S)
 
     def _collect(self) -> bool:
-        """Handle each process's newest letter, then delete all. Returns whether there were any."""
+        """Handle each process's newest letter, then delete all letters. True if there were any."""
         newest: dict[Postbox, str] = {}
         letters = []
         for name in self.store.names(IN):
@@ -155,7 +155,7 @@ class Relay:
         return bool(letters)
 
     def _read_letter(self, place: Postbox, name: str) -> None:
-        """Verify a letter, and hand it to its sender's caller."""
+        """Verify a letter, and hand it to the sender's `_Caller`."""
         body = self.store.get(name, max_bytes=LONGEST_BYTES) or b""
         pass_ = claimed(claim_in(body), self._secret)
         letter = None if pass_ is None else open_letter(pass_, name, body, Letter)
@@ -218,7 +218,7 @@ class Relay:
 
 
 class _Caller:
-    """Acts for one process that sends letters, with that process's pass."""
+    """Acts on behalf of one process that sends letters, using that process's pass."""
 
     def __init__(self, relay: Relay, place: Postbox, endpoint: Endpoint) -> None:
         self.seen_s = time.monotonic()
@@ -227,20 +227,20 @@ class _Caller:
 
         # Its requests.
         self._asked: set[int] = set()
-        """The numbers of the requests in its newest letter that are running or answered."""
+        """The requests in its newest letter that are running or already answered, by number."""
         self._requests = ThreadPoolExecutor(2, "atoll-relay")
         """Not shared with other callers, because the syncer may make a guest's requests wait."""
         self._free_slots = threading.Semaphore(MAX_ASKED)
 
         # Its control connection.
         self._link = 0
-        """The number that the process gave the connection. 0: it wants none."""
+        """The number that the process gave the connection, or 0 if it wants none."""
         self._control: ControlLink | None = None
         self._is_up = False
         self._frame = ""
         """The newest frame from the process. It is sent as soon as the connection is up."""
 
-        # The replies to it.
+        # Its replies.
         self._news = Reply()
         """The next reply. It grows until the writer takes it."""
         self._has_news = False
@@ -277,7 +277,7 @@ class _Caller:
     def _update_control(self, letter: Letter) -> None:
         """Open, use or close the control connection, as the letter says."""
         is_new_frame, self._frame = letter.frame != self._frame, letter.frame
-        if letter.link not in (self._link, 0):  # it asks for a new connection
+        if letter.link not in (self._link, 0):  # the process wants a new connection
             self._last_written = letter.heard  # it may have given up on a reply that got lost
             self._hang_up()
             self._control = ControlLink(self._endpoint, partial(self._received, letter.link))
@@ -339,7 +339,7 @@ class _Caller:
         except RefusedError as error:
             answered = _refusal(asked.number, error)
             if is_final(error):
-                # The learner needs its answer in any case. `_sweep` deletes what is left over.
+                # The learner needs its answer even if this fails. `_sweep` deletes any leftovers.
                 with suppress(StoreError):
                     self._relay.store.delete(asked.parts)
         except (LinkError, StoreError) as error:
@@ -374,7 +374,7 @@ class _Caller:
         return self._has_news or (waits and now_s > self._wrote_s + ALIVE_S)
 
     def write(self) -> None:
-        """Write one reply with all news. Raises StoreError."""
+        """Write one reply containing all pending news. Raises StoreError."""
         with self._relay.changed:
             news, self._news, self._has_news = self._news, Reply(self._link), False
             self._wrote_s = time.monotonic()
@@ -388,7 +388,7 @@ class _Caller:
                 self._last_written = max(self._last_written, number)
         except StoreError:
             # The learner is waiting for exactly this number, and perhaps for an answer in this
-            # reply. So keep both for the next attempt, ahead of any news that arrived meanwhile.
+            # reply. Keep both for the next attempt, ahead of any news that arrived meanwhile.
             with self._relay.changed:
                 later, self._news = self._news, news
                 self._add_news(later)

@@ -1,12 +1,12 @@
 """A few threads for uploads and downloads. Each has its own connection.
 
 A large transfer is split into parts, and several threads can work on them at once (`carry`). The
-thread that started the transfer works too, so it makes progress even if all others are busy. The
-first error ends the transfer. `carry` returns only when no thread is still using the transfer's
-memory.
+thread that started the transfer also takes parts, so the transfer makes progress even if all other
+threads are busy. The first error ends the transfer. `carry` returns only when no thread is still
+using the transfer's memory.
 
-If a task fails unexpectedly, `on_crash` gets the exception, and must end the driver. Otherwise the
-learner would wait for a transfer that no thread is working on.
+If a task fails unexpectedly, `on_crash` receives the exception and must stop the driver. Otherwise
+the learner would wait for a transfer that no thread is working on.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ class Connection(Protocol):
     sock: socket.socket | None
 
     def ask(self, request: Request, into: memoryview | None = None) -> Answer:
-        """Send a request and read its answer, into the buffer `into` if there is one."""
+        """Send a request and read its answer, into the buffer `into` if one is given."""
 
     def close(self) -> None:
         """Close the connection."""
 
     def abort(self) -> None:
-        """From another thread: interrupt the current request, and refuse all later ones."""
+        """Interrupt the current request and refuse all later ones. Called from another thread."""
 
     def reconnect(self) -> None:
-        """From another thread: the control connection reconnected, perhaps to another address."""
+        """Follow the control connection after it has reconnected. Called from another thread."""
 
 
 Task = Callable[[Connection], None]
@@ -47,7 +47,7 @@ CarryPart = Callable[[Connection, int], None]
 
 
 class TransferThreads:
-    """A pool of threads with one connection each. They start with the first task."""
+    """A pool of threads with one connection each. The threads start with the first task."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class TransferThreads:
             thread.join(max(0.0, until_s - time.monotonic()))
 
     def carry(self, own: Connection, parts: Sequence[int], carry_part: CarryPart) -> None:
-        """Call `carry_part` for every part, in this thread and in free ones. Raises the first
+        """Call `carry_part` for every part, using this thread and any idle ones. Raises the first
         error.
         """
         waiting, errors = deque(parts), list[LinkError]()
@@ -121,7 +121,7 @@ class TransferThreads:
         return [each.sock for each in list(self._connections) if each.sock is not None]
 
     def reconnect(self) -> None:
-        """The control connection reconnected, perhaps to another address: reconnect, too."""
+        """Reconnect, because the control connection has reconnected, perhaps to another address."""
         for connection in list(self._connections):
             connection.reconnect()
 

@@ -1,4 +1,4 @@
-"""`Transport`: what a learner needs from a transport, and the uploads that it hands to one."""
+"""The interface that every transport implements (`Transport`), and its uploads (`Parcel`)."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Parcel:
 
 
 def parcel_of(fragment: int, codec: Codec, payload: Tensor, cut: Cut | None = None) -> Parcel:
-    """A parcel with a cut, or with version 0 if `cut` is None."""
+    """A parcel containing a cut, or version 0 if `cut` is None."""
     place = INITIAL.format(fragment=fragment)
     if cut is not None:
         place = CONTRIBUTION.format(cut=cut.id, fragment=fragment)
@@ -59,7 +59,7 @@ def parcel_of(fragment: int, codec: Codec, payload: Tensor, cut: Cut | None = No
 
 
 class Control(Protocol):
-    """Carries control messages. Its own threads pass everything that happens to `Transport.tell`.
+    """Carries control messages. Its threads report the following to `Transport.tell`.
 
     LinkUp             connected
     LinkDown           the connection was lost, or couldn't be made
@@ -75,16 +75,16 @@ class Control(Protocol):
         """Send a frame soon. It replaces one that is still waiting. Doesn't block."""
 
     def close(self, limit_s: float) -> None:
-        """Send the waiting frame and disconnect."""
+        """Send any pending frame and disconnect."""
 
 
 @dataclass(eq=False, repr=False)
 class Transport(ABC):
     """A transport between one process and the syncer. It opens nothing until it is used.
 
-    `tell` gets what the control link receives, and the exception if a transfer thread crashes.
-    `upload` and `download` block. They run in the calling thread, on its connection `own`, and
-    share the work with any of the `workers` that are free.
+    `tell` is called with whatever the control link receives, and with any exception that crashes a
+    transfer thread. `upload` and `download` block. They run in the calling thread, on its
+    connection `own`, and share the work with any of the `workers` that are free.
     """
 
     endpoint: Endpoint
@@ -111,7 +111,7 @@ class Transport(ABC):
         """Send all parts and commit. Raises LinkBrokenError, RefusedError or GivenUpError.
 
         If this upload was tried before (`again`), send only the parts that haven't arrived.
-        `wanted` is asked before each part whether the upload is still needed.
+        `wanted` is called before each part to check that the upload is still needed.
         """
 
     @abstractmethod
@@ -130,4 +130,4 @@ class Transport(ABC):
         """
 
     def close(self) -> None:  # noqa: B027  # optional
-        """Close whatever the connections share. Closing the control link has to do that, too."""
+        """Release anything the connections share. Closing the control link must also do this."""

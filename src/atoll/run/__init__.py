@@ -1,1 +1,1 @@
-"""Runs on this machine: the run file, the run folder, the processes, and the final report."""
+"""Manages runs on this machine: the run file, run folder, processes and final report."""

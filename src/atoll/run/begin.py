@@ -54,7 +54,7 @@ def begin(
 
 
 def start_syncer(run: RunFolder, option: str, stdout: int | None = None) -> subprocess.Popen[bytes]:
-    """Start the syncer of a run. It stops when this process closes its standard input or ends."""
+    """Start a run's syncer. It stops when its standard input is closed or this process exits."""
     arguments = ["syncer", run.written_file, "--watch-stdin", option]
     return subprocess.Popen(_command(*arguments), stdin=subprocess.PIPE, stdout=stdout)
 

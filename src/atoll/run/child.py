@@ -1,11 +1,11 @@
-"""A child process: starts it, notices when it has died, and stops it.
+"""Starts a child process, notices when it dies, and stops it.
 
-A child's standard input is a pipe from this process, and the child stops when the pipe closes. So
-no child survives this process, even if it is killed. Each child has its own session, so Ctrl-C only
+A child's standard input is a pipe from this process, and the child stops when the pipe closes.
+Even if this process is killed, no child outlives it. Each child has its own session, so Ctrl-C only
 reaches this process, which then stops its children in the right order.
 
 A child that ran for at least `HEALTHY_S` is restarted immediately. Otherwise the restart is
-delayed, and the delay doubles with each such death in a row.
+delayed, and the delay doubles with each consecutive early exit.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ FIRST_TRIES = 3
 
 @dataclass(slots=True)
 class Child:
-    """A process that can be started again after it has died."""
+    """A process that can be restarted if it dies."""
 
     name: str
     command: list[str]
@@ -122,7 +122,7 @@ class Child:
             self.process.terminate()
 
     def stop(self, limit_s: float) -> None:
-        """Ask it to stop, and kill it if it hasn't after `limit_s`."""
+        """Ask the process to stop, and kill it if it is still running after `limit_s`."""
         if self.process is None:
             return
         if self.is_running:

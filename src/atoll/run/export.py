@@ -1,7 +1,7 @@
 """Exports the model as a folder: the weights, and what transformers or PEFT need to load them.
 
 The built-in trainer's model is exported as a Llama or Mixtral model. Other models get the
-configuration and the tokenizer that a learner has sent. Without those, the folder has only the
+configuration and the tokenizer that a learner sent. Without those, the folder contains only the
 weights, and its README says how to load them. If the export fails, no folder is left behind.
 """
 

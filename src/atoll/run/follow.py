@@ -1,8 +1,8 @@
 """`follow`: repeatedly loads the merged model during a run, for example to evaluate it.
 
-It connects as an observer. The syncer exits a few seconds after its learners, which may be in the
-middle of a long evaluation. So while the caller evaluates, a thread watches for the end of the run
-and downloads the final version in time.
+It connects as an observer. The syncer exits a few seconds after its learners do, possibly while the
+caller is in the middle of a long evaluation. During each evaluation, a thread therefore watches for
+the end of the run and downloads the final version before the syncer exits.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ log = logging.getLogger("atoll.follow")
 
 class FollowedRun:
     """What `follow` returns. Each iteration loads a new version into the model, and yields the
-    number of tokens that the run has trained.
+    number of tokens that the run has trained on so far.
     """
 
     def __init__(self, model: nn.Module, invite: Invite):
@@ -87,7 +87,7 @@ class FollowedRun:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the run is over. The model then has the final version."""
+        """Whether the run is over. If so, the model holds the final version."""
         return self._has_final
 
     def close(self) -> None:
@@ -141,7 +141,7 @@ def follow(model: nn.Module, *, invite: str | Path | Invite) -> FollowedRun:
     """Repeatedly load the merged model during a run, to evaluate it or to generate with it.
 
     `model` needs the same architecture as the learners' model. Its weights are overwritten.
-    `invite` is the invite's file or the run's folder::
+    `invite` is the invite file or the run's folder::
 
         run = atoll.follow(model, invite="run.invite")
         for tokens in run:

@@ -37,7 +37,7 @@ class PublishedLoss:
         self.data = self._sources.train.description
         self._follower: Follower | None = None
         self._before = (0, 0.0)
-        """The tokens and the time of the previous measurement."""
+        """The token count and time at the previous measurement."""
         self.first = self.best = self.last = self._evaluate()
 
     def measure(self, tokens: int, seconds: float) -> float:

@@ -1,4 +1,4 @@
-"""Gets the merged model of a run: from its syncer, or from its log if no syncer is running.
+"""Gets a run's merged model: from its syncer, or from its log if no syncer is running.
 
 This never changes the run. Versions that are rebuilt from the log are checked against their
 recorded digests.
@@ -96,7 +96,7 @@ def from_syncer(invite: Invite) -> Parameters:
             return _assemble(invite.run, layout, parts, "syncer", contact.model_files())
     except LinkError as error:
         status = error.status if isinstance(error, RefusedError) else 0
-        fixes = {401: f"; {OTHER_INVITE}", 403: ""}  # the message of a 403 names its own fix
+        fixes = {401: f"; {OTHER_INVITE}", 403: ""}  # a 403 message already includes a fix
         fix = fixes.get(status, "; start its syncer, or use the run's own folder")
         raise NotPublishedError(f"can't download run {invite.run!r}: {error}{fix}") from error
 
@@ -160,7 +160,7 @@ def _settings(folder: RunFolder) -> SyncerSettings:
         raise NotPublishedError(
             f"no run has started in {folder.root}: start its syncer, or use another folder"
         )
-    invite_at(folder.root)  # raises if another version of Atoll made this run
+    invite_at(folder.root)  # raises if another version of Atoll created this run
     return read_run_file(folder.run_file).syncer
 
 

@@ -1,10 +1,10 @@
 """`atoll plan`: estimates the settings, the traffic and the cost of a run before it starts.
 
-In each round, every learner sends and receives all parameters once. A round takes H steps of the
-fastest site, because that site doesn't wait for the others (K = 1). So everything follows from the
-size of the encoded model and the duration of a round: how full each link is, how much the syncer
-has to merge and write, and what the traffic costs. An example: 12 billion parameters in int8 are
-12 GB. 24 steps of 3 s take 72 s. That requires 1.3 Gbit/s.
+In this module, a round means one merge of every fragment, so each learner sends and receives all
+parameters once per round. A round lasts H steps at the fastest site, because that site doesn't wait
+for the others (K = 1). The size of the encoded model and the length of a round determine the load
+on each link, how much the syncer has to merge and write, and what the traffic costs. For example,
+12 billion parameters take 12 GB in int8. Sending that in 24 steps of 3 s (72 s) needs 1.3 Gbit/s.
 
 `choose` starts with the settings that train best. If they overload a link or the syncer, or the
 traffic costs too much, it tries fewer bits, then smaller fragments, then longer rounds.
@@ -29,7 +29,7 @@ from atoll.tensors.sizes import encoded_bytes
 from atoll.wire.protocol import KEPT_INCREMENTS
 
 TOKENS_PER_PARAM = 20
-"""The run's length if no budget is set. This is about the compute-optimal number."""
+"""Sets the run's length if there is no budget. This is roughly the compute-optimal ratio."""
 MEGABIT_BYTES = 1e6 / 8
 HOUR_S = 3600.0
 
@@ -47,14 +47,14 @@ class Site:
 
     name: str
     step_s: Positive
-    """Time of an optimizer step."""
+    """Seconds per optimizer step."""
     step_tokens: Count = 1_000_000
     up_mbit_s: Amount = 1000.0
     down_mbit_s: Amount = 1000.0
     latency_ms: Amount = 40.0
     """One way."""
     interruptions_per_hour: Amount = 0.0
-    """How often the whole site is interrupted, for example because it has spot machines."""
+    """How often the whole site is interrupted, for example because it uses spot instances."""
     return_s: Amount = 600.0
     """How long an interruption lasts."""
     price_per_hour: Amount = 0.0
@@ -128,7 +128,7 @@ def read_setup(path: Path) -> Setup:
 
 
 def setup_from(plain: Mapping[str, Any]) -> Setup:
-    """Make a `Setup` from the tables of such a file. Raises SettingsError for unknown keys."""
+    """Build a `Setup` from the parsed TOML tables. Raises SettingsError for unknown keys."""
     tables = {"sites" if key == "site" else key: value for key, value in plain.items()}
     return from_table(Setup, tables, strict=False)
 
@@ -140,17 +140,17 @@ MERGE_PARAMS_S = 60e6
 publishing and the digest. 10^9 of them took 16 s on an AVX2 processor, and 24 to 30 s on a busy one
 with AVX-512. This and the next figure come from `benchmarks/merge_speed.py`."""
 ISOTROPIC_S = 1.8e-11
-"""The extra CPU seconds that `rule = "isotropic"` needs for a matrix are this constant, times its
-number of values, times its shorter side. Measured for 10^9 values: 18 s in matrices of 768 x 3072,
-64 s in 4096 x 11008, and 90 s in 4096 x 4096.
+"""Extra CPU seconds per matrix with `rule = "isotropic"` = this constant * number of values *
+length of the shorter side. Measured for 10^9 values: 18 s with 768 x 3072 matrices, 64 s with
+4096 x 11008, and 90 s with 4096 x 4096.
 """
 BUSY: Final = 0.7
-"""Links, cores and disks may be busy for this share of the time. The rest is for catching up, for
-new learners, and for other traffic."""
+"""The maximum utilization of links, cores and disks. The rest is headroom for catching up, new
+learners and other traffic."""
 STATE_BYTES = 12
 """Bytes per parameter in the syncer's memory: value, momentum and published version."""
 SNAPSHOT_BYTES = 4
-"""A snapshot has only the published version."""
+"""Bytes per parameter in a snapshot, which contains only the published version."""
 SNAPSHOT_EVERY_S, SNAPSHOT_EVERY_MERGES = 600.0, 200
 """The syncer writes a snapshot after this time or this many merges, whichever comes first."""
 SNAPSHOTS = 3
@@ -171,7 +171,7 @@ class Plan:
     uplink: Codec
     downlink: Codec
     instead_of: str = ""
-    """The next better settings, and why they were rejected."""
+    """The settings one step up from these, and why they were rejected."""
     left_out: tuple[str, ...] = ()
     """Sites whose link is too slow for any settings."""
 
@@ -203,7 +203,7 @@ class Plan:
         return encoded_bytes(self.downlink, self.setup.params) / self.round_s
 
     def fullness(self, site: Site) -> float:
-        """The share of a site's link in use, in the busier direction. Above 1, it can't keep up."""
+        """A site's link utilization in the busier direction. Above 1, the link can't keep up."""
         return max(
             _share(self.up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s)
         )
@@ -214,7 +214,7 @@ class Plan:
         return 2 * (site.latency_ms + bucket_ms) / 1000
 
     def turnaround_s(self, site: Site) -> float:
-        """How long it takes from a fragment's call until its new version has arrived."""
+        """The time from a fragment's call to the arrival of its new version."""
         busy_s = self.round_s / self.P * _share(self.up_bytes_s, site.up_mbit_s)
         busy_s += self.round_s / self.P * _share(self.down_bytes_s, site.down_mbit_s)
         return busy_s + self.merge_s + self.round_trip_s(site)
@@ -275,7 +275,7 @@ class Plan:
 
     @property
     def disk_bytes_s(self) -> float:
-        """Bytes that the syncer writes per second: snapshots, and the change of every version."""
+        """Bytes that the syncer writes per second: snapshots, and each version's change."""
         params = self.setup.params
         changes = encoded_bytes(self.downlink, params) / self.round_s
         return changes + SNAPSHOT_BYTES * params / self.snapshot_s
@@ -295,15 +295,15 @@ class Plan:
     # ------------------------------------------------------------ the whole run
 
     def goodput_of(self, site: Site) -> float:
-        """The share of its time in which a site makes progress. An interruption costs the time
-        until it is back, the download of the model, and half a round of lost work.
+        """The share of a site's time spent making progress. An interruption costs the downtime,
+        the time to download the model, and half a round of lost work.
         """
         gone_s = site.return_s + self.join_s(site) + self.H * site.step_s / 2
         return 1 / (1 + site.interruptions_per_hour / HOUR_S * gone_s)
 
     @property
     def tokens_s(self) -> float:
-        """Tokens per second of all sites together, with interruptions."""
+        """Total tokens per second across all sites, allowing for interruptions."""
         return sum(each.tokens_s * self.goodput_of(each) for each in self.setup.sites)
 
     @property
@@ -320,7 +320,7 @@ class Plan:
         return tokens / self.tokens_s / HOUR_S
 
     def hourly(self) -> dict[str, float]:
-        """The cost of an hour, by category."""
+        """The hourly cost, by category."""
         setup, sites = self.setup, self.setup.sites
         up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
         egress = sum(up_gb * each.egress_per_gb for each in sites)
@@ -344,7 +344,7 @@ class Plan:
         return {name: self.hours * price for name, price in self.hourly().items()}
 
     def _requests(self, bucket: Bucket) -> float:
-        """The cost of the requests in an hour. Listings cost as much as writes."""
+        """The hourly cost of requests. List requests cost as much as writes."""
         num, merges = len(self.setup.sites), HOUR_S * self.P / self.round_s
         letters = sum(HOUR_S / max(LETTER_S, each.step_s) for each in self.setup.sites)
         looks = HOUR_S / BUCKET_LOOK_S
@@ -356,8 +356,8 @@ class Plan:
     @property
     def data_parallel_step_s(self) -> float:
         """The step time of the same sites with data-parallel training: they would average bf16
-        gradients in a ring after every step. The backward pass, two thirds of a step, hides some of
-        that time.
+        gradients in a ring after every step. That communication overlaps with the backward pass,
+        which takes two thirds of a step.
         """
         sites, num = self.setup.sites, len(self.setup.sites)
         step_s = max(each.step_s for each in sites)

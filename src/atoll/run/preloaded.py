@@ -17,6 +17,6 @@ from atoll.train.model import build_model
 from atoll.train.settings import PRESETS, OptimizerSettings
 from atoll.train.step import build_optimizer
 
-# torch imports more when the first optimizer is made.
+# torch imports more modules when the first optimizer is created.
 build_optimizer(build_model(PRESETS["tiny"], 0), OptimizerSettings()).zero_grad()
 gc.freeze()  # otherwise garbage collection in a fork would copy the memory that all forks share

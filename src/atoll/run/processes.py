@@ -38,7 +38,7 @@ START_S = 60.0
 """How long a starting syncer may go without a sign of life."""
 STOP_S = 20.0
 FENCED = 3
-"""The exit status of a syncer if another one has taken over the run."""
+"""A syncer exits with this status if another one has taken over the run."""
 SHOWN_EVENTS = ("healed", HEALTHY, DEGRADED, STOPPED)
 """The syncer's events that become incidents. Deaths aren't included: we see those ourselves."""
 
@@ -60,7 +60,7 @@ class Incident:
 
 @dataclass(slots=True)
 class Progress:
-    """The state of a run, for a display."""
+    """The state of a run, for display."""
 
     doing: str = ""
     """The current startup stage. It is shown until the syncer answers."""
@@ -77,7 +77,7 @@ class Progress:
 
     @property
     def trained(self) -> int:
-        """Tokens trained by all learners."""
+        """How many tokens all learners have trained on."""
         return int(self.status.get("trained", 0))
 
     @property
@@ -88,7 +88,7 @@ class Progress:
 
     @property
     def share(self) -> float:
-        """The share of the budget that is merged."""
+        """The share of the budget merged so far."""
         return float(self.health.get("progress", 0.0))
 
 
@@ -113,7 +113,7 @@ class LocalRun:
     # ------------------------------------------------------------ start and stop
 
     def start(self) -> None:
-        """Start the syncer, wait until it listens, start the learners."""
+        """Start the syncer, wait until it is listening, then start the learners."""
         self.began_s = time.monotonic()
         self._start_syncer()
         self.say("run", f"can be viewed at {page_address(read_invite(self.folder.invite))}")
@@ -134,7 +134,7 @@ class LocalRun:
         self.syncer.start(has_stdout=True)
         process = self.syncer.process
         assert process is not None and process.stdout is not None
-        # Reading a large run takes a while. Keep waiting as long as the syncer writes to the log.
+        # Reading a large run takes a while. Keep waiting while the syncer is writing to the log.
         while not (ready := wait([process.stdout.fileno()], START_S)):
             turn = watch.look()
             if turn.do != WAIT or not turn.entry:
@@ -142,7 +142,7 @@ class LocalRun:
             seconds = time.monotonic() - self.began_s
             what = f"is still reading the run {seconds:.0f} s after starting; waiting for it"
             self.say("syncer", what)
-            log.warning("the syncer %s", what)  # incidents appear only once the syncer listens
+            log.warning("the syncer %s", what)  # incidents aren't shown until it is listening
         answer = json.loads(process.stdout.readline() or b"{}") if ready else {}
         if answer.get("event") != "ready":
             process.kill()
@@ -201,14 +201,14 @@ class LocalRun:
         self.say(child.name, f"{how}; restarting it{when}")
 
     def _say_new_events(self) -> None:
-        """Add the syncer's new events: changes of the run's health, and learners that recovered."""
+        """Add the syncer's new events: changes in the run's health, and learners that recovered."""
         for at, kind, who, what in self.progress.status["events"]:
             if at > self._last_event_at and kind in SHOWN_EVENTS:
                 self.say(who or "run", what)
             self._last_event_at = max(self._last_event_at, at)
 
     def _has_ended(self) -> bool:
-        """Whether the run has ended, according to the syncer or, once it has exited, the log."""
+        """Whether the run has ended. Checks the syncer's status first, then the log."""
         return self._status().get("phase") == "ended" or self._owner_watch().look().do == OVER
 
     def _status(self) -> dict[str, Any]:
@@ -282,7 +282,7 @@ class Session:
         report.write(self.folder.report)
         return report
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ helpers
 
     def _watch(self) -> Generator[Progress, None, None]:
         over_by_s = math.inf

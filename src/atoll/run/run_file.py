@@ -5,7 +5,7 @@
                                                  learners bring their own model
     [local]                                      for `atoll train`: how many learners to start here
 
-Each setting has exactly one place. M defaults to the number of learners in [local].
+Each setting belongs in exactly one place. M defaults to the number of learners in [local].
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ class LocalSettings:
     min_step_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
     """Minimum time per step, for small machines. Also applies to `atoll learner`."""
     evaluate_every_s: Positive = 30.0
-    """Time between two measurements of the merged model's held-out loss."""
+    """Time between measurements of the merged model's held-out loss."""
     restarts: int = field(default=20, metadata=INTERNAL)
-    """How often a process may be restarted within 10 minutes before the run gives up."""
+    """How many times a process may be restarted within 10 minutes before the run gives up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class RunFile:
     train: TrainSettings
     local: LocalSettings
     names_model: bool = True
-    """Whether it has [train.model]. Otherwise the first learner brings the model."""
+    """Whether the file contains [train.model]. Otherwise the first learner brings the model."""
 
     @property
     def name(self) -> str:
@@ -84,7 +84,7 @@ class RunFile:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Read a TOML file. Raises SettingsError with the fix."""
+    """Read a TOML file. Raises SettingsError with a suggested fix."""
     try:
         return tomllib.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
@@ -102,7 +102,7 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 
 def read_run_file(path: Path) -> RunFile:
-    """Read and check a run file. Raises SettingsError with the fix."""
+    """Read and check a run file. Raises SettingsError with a suggested fix."""
     plain = read_toml(path)
     try:
         return parse(plain)
@@ -176,7 +176,7 @@ def to_plain(run_file: RunFile) -> dict[str, Any]:
 
 
 def _table_of(settings: Any) -> dict[str, Any]:
-    """The values of these settings that users can set, as plain Python types."""
+    """The user-configurable fields of `settings`, as plain Python types."""
     values = {name: getattr(settings, name) for name in names_for_users(settings)}
     return {
         name: _table_of(value) if is_dataclass(value) else msgspec.to_builtins(value)
@@ -197,7 +197,7 @@ def write_resolved(path: Path, run_file: RunFile) -> None:
 
 
 def dump(table: Mapping[str, Any], prefix: str = "") -> str:
-    """A table as TOML: first its single values, then a section for each table in it."""
+    """A table as TOML: first its plain values, then a section for each nested table."""
     values, sections = [], []
     for key, value in table.items():
         if isinstance(value, Mapping):
@@ -234,7 +234,7 @@ class Change:
 
 
 def differences(old: RunFile, new: RunFile, tables: Sequence[str]) -> list[Change]:
-    """The settings in these tables that differ, in the order of the file."""
+    """The settings in these tables that differ, in file order."""
     before, after = to_plain(old), to_plain(new)
     return [each for table in tables for each in _changes_in(before[table], after[table], table)]
 
@@ -268,7 +268,7 @@ def _changes_in(old: Any, new: Any, key: str) -> Iterator[Change]:
 STEPS_PER_LEASE = 64
 """The usual size of a lease."""
 LEASES_PER_LEARNER = 8
-"""With little data, leases are smaller, so that each learner gets at least this many per pass."""
+"""For small data sets, leases shrink so that each learner gets at least this many per pass."""
 
 
 def with_leases(run_file: RunFile) -> RunFile:

@@ -1,7 +1,7 @@
 """The run folder, with everything that belongs to a run.
 
 run.toml        all settings, including defaults
-run.invite      lets learners with any name join (mode 0600)
+run.invite      lets learners join under any name (mode 0600)
 keys/           the run's secret, and the syncer's certificate if the run uses TLS
 state/          the run's log, unless that is in a bucket or a shared folder
 tapes/          recordings of everything that the syncer and the learners decided
@@ -61,7 +61,7 @@ LOOPBACK = "127.0.0.1"
 
 @dataclass(frozen=True, slots=True)
 class RunFolder:
-    """The paths in a run folder. `prepare` makes the folder, or continues the run that is there."""
+    """The paths in a run folder. `prepare` creates the folder, or resumes the run in it."""
 
     root: Path
 
@@ -92,7 +92,7 @@ class RunFolder:
 
     @property
     def state(self) -> Path:
-        """The folder with the run's log, unless that is elsewhere. See `place`."""
+        """The folder for the run's log, unless the log is stored elsewhere. See `place`."""
         return self.root / "state"
 
     @property
@@ -108,7 +108,7 @@ class RunFolder:
 
     @property
     def written_file(self) -> Path:
-        """The run file that the user edits, or `run.toml` if the folder has no other."""
+        """The run file that the user edits, or `run.toml` if there is no other run file."""
         name = read_invite(self.invite).run if self.invite.exists() else ""
         found = sorted(
             self.root.glob("*.toml"), key=lambda path: (path.stem != name, path == self.run_file)
@@ -127,12 +127,12 @@ class RunFolder:
         return read_secret(self.secret)
 
     def blobs(self) -> Blobs:
-        """The store with the run's log."""
+        """The store that holds the run's log."""
         return blobs_of(self.place, read_invite(self.invite).run)
 
     @property
     def tapes(self) -> Path:
-        """The folder of the tapes."""
+        """The folder that holds the tapes."""
         return self.root / "tapes"
 
     @property
@@ -162,15 +162,15 @@ class RunFolder:
         return own if own.exists() else self.invite
 
     def log(self, name: str) -> Path:
-        """The file with the output of a process."""
+        """The log file for a process's output."""
         return self.root / "logs" / f"{name}.log"
 
     @property
     def is_new(self) -> bool:
         """Whether no syncer has started this run yet.
 
-        Tapes without a log mean that the run did start, but its log was lost. Such a run isn't new,
-        so that a syncer doesn't silently start it from scratch.
+        Tapes without a log mean that the run did start, but its log was lost. That doesn't count as
+        new, because a syncer would then silently start the run from scratch.
         """
         has_tapes = self.tapes.is_dir() and any(self.tapes.iterdir())
         return self.tapes.is_dir() and not has_tapes and not has_begun(self.blobs())
@@ -200,7 +200,7 @@ class RunFolder:
     def admit(
         self, run: str, addresses: Sequence[Address], has_tls: bool, store: str = ""
     ) -> Invite:
-        """Make the secret, the certificates and the invite of a new run.
+        """Create the secret, certificates and invite for a new run.
 
         `addresses` are where learners reach the syncer and, if there is one, the standby. The
         certificate is valid for all of them. A run in a `store` has no addresses. Its invite is
@@ -231,7 +231,7 @@ class RunFolder:
         new.replace(self.invite)
 
     def begin(self, run_file: RunFile) -> None:
-        """Write `run.toml`, and make the other folders."""
+        """Write `run.toml`, and create the subfolders."""
         if run_file.names_model:
             _layout_of(run_file)  # raises if the model can't be split like this
         for folder in (self.root / "logs", self.state, self.tapes):
@@ -246,7 +246,7 @@ class RunFolder:
         they are in the invites.
         """
         if self.invite.exists():
-            invite_at(self.invite)  # raises if another version of Atoll made this run
+            invite_at(self.invite)  # raises if another version of Atoll created this run
         kept = read_run_file(self.run_file)
         asked = _with_data_of(asked, kept)
         fixed = [key for key in SYNCER_KEYS if key != "service"]
@@ -283,7 +283,7 @@ class RunFolder:
         return changed
 
     def syncer_options(self, run_file: RunFile, new: bool) -> SyncerOptions:
-        """The options to start a syncer for this run."""
+        """The options for starting this run's syncer."""
         from atoll.syncer.service import SyncerOptions  # deferred, like torch below
 
         has_tls = self.certificate.exists()
@@ -299,13 +299,13 @@ class RunFolder:
         )
 
     def address(self) -> Address:
-        """Where the syncer of this run listens."""
+        """Where this run's syncer listens."""
         return read_invite(self.invite).addresses[0]
 
 
 def invite_at(path: Path) -> Invite:
-    """Read the invite from a file, run folder or bucket. If the folder has the run's secret, the
-    invite gets operator rights.
+    """Read the invite from a file, run folder or bucket. If the folder contains the run's secret,
+    the invite gets operator rights.
     """
     try:
         invite, secret = find_invite(path), RunFolder(path).secret
@@ -327,7 +327,7 @@ def _layout_of(run_file: RunFile) -> Layout:
 
 
 def _with_data_of(asked: RunFile, kept: RunFile) -> RunFile:
-    """If the run file doesn't say how the data is shared, keep what the run has."""
+    """If the run file doesn't say how the data is shared, keep the run's current settings."""
     run, old = asked.syncer.run, kept.syncer.run
     if run.dataset_items or run.num_streams:
         return asked

@@ -1,9 +1,9 @@
 """Starts Python programs quickly, by forking a process that has already imported everything.
 
 Importing torch takes two seconds or more, in every process and after every restart. The fork server
-of `multiprocessing` imports it only once. The server opens no GPU and no connections, so a fork
-behaves like a new process. The server exits with the process that started it. On systems other than
-Linux, programs start in the usual way.
+of `multiprocessing` imports it only once. The server doesn't initialize a GPU or open connections,
+so a fork behaves like a new process. The server exits with the process that started it. On systems
+other than Linux, programs start in the usual way.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ NAME_BYTES = 15
 """How much of a process's name Linux shows."""
 
 _lock = threading.Lock()
-"""Guards exit statuses. Each can be read only once, and `Process.start` also reads those of earlier
-processes.
+"""Guards exit statuses. Each can be read only once, and multiprocessing's `Process.start` also
+polls the processes that were started earlier.
 """
 
 
@@ -72,7 +72,7 @@ class Forked:
             return self._process.exitcode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait until it has ended. Raises `subprocess.TimeoutExpired`."""
+        """Wait for the process to exit. On timeout, raises `subprocess.TimeoutExpired`."""
         wait_for([self._process.sentinel], timeout)
         code = self.poll()
         if code is None:
@@ -136,8 +136,8 @@ def start(
     stdout: IO[bytes] | None,
     stderr: IO[bytes],
 ) -> Process:
-    """Run a command in its own session. Its standard input is a pipe. So is its standard output if
-    `stdout` is None.
+    """Run a command in its own session. Its standard input is a pipe. If `stdout` is None, its
+    standard output is a pipe too.
 
     Only Python programs are forked, and only on Linux.
     """

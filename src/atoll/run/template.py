@@ -1,6 +1,6 @@
 """The run file that `atoll init` writes: the most important settings, with explanations.
 
-All others have their defaults. When the run starts, the syncer writes a complete list to run.toml.
+The rest keep their defaults. When the run starts, the syncer writes a complete list to run.toml.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def run_file_text(
     steps: int = 0,
     standby: str = "",
 ) -> str:
-    """The run file, with comments. The presets have a default budget, except for `own`."""
+    """The run file, with comments. Every preset except `own` has a default budget."""
     if preset not in (*BUDGETS, OWN):
         known = ", ".join(BUDGETS)
         raise SettingsError(f"preset = {preset!r}: use {known}, or {OWN} for your own model")

@@ -1,8 +1,8 @@
 """Asks a syncer for the run's status, and sends it the operator's commands, such as `atoll stop`.
 
-A syncer that doesn't answer isn't an error, because it may be restarting. The result then has the
-last known status, the reason, and how long the syncer has been silent. After a run has ended, its
-final status is read from its folder.
+It isn't an error if the syncer doesn't answer, because it may be restarting. The result then
+contains the last known status, the reason, and how long the syncer has been silent. After a run has
+ended, its final status is read from its folder or bucket.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ STOP_S = 30.0
 
 
 class RefusedHereError(ValueError):
-    """The syncer refused the request. Waiting doesn't help."""
+    """The syncer refused the request. Retrying won't help."""
 
 
 class UnreachableError(ValueError):
-    """A command needs the syncer, but it doesn't answer."""
+    """A command needs the syncer, but the syncer isn't responding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class Look:
 
     @property
     def answers(self) -> bool:
-        """Whether the syncer has answered."""
+        """Whether the syncer answered."""
         return not self.why
 
 
@@ -147,7 +147,7 @@ def page_address(invite: Invite) -> str:
 
 
 def history_of(watcher: Watcher) -> Past:
-    """The data of the run's page. If the syncer doesn't answer, it comes from the run's folder."""
+    """The data for the run's page. Falls back to the saved copy if the syncer doesn't answer."""
     document, why = watcher.ask(HISTORY)
     if document:
         return msgspec.convert(document, Past)
@@ -167,19 +167,19 @@ def tell_evaluation(invite: Invite, loss: float) -> None:
 
 
 def ask_to_stop(invite: Invite) -> None:
-    """End the run early. Once the status shows it, the run ends even if the syncer restarts."""
+    """End the run early. Once the phase is "finishing", it ends even if the syncer restarts."""
     _order(invite, STOP, "end the run")
 
 
 def ask_to_revoke(invite: Invite, name: str, issued_ms: int = 0) -> None:
-    """Revoke all invites for a name. `issued_ms` is when the newest known one was issued, so that
-    it is revoked even if the issuer's clock was ahead of the syncer's.
+    """Revoke all invites for a name. `issued_ms` is when the newest known one was issued. Passing
+    it revokes that invite even if the issuer's clock was ahead of the syncer's.
     """
     _order(invite, f"{REVOKE}?name={quote(name)}&issued={issued_ms}", "revoke an invite")
 
 
 def ask_to_retire(invite: Invite, learner: str) -> None:
-    """Stop expecting a missing site. The change is saved once the status no longer lists it."""
+    """Stop expecting a missing site. The status still lists the site until the change is saved."""
     _order(invite, f"{RETIRE}?learner={quote(learner)}", "retire a site")
 
 

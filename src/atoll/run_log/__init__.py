@@ -1,4 +1,4 @@
-"""The log of a run: numbered entries with facts, such as "fragment 3 has version 17".
+"""A run's log: numbered entries that record facts, such as "fragment 3 has version 17".
 
     run_log/entries.py     what an entry can say
     run_log/reader.py      reads a run: the newest snapshot, then all later entries
@@ -22,14 +22,14 @@ ends at 42, and its owner, site-a, has frozen.
 
 No learner has seen that merge, because facts are only announced after their entry exists.
 
-**Entries are chained.** Each one has the digest of the one before it, so damaged and missing
+**Entries are chained.** Each one contains the digest of the one before it, so damaged and missing
 entries are noticed.
 
-**Old entries are deleted**, once newer snapshots replace them. That makes their numbers free again.
-So a process that was frozen for hours could create "the next" entry, although the log moved on long
-ago. Two rules prevent that. The first entry of each owner is never deleted, and that is always the
-number that the previous owner would write next. And a process that takes over checks that there are
-no later entries, before it writes any fact.
+**Old entries are deleted**, once newer snapshots replace them. This frees their numbers, so a
+process that was frozen for hours could create "the next" entry even though the log moved on long
+ago. Two rules prevent that. First, each owner's first entry is never deleted, and it has exactly
+the number that the previous owner would write next. Second, a process that takes over checks for
+later entries before it writes any facts.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from atoll.blobs import StoreError
 
 
 class LogDamaged(StoreError):
-    """A file of the run is damaged or missing."""
+    """One of the run's files is damaged or missing."""
 
     def __init__(self, name: str, reason: str) -> None:
         self.what = f"{name} is damaged: {reason}"

@@ -1,7 +1,8 @@
 """Documents next to the log: the run's last status, its history, and the model's files.
 
-They are for people and exports. A run can continue without them. Files in a store can't be changed,
-so a new version of a document gets the next number, and the older ones are deleted.
+They are only used for display and export, and a run can continue without them. Files in a store
+can't be changed, so a new version of a document gets the next number, and the older ones are
+deleted.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ def save(blobs: Blobs, name: str, body: Body) -> None:
 def load(blobs: Blobs, name: str) -> bytes:
     """The newest version of a document. Empty if there is none, or it can't be read."""
     try:
-        for _ in range(2):  # the first one may have just been replaced and deleted
+        for _ in range(2):  # retry once: the file may have just been replaced and deleted
             names = blobs.names(f"doc/{name}")
             body = blobs.get(names[-1]) if names else None
             if body is not None:

@@ -1,4 +1,4 @@
-"""The entries of the log: which facts there are, and how they are stored (a digest, then JSON)."""
+"""Log entries: the kinds of facts, and how they are stored (a digest, then JSON)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _RUN_NAME = re.compile(r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """A process that writes the log. `token` is unique, because process IDs are reused."""
+    """A process that writes the log. `token` identifies it, since process IDs get reused."""
 
     host: str
     pid: int
@@ -52,7 +52,7 @@ class LaidOut(msgspec.Struct, frozen=True, tag="layout"):
 
 
 class Decided(msgspec.Struct, frozen=True, tag="decision"):
-    """A decision of the core that has to survive a restart, such as a new lease or phase."""
+    """A decision by the core that has to survive a restart, such as a new lease or phase."""
 
     number: int
     kind: str
@@ -60,8 +60,8 @@ class Decided(msgspec.Struct, frozen=True, tag="decision"):
 
 
 class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
-    """A fragment has a new version. `merge` says whose work it contains, and `blob` is the file
-    with its bytes.
+    """A fragment has a new version. `merge` says whose work it contains, and `blob` names the file
+    that holds its bytes.
     """
 
     merge: Merge
@@ -76,7 +76,7 @@ class Chosen(msgspec.Struct, frozen=True, tag="chosen"):
 
 
 class Revoked(msgspec.Struct, frozen=True, tag="revoked"):
-    """Passes for this name are no longer valid if they were issued before this time."""
+    """Passes for this name are no longer valid if they were issued at or before this time."""
 
     name: str
     at_ms: int
@@ -109,7 +109,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 def checked_name(run: str) -> str:
-    """Returns the name of a run. Raises ValueError if it can't be the name of a folder."""
+    """Return the run name unchanged. Raises ValueError if it isn't usable as a folder name."""
     if not _RUN_NAME.match(run):
         raise ValueError(
             f"run name {run!r}: use 1 to 64 letters, digits, '.', '_' or '-', starting with a "
@@ -119,7 +119,7 @@ def checked_name(run: str) -> str:
 
 
 def entry_name(number: int) -> str:
-    """The file of an entry."""
+    """An entry's file name."""
     return f"log/{number:012d}"
 
 

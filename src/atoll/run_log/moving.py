@@ -1,8 +1,8 @@
 """Moves a run to another store, by copying its files.
 
 The last entry of the old log says where the run is now, so its old syncer stops, and nobody can
-continue the old copy by mistake. If a move was interrupted, repeat it. It skips files that have
-already been copied.
+continue the old copy by mistake. If a move is interrupted, run it again. Files that are already in
+the target are left as they are.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ def moved_to(run: Recovered) -> str:
 
 
 def move_run(source: Blobs, target: Blobs, place: str, say: Callable[[int, int], None]) -> None:
-    """Move a run to the store `target`, whose address is `place`. `say` gets the number of files
-    copied so far and the total.
+    """Move a run to the store `target`, whose address is `place`. `say` is called with the number
+    of files copied so far and the total.
     """
     if moved_to(read_run(source)) != place:
         if target.names(LOG):
             raise RunExists(f"{place} already contains a run: use another location")
         take_from_syncer(source).append([Moved(place)])
-    folders = (VERSIONS, SNAPSHOTS, "doc", LOG)  # the log last: without it, no syncer starts there
+    folders = (VERSIONS, SNAPSHOTS, "doc", LOG)  # log last, so no syncer starts there too early
     names = [name for folder in folders for name in source.names(folder)]
 
     def copy(name: str) -> None:

@@ -1,11 +1,11 @@
-"""The names of the files with versions. Readers find the files that they need by these names alone.
+"""How version files are named. Readers find the files they need by name alone.
 
     f/03/00000017-0002-000031-5b1f….step     the change from version 16 of fragment 3 to 17
     f/03/00000016-0002-000028-90ac….all      all values of version 16
 
 There can be several files for the same version. For example, a syncer may have died before it wrote
-the log entry, and the next one may have merged that version again. Readers use the last file of
-the latest owner, and check the result against the digest in the name.
+the log entry, and the next one may have merged that version again. Readers use the last file
+written by the latest owner, and check the result against the digest in the name.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ STEP, ALL = "step", "all"
 
 
 class VersionName(NamedTuple):
-    """The parts of a name. `digest` is that of the complete version, even for a `.step` file."""
+    """The parts of a name. `digest` covers the complete version, even for a `.step` file."""
 
     fragment: int
     version: int

@@ -24,7 +24,7 @@ class Trimmed(Exception):
 
 @dataclass
 class Cursor:
-    """The last entry that was read. `epoch` is the number of its owner."""
+    """A position in the log: the last entry that was read, and its owner's `epoch`."""
 
     blobs: Blobs
     number: int = 0
@@ -45,7 +45,7 @@ class Cursor:
         return entry
 
     def check_end(self) -> bool:
-        """Whether the log really ends here, and the next entry isn't just missing."""
+        """Whether the log really ends here, as opposed to having a gap."""
         later = self.blobs.names(LOG, after=entry_name(self.number))
         if not later:
             return True
@@ -64,7 +64,7 @@ class Cursor:
 
 @dataclass(frozen=True)
 class Recovered:
-    """What was read from a log: a snapshot and all later entries. Without one, all entries."""
+    """What was read from a log: a snapshot, if there is one, and all entries after it."""
 
     snapshot: Snapshot | None
     entries: list[Entry]
@@ -72,7 +72,7 @@ class Recovered:
     owners: tuple[int, ...]
     """The first entry of each owner. These are never deleted."""
     notes: tuple[str, ...] = ()
-    """Warnings about damaged files that reading worked around."""
+    """Warnings about damaged files that the reader worked around."""
 
     @property
     def facts(self) -> list[Fact]:
@@ -102,7 +102,7 @@ def read_run(blobs: Blobs) -> Recovered:
 
 
 def read_from_older(blobs: Blobs, snapshot: Snapshot, damage: LogDamaged) -> Recovered:
-    """Read the run again, from an older snapshot, because a file of this one is damaged.
+    """Reread the run from an older snapshot, because one of this snapshot's files is damaged.
 
     Raises `damage` if there is no older one, or the log after it isn't complete.
     """
@@ -151,7 +151,7 @@ def _read_further(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tu
 
 
 def _newest_snapshot(blobs: Blobs, before: int) -> tuple[Snapshot | None, LogDamaged | None]:
-    """The newest undamaged snapshot, and the error of the newest damaged one that was skipped.
+    """The newest undamaged snapshot, and the error from the newest damaged one that was skipped.
 
     If `before` isn't 0, only snapshots before that entry count. The log is kept from the
     second-newest snapshot onwards, so a run survives one damaged snapshot.
@@ -171,7 +171,7 @@ def _newest_snapshot(blobs: Blobs, before: int) -> tuple[Snapshot | None, LogDam
 
 
 def blobs_of(root: Path | str, run: str, disk: Disk | None = None) -> Blobs:
-    """The store of a run, which may be new. Raises OtherVersion if an older version wrote it."""
+    """The store for a new or existing run. Raises OtherVersion if an older Atoll wrote it."""
     address = f"{root}/{checked_name(run)}"
     if not is_bucket(address) and any(Path(address).glob("manifest-*.json")):
         fix = "continue with the version that wrote it, or start a new run in another folder"

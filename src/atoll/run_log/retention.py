@@ -1,8 +1,8 @@
 """Deletes files that the run no longer needs.
 
-A restart reads the newest snapshot, or the one before it if that is damaged. So the log is kept
-from the older of the two onwards, with the changes of all versions. Older snapshots are deleted,
-except for some that the user can go back to. These don't need the log.
+A restart reads the newest snapshot, or the one before it if that is damaged. The log and all
+`.step` files are therefore kept from the older of the two onwards. Older snapshots are deleted,
+except for some that the user can roll back to. These don't need the log.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Retention:
     budget: int = 1
 
     def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
-        """Why a snapshot is kept. Empty if it isn't. `among` are all snapshots, oldest first."""
+        """Why a snapshot is kept. Empty if it isn't. `among` lists all snapshots, oldest first."""
         why = f"the first after {kept.mark} of the budget" if kept.mark else ""
         if kept in among[-KEEP_LAST:]:
             why = why or "among the newest"
@@ -42,7 +42,7 @@ class Retention:
         return tuple(each for each in snapshots if self.reason(each, snapshots))
 
     def mark(self, spent_before: int, spent: int) -> str:
-        """A share of the budget such as "25%", if passing it calls for a permanent snapshot."""
+        """The budget milestone just passed, such as "25%", if it calls for a permanent snapshot."""
         before, now = (self.num_permanent * each // self.budget for each in (spent_before, spent))
         return f"{now / self.num_permanent:.0%}" if now > before else ""
 
@@ -50,7 +50,7 @@ class Retention:
 def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
     """Delete everything that isn't needed for a restart or by a kept snapshot.
 
-    A syncer that doesn't know yet that another one has taken over does no harm here. Its newest
+    This is safe even if the syncer hasn't yet noticed that another one has taken over. Its newest
     snapshot is older than the new owner's, so it only deletes what the new owner doesn't need
     either.
     """
@@ -91,9 +91,7 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
 
 
 def make_room(blobs: Blobs, newest: Snapshot) -> bool:
-    """Delete older snapshots that aren't kept permanently, because the disk is full. False if there
-    are none.
-    """
+    """Free disk space by deleting older, non-permanent snapshots. False if there are none."""
     older = [each for each in newest.kept[:-1] if not each.mark]
     stays = {blob for each in newest.kept if each not in older for blob in each.blobs}
     names = [snapshot_name(each.entry) for each in older]

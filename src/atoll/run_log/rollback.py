@@ -1,8 +1,8 @@
-"""Goes back to an older model: its values become the next version of each fragment.
+"""Rolls back to an older model: its values become the next version of each fragment.
 
 This way version numbers never decrease. Learners drop their unmerged work, and download the old
 values. The work that was undone no longer counts towards the budget. To write its log entry, a
-rollback takes over the run. A running syncer waits meanwhile, and then takes the run back.
+rollback takes over the run. A running syncer waits for it to finish, and then takes the run back.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from atoll.wire.records import unpack
 
 
 def roll_back(blobs: Blobs, number: int) -> int:
-    """Go back to a snapshot. Returns how many tokens had been merged by then."""
+    """Roll back to a snapshot. Returns how many tokens had been merged by then."""
     snapshot = read_snapshot(blobs, snapshot_name(number))
     if snapshot is None:
         raise RunNotFound(f"there is no snapshot {number}: `atoll export RUN --list` shows them")
-    writer = take_from_syncer(blobs, is_rollback=True)  # first: reading a large model is slow
+    writer = take_from_syncer(blobs, is_rollback=True)  # do this first: big models load slowly
     facts: list[NewVersion] = []
     try:
         facts = _copy_versions(blobs, snapshot, writer)

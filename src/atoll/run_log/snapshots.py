@@ -1,4 +1,4 @@
-"""Snapshots: the state of a run after a certain entry, so that readers can start there."""
+"""Snapshots: the state of a run after a given entry, so that readers can start there."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ SNAPSHOTS = "snap"
 
 
 class Version(msgspec.Struct, frozen=True):
-    """A version of a fragment. `blob` is the file with all values, `recent` those with the last
-    changes.
+    """A version of a fragment. `blob` names the file that holds all its values, and `recent` names
+    the files that hold the most recent changes.
 
-    The outer optimizer's momentum isn't stored, because it can be computed from these changes.
+    The outer optimizer's momentum isn't stored, because it can be estimated from these changes.
     """
 
     number: int
@@ -67,7 +67,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 def snapshot_name(entry: int) -> str:
-    """The file of the snapshot after an entry."""
+    """The file name of the snapshot taken after an entry."""
     return f"{SNAPSHOTS}/{entry:012d}"
 
 
@@ -78,5 +78,5 @@ def read_snapshot(blobs: Blobs, name: str) -> Snapshot | None:
 
 
 def write_snapshot(blobs: Blobs, snapshot: Snapshot) -> None:
-    """Write a snapshot. Its other files have to exist already."""
+    """Write a snapshot. The files that it refers to must already exist."""
     blobs.create(snapshot_name(snapshot.entry), seal(snapshot)[1])

@@ -28,7 +28,7 @@ from atoll.wire.protocol import KEPT_INCREMENTS
 
 @dataclass
 class Held:
-    """The newest version of a fragment, and the last changes with the names of their files."""
+    """The newest version of a fragment, and its most recent changes with their file names."""
 
     published: Published
     full: Version
@@ -39,13 +39,13 @@ class Held:
 
     @property
     def recent(self) -> tuple[str, ...]:
-        """The files with the last changes, oldest first."""
+        """The files that hold the most recent changes, oldest first."""
         return tuple(name for name, _ in self.increments)
 
 
 @dataclass(frozen=True)
 class StoredModel:
-    """The layout, and the newest version of each fragment. At the beginning, some are missing."""
+    """The layout, and the newest version of each fragment. Early in a run, some are missing."""
 
     layout: Layout
     codec: Codec
@@ -56,8 +56,8 @@ class StoredModel:
 def read_parameters(blobs: Blobs, run: Recovered) -> tuple[Recovered, StoredModel | None]:
     """Read the newest version of each fragment; None if the run has no layout yet.
 
-    If a file of the snapshot is damaged, this reads the run again from an older snapshot. Use the
-    returned run from then on.
+    If one of the snapshot's files is damaged, this reads the run again from an older snapshot. Use
+    the returned run from then on.
     """
     while True:
         try:
@@ -69,7 +69,7 @@ def read_parameters(blobs: Blobs, run: Recovered) -> tuple[Recovered, StoredMode
 
 
 class Following:
-    """Follows the model of a run by reading its log, without asking the syncer. Raises
+    """Follows a run's model by reading its log, without asking the syncer. Raises
     `RunNotFound` if there is no run, or no learner has joined it yet.
     """
 
@@ -88,7 +88,7 @@ class Following:
         try:
             while (entry := self._end.read()) is not None:
                 _apply(self._blobs, self.parameters, entry.facts)
-        except (Trimmed, LogDamaged):  # probably a file was just deleted. If not, this raises again
+        except (Trimmed, LogDamaged):  # probably just deleted; real damage will raise again
             self._begin()
 
 
@@ -115,7 +115,7 @@ def _apply(blobs: Blobs, model: StoredModel, facts: Sequence[Fact]) -> None:
             continue
         fragment, number, name = fact.merge.fragment, fact.merge.version, fact.blob
         if fragment in model.held and number <= model.held[fragment].published.version:
-            continue  # the snapshot has it
+            continue  # already in the snapshot
         if read_name(name).form == ALL:  # version 0, or after a rollback
             version = Version(number, fact.digest, name)
             model.held[fragment] = read_full(blobs, model.layout, fragment, version)

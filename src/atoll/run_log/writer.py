@@ -28,13 +28,13 @@ from atoll.run_log.snapshots import SNAPSHOTS
 
 TRIES = 30
 COLLISION_S = 0.1
-"""How long to wait if a name is taken but has no file: another process may be writing it."""
+"""How long to wait if a name is taken but its file isn't visible yet: it may be mid-write."""
 
 
 class Writer:
     """Adds entries, one after another. Only one thread may use it.
 
-    If two were written at once, and only the second succeeded, one would be missing from the log.
+    If two entries were written at once and only the second succeeded, the log would have a gap.
     """
 
     def __init__(self, blobs: Blobs, owner: Owner, end: Cursor, owners: tuple[int, ...]) -> None:
@@ -76,14 +76,14 @@ def begin_run(blobs: Blobs, run: str, numbers: dict[str, Any]) -> Writer:
 
 
 def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer:
-    """Take over a run that has been read in full. The old owner notices at its next entry.
+    """Take over a run that has been read in full. The old owner notices on its next write.
 
     Raises `Fenced` if another process has written an entry since the run was read.
     """
     owners = (*run.owners, run.end.number + 1)
     writer = Writer(blobs, this_process(is_rollback), run.end, owners)
     writer.append([])
-    # Perhaps that number was only free because its entry was deleted while this process was frozen.
+    # That number may have been free only because its entry was deleted while we were frozen.
     later = blobs.names(LOG, after=entry_name(writer.number))
     snapshots = blobs.names(SNAPSHOTS)
     if later or (snapshots and number_in(snapshots[-1]) > run.end.number):

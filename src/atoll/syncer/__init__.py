@@ -25,7 +25,7 @@ class Refusal(Exception):
 
 
 class SyncerError(ValueError):
-    """The syncer can't start like this. The message says how to fix it."""
+    """The syncer can't start with this setup. The message says how to fix it."""
 
 
 def starting(sentence: str) -> Refusal:

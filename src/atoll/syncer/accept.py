@@ -41,13 +41,13 @@ PAUSE_S = 0.1
 """How long to wait when the process has no file descriptors left."""
 BACKLOG = 512
 HEAD_BYTES = 16 << 10
-"""How many bytes a request's line and headers may have."""
+"""The size limit for the request line and headers."""
 MAX_HELD_BYTES = 4 << 20
 """The limit on unparsed bytes per connection. It is several times what one read can return."""
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """A listening socket. Raises OSError with the fix if the address isn't available."""
+    """A listening socket. If the address isn't available, raises OSError that says what to do."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)
@@ -68,10 +68,10 @@ def listen(host: str, port: int) -> socket.socket:
 class MeteredHandler(web.RequestHandler):
     """Handles one connection, but only parses as many bytes as it has `room` for.
 
-    aiohttp parses whatever arrives, on the thread that also closes rounds, and before any check of
-    ours. A body in chunks of one byte, or a message in empty frames, would keep that thread busy
-    forever. So a new connection only gets room for the head of a request. The rest waits until that
-    request has been accepted.
+    aiohttp parses whatever arrives, on the thread that also closes rounds, and before any of our
+    checks run. A body sent in one-byte chunks, or a message sent as empty frames, could keep that
+    thread busy forever. A new connection therefore only gets room for the request line and headers.
+    The rest waits until that request has been accepted.
     """
 
     room = HEAD_BYTES
@@ -79,14 +79,14 @@ class MeteredHandler(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         """Parse what there is room for, and stop reading if there is more."""
-        if not data:  # aiohttp calls this itself, to continue with what it has
+        if not data:  # aiohttp calls this itself, to resume parsing its buffer
             return super().data_received(data)
         data = self._held + data
         data, self._held = data[: self.room], data[self.room :]
         self.room -= len(data)
         if self._held and self.transport is not None:
             self.transport.pause_reading()
-            if len(self._held) > MAX_HELD_BYTES:  # aiohttp has resumed reading again and again
+            if len(self._held) > MAX_HELD_BYTES:  # aiohttp kept resuming despite our pauses
                 self.transport.abort()
         return super().data_received(data) if data else None
 
@@ -111,7 +111,7 @@ class RequestLog(logging.LoggerAdapter[logging.Logger]):
         self._again_s: dict[type, float] = {}
 
     def log(self, level: int, msg: object, *args: object, **more: Any) -> None:
-        """Log this, unless the same kind was logged within the last minute."""
+        """Log a message, unless the same kind of error was logged within the last minute."""
         error, now_s = more.get("exc_info"), time.monotonic()
         if self._again_s.get(type(error), 0.0) > now_s or not self.isEnabledFor(level):
             return
@@ -123,8 +123,9 @@ class RequestLog(logging.LoggerAdapter[logging.Logger]):
 
 
 class Connections:
-    """Accepts connections. Anybody can open one, so those without a pass are limited: together
-    they use at most half of the process's file descriptors, shared fairly between addresses.
+    """Accepts connections. Anybody can open one, so those without a pass are limited: they get half
+    of the process's file descriptors, split fairly between addresses. Once those are used up, each
+    address may still open a few.
     """
 
     def __init__(self) -> None:
@@ -147,7 +148,7 @@ class Connections:
         self._watch()
 
     async def close(self) -> None:
-        """Stop accepting, and cancel the handshakes."""
+        """Stop accepting, and cancel any handshakes in progress."""
         self._is_closed = True
         self._loop.remove_reader(self._listener)
         self._listener.close()
@@ -157,7 +158,7 @@ class Connections:
             await asyncio.wait(self._arriving)
 
     def _watch(self) -> None:
-        """Wait for connections. `sock_accept` could lose one when it is cancelled."""
+        """Wait for connections. We avoid `sock_accept`: cancelling it can lose a connection."""
         if not self._is_closed:
             self._loop.add_reader(self._listener, self._accept)
 
@@ -183,7 +184,7 @@ class Connections:
 
     def _arrived(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
         self._arriving.discard(task)
-        if task.cancelled():  # perhaps before it began
+        if task.cancelled():  # possibly before the task even started
             connection.close()
 
     async def _serve(self, connection: socket.socket, protocol: web.RequestHandler) -> None:
@@ -203,7 +204,7 @@ class Connections:
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
         """Whether this address may open another connection. If so, count it."""
         share = self._most // len({*self._num_new, host})
-        if len(self._new) >= self._most:  # earlier addresses still have their larger shares
+        if len(self._new) >= self._most:  # addresses that came earlier still hold larger shares
             share = min(share, FEW_NEW)
         if self._num_new[host] >= max(1, min(MAX_NEW, share)):
             return False
@@ -220,7 +221,7 @@ class Connections:
     def admit(self, protocol: web.RequestHandler) -> None:
         """Stop counting a connection as new.
 
-        A connection that never shows a pass is counted for all of `HEAD_S`, even if it closes
+        A connection that never shows a pass is counted for the full `HEAD_S`, even if it closes
         earlier. That limits the rate of TLS handshakes per address.
         """
         host = self._new.pop(protocol, None)

@@ -1,11 +1,11 @@
-"""Limits how much of the syncer a guest can use: its connections, and its time.
+"""Limits how many connections a guest can open, and how much of the syncer's time it can use.
 
-One event loop serves everybody. So each request or message from a guest has a price in seconds,
-several times what it costs the syncer, and a guest may spend one second per second. Say that it
-asks for the metrics (0.1 s each) over 30 connections. It gets 20 answers immediately, and then ten
+One event loop serves everybody, so each request or message from a guest has a price in seconds,
+several times what it costs the syncer, and a guest may spend one second per second. Suppose a guest
+requests the metrics (0.1 s each) over 30 connections. It gets 20 answers immediately, and then ten
 a second, however many connections it opens. An honest learner spends far less, and never waits.
 
-Everything here belongs to the control thread.
+Everything here runs on the control thread.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Budget:
     def __init__(self, num_learners: int = 1) -> None:
         self._num_learners = num_learners
         self._paid_at_s = 0.0
-        """When everything that was spent so far will be paid for."""
+        """When everything spent so far will be paid off."""
 
     @property
     def wait_s(self) -> float:

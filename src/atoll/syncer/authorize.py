@@ -1,4 +1,4 @@
-"""Checks every request: first the pass, then the protocol's version, then the run.
+"""Checks every request: first the pass, then the protocol version, then the run.
 
 A request without a valid pass learns nothing about the run. Headers are never logged. Refusals are
 counted, and answered with JSON: `{code, sentence}`.
@@ -38,9 +38,9 @@ HEALTH = "/healthz"
 PAGE = "/"
 FOR_OPERATORS = (STOP, RETIRE, REVOKE)
 PASS = web.RequestKey("pass", Pass)
-"""The pass of a request."""
+"""The pass that came with the request."""
 ALLOWANCE = web.RequestKey("allowance", Allowance)
-"""Only the requests of guests have one."""
+"""Set only on requests from guests."""
 STALL_S = 30.0
 """Give up on a request if nothing arrives for this long."""
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -105,8 +105,8 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
 
 
 def _is_own_page(request: web.Request) -> bool:
-    """Whether the run's page, opened on this machine, asks for the history. Another website could
-    point its own name at this machine, so the host has to be a local name.
+    """Whether this is a history request from the run's page, opened on this machine. The host has
+    to be a loopback name, because another website could point its domain here (DNS rebinding).
     """
     try:
         return request.path == HISTORY and is_loopback(parse_address(request.host).host)
@@ -176,14 +176,14 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
         raise Refusal(411, "length", "the Content-Length header is missing")
     if length > limit_bytes:
         raise Refusal(413, "size", f"{length} bytes is too large: the limit is {limit_bytes}")
-    body = bytearray()  # it grows with what arrives: an announced length takes no memory
+    body = bytearray()  # grows as data arrives, so a claimed length reserves no memory
     async for chunk in _chunks(request, length):
         body += chunk
     return bytes(body)
 
 
 async def fill(request: web.Request, scratch: memoryview, check: Callable[[], None]) -> None:
-    """Read a body into this memory. Raises Refusal if it is incomplete. So may `check`."""
+    """Read a body into `scratch`. Raises Refusal if the body is incomplete or `check` fails."""
     filled = 0
     async for chunk in _chunks(request, scratch.nbytes):
         check()

@@ -1,7 +1,7 @@
 """The health of a run in one word, with the reason: what `watch`, `train` and the page show first.
 
-It is judged from the status, about once a second. Only a few things are remembered in between:
-when the state last changed, the last merges, and how many learners were in them.
+Health is derived from the status about once a second. Little is remembered between checks: when the
+state last changed, the recent merges, and how many learners took part in them.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ FINISHED = "finished"
 STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED)
 
 WINDOW_S = 60.0
-"""Participation is measured over this time."""
+"""Participation is measured over this window."""
 LATE_PERIODS = 2
-"""Every period of H steps should have merges. After this many without one, the run has stopped."""
+"""The run counts as stopped after this many periods of H steps without a merge."""
 SHORTEST_LATE_S = 10.0
 MISSED_TURNS = 4
-"""Fragments take turns. One is stuck if another has been merged this many times since its own last
-merge, and that was more than `LEFT_BEHIND_S` ago.
+"""Fragments take turns. A fragment is stuck if it hasn't been merged for more than `LEFT_BEHIND_S`,
+while another one has been merged this many times.
 """
 LEFT_BEHIND_S = 60.0
-"""Twice the longest first round."""
+"""Twice the time limit for a first round."""
 RISE, MIN_RISE = 1.25, 0.5
-"""A warning needs the training loss to exceed its best by this factor, and by this amount. The
+"""Warn only if the training loss exceeds its best value by both this factor and this amount. The
 amount matters in reinforcement learning, where the loss is always close to 0."""
 NOISE_FACTOR = 3
 """On top of that, the loss has to rise by this many times its noise. With small batches, the best
-median so far was just lucky, and an unlucky one would look like a rise."""
+median so far may be a fluke, and random variation would look like a rise."""
 LOSSES = 20
 """Compare the median of this many consecutive losses, because a single one is mostly noise."""
 
@@ -57,14 +57,14 @@ class Health:
     _since_s: float = 0.0
     _merges: int = 0
     _merged_s: float = 0.0
-    """When the last merge was seen; before the first one: when merging could begin."""
+    """When the last merge was seen or, if there hasn't been one, when merging could begin."""
     _excused_s: float = 0.0
     """The last time that no merge could be expected, such as when no learner was training."""
     _has_merged: bool = False
     _rounds: deque[tuple[float, int, int]] = field(default_factory=deque)
-    """Time, and the counts of merged and live learners since the run began."""
+    """Samples of the time and the running totals of merged and live learners."""
     _turns: list[tuple[float, list[int]]] = field(default_factory=list)
-    """For each fragment: when its last merge was seen, and all fragments' versions then."""
+    """For each fragment: when its last merge was seen, and all versions at that time."""
     _losses: defaultdict[str, deque[float]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=LOSSES))
     )
@@ -73,7 +73,7 @@ class Health:
     """Each learner's lowest median loss so far."""
 
     def look(self, now_s: float, status: dict[str, Any]) -> dict[str, Any]:
-        """The health, from the rest of the status."""
+        """Compute the health from the rest of the status."""
         merged, budget = status.get("merged", 0), status.get("budget", 0)
         self._count(now_s, status)
         state, why = self._judge(now_s, status)
@@ -94,7 +94,7 @@ class Health:
     def _count(self, now_s: float, status: dict[str, Any]) -> None:
         tally = status.get("tally", {"merges": 0, "learners_merged": 0, "learners_live": 0})
         merges = tally["merges"]
-        # On a slow link a learner downloads the model for minutes before its first step.
+        # On a slow link, a learner may spend minutes downloading the model before its first step.
         any_training = any(map(_is_training, status.get("learners", {}).values()))
         if status["waiting"] or status.get("pause") or not any_training:
             self._excused_s = now_s
@@ -110,11 +110,11 @@ class Health:
             self._rounds.popleft()
 
     def _left_behind(self, now_s: float, status: dict[str, Any]) -> str:
-        """A fragment that is no longer merged while others are, and why; empty if there is none.
+        """Describe a fragment that is stuck while others are being merged; empty if there is none.
 
         The time since the last merge doesn't show that: with seven of eight fragments stuck, merges
-        still happen. Seconds alone aren't enough, because slow learners and a long H delay all
-        fragments.
+        still happen. A timeout per fragment isn't enough either, because slow learners and a long H
+        delay all fragments.
         """
         fragments = status.get("fragments", [])
         versions = [each["version"] for each in fragments]
@@ -155,7 +155,7 @@ class Health:
         )
 
     def _participation(self) -> float:
-        """Merged learners per live learner; 1 if there was no round."""
+        """The share of live learners whose work was merged; 1 if there was no round."""
         (_, merged, live), (_, merged_now, live_now) = self._rounds[0], self._rounds[-1]
         return min(1.0, (merged_now - merged) / (live_now - live)) if live_now > live else 1.0
 
@@ -204,13 +204,13 @@ BUSY_SHARE = 0.8
 """Warn if the merge threads are busy for more than this share of the time. Rounds then wait longer
 for a thread than the merge itself takes."""
 CALM_SHARE = 0.5
-"""The warning clears below this share. With a single threshold, it would keep going on and off."""
+"""The warning clears below this share. With a single threshold, it would flap."""
 MIN_MERGES, MAX_MERGES = 8, 64
-"""The load is measured over at least and at most this many merges."""
+"""The minimum and maximum number of merges over which the load is measured."""
 
 
 class MergeLoad:
-    """Whether this syncer is fast enough for its merges. Call `merged` after each one.
+    """Tracks whether this syncer keeps up with its merges. Call `merged` after each one.
 
     If the merge threads are nearly always busy, closed rounds have to wait for them. New versions
     are late, and learners lose what they train in the meantime. That looks like slow learners or
@@ -222,7 +222,7 @@ class MergeLoad:
         """Whether the merge threads have recently been busy most of the time."""
         self._num_threads = num_threads
         self._merges: deque[tuple[float, float]] = deque(maxlen=MAX_MERGES)
-        """When each ended, and how long it took."""
+        """When each merge ended, and how long it took."""
 
     def merged(self, now_s: float, took_s: float) -> None:
         """A merge has ended."""

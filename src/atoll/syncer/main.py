@@ -1,16 +1,16 @@
 """The syncer as a process: how it starts and stops, its exit codes, and what it prints.
 
-With JSON, it prints a line on standard output when it is ready. A standby also prints one whenever
-its situation changes. SIGTERM and SIGINT stop it cleanly, and so does the end of standard input if
-it watches that.
+In JSON mode, the syncer prints a line to standard output when it is ready. A standby also prints
+one whenever its situation changes. SIGTERM and SIGINT stop the syncer cleanly. With
+`watches_stdin`, so does closing its standard input.
 
 The syncer exits when the run is over and all learners have left. If it is started again after that,
-it serves the model until it is stopped. So a supervisor that always restarts it does so only once.
+it serves the model until it is stopped. This keeps a supervisor from restarting it in a loop.
 
-    0  stopped as asked, or the run has ended     1  it couldn't continue
-    2  a mistake by the user, with the fix        3  another syncer has taken over the run
+    0  stopped as asked, or the run has ended         1  it couldn't continue
+    2  a user error; the message says what to do      3  another syncer has taken over the run
 
-A standby doesn't exit with 3. It waits again.
+A standby never exits with 3. It goes back to waiting.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class ProcessOptions:
     takeover_after_s: float = 0.0
     """For a standby: take over when the other syncer has been silent for this long."""
     watches_stdin: bool = False
-    """Stop when standard input ends."""
+    """Stop when standard input is closed."""
     linger_s: float = 5.0
     """How long to continue after the run has ended and all learners have left."""
 
@@ -93,13 +93,13 @@ class _Process:
         self._said = ""
 
     def stop(self) -> None:
-        """Stop the service, or the wait for one. Call it from any thread."""
+        """Stop the service, or stop waiting to start it. Call it from any thread."""
         self._stopping.set()
         if service := self._service:
             service.ask_to_stop()
 
     def stop_on_signals(self) -> None:
-        """Stop on SIGTERM and SIGINT, even if they come while the service starts."""
+        """Stop on SIGTERM and SIGINT, even if they arrive while the service is starting."""
 
         def on_signal(*_: object) -> None:
             # Not in the handler itself: the main thread may hold the lock that this needs.
@@ -109,14 +109,14 @@ class _Process:
             signal.signal(number, on_signal)
 
     def watch_stdin(self) -> None:
-        """Stop when standard input ends, because then the parent has died."""
+        """Stop when standard input is closed, which means that the parent has died."""
         while os.read(sys.stdin.fileno(), 4096):
             pass
         log.warning("the parent process has ended: stopping")
         self.stop()
 
     def serve_when_possible(self) -> int:
-        """Serve the run. If the disk is full, wait until it isn't."""
+        """Serve the run. If the disk is full, wait until there is space."""
         has_said = False
         while True:
             try:
@@ -143,7 +143,7 @@ class _Process:
         if isinstance(service.error, Fenced):
             if not service.error.by_rollback:
                 return FENCED
-            del service  # the same here: the next service reads its own copy
+            del service  # free this reference too: the next service loads its own model
             return self._resume_after_rollback()
         if isinstance(service.error, SyncerError):
             return MISTAKE
@@ -176,7 +176,7 @@ class _Process:
         return self.serve(replace(self._options, new=False, after_entry=turn.entry))
 
     def stand_by(self) -> int:
-        """Wait until the other syncer is gone, take over, and wait again if the run is lost."""
+        """Take over when the other syncer is gone. Go back to waiting if another one takes over."""
         self._check_address()
         blobs = blobs_of(self._options.root, self._settings.run.run)
         watch = OwnerWatch(blobs, self._process_options.takeover_after_s)
@@ -191,7 +191,7 @@ class _Process:
         return STOPPED
 
     def _take_over(self, turn: Turn) -> int:
-        """Take over and serve. Returns FENCED if that fails, or if the run is lost again later."""
+        """Take over and serve. Returns FENCED if that fails, or another syncer takes over later."""
         try:
             code = self.serve(replace(self._options, after_entry=turn.entry))
         except (Fenced, DiskFull, DiskFailed) as error:
@@ -202,7 +202,7 @@ class _Process:
         return code
 
     def _check_address(self) -> None:
-        """Check now that this standby can listen, so that a takeover doesn't fail on that later."""
+        """Check up front that this standby can listen, rather than failing during a takeover."""
         service = self._settings.service
         if self._options.tls is None:
             refuse_plain_listener(service.host)
@@ -254,5 +254,5 @@ def _raise_descriptor_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (OSError, ValueError) as error:  # some systems don't allow their own maximum
+    except (OSError, ValueError) as error:  # some systems reject their own hard limit
         log.info("can't raise the limit on open files from %d to %d: %s", soft, hard, error)

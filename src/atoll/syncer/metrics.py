@@ -1,4 +1,4 @@
-"""Prometheus metrics, made from the status."""
+"""Prometheus metrics, derived from the status."""
 
 from __future__ import annotations
 

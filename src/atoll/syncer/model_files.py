@@ -22,7 +22,7 @@ def load_model_files(blobs: Blobs) -> ModelFiles:
 
 
 class SavedFiles:
-    """The run's model files, read only once: a large tokenizer takes seconds. For workers."""
+    """The run's model files, cached because a large tokenizer takes seconds. Use on a worker."""
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs

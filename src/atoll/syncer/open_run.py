@@ -33,10 +33,10 @@ from atoll.tensors.settings import Merging
 
 
 class OpenRun:
-    """The core, for the control thread only, and the parameters, which every thread may read.
+    """Holds the core (control thread only) and the parameters (readable from any thread).
 
-    `tapes`: a folder for a recording of all events and effects. If the process is killed, the end
-    of it may be missing. `atoll verify` accepts that.
+    `tapes`: a folder in which to record all events and effects. If the process is killed, the end
+    of the tape may be missing. `atoll verify` accepts that.
     """
 
     def __init__(
@@ -59,13 +59,13 @@ class OpenRun:
         return self.core.state
 
     def names_in_use(self) -> list[str]:
-        """Learners that are joining, take part, or have just left with work still to be merged."""
+        """Learners that are joining, are in the run, or just left and may have unmerged work."""
         since_s, members = self.clock() - self.core.run.max_away_s, self.state.roster.members
         present = [name for name, m in members.items() if m.state != LEFT or m.since_s > since_s]
         return [*present, *self.state.asking]
 
     def tell(self, event: ev.SyncerEvent) -> list[fx.Effect]:
-        """Handle an event, and carry out its effects. Returns them."""
+        """Handle an event, carry out its effects, and return them."""
         assert self.carry_out is not None, "the driver sets carry_out when the run begins"
         assert not self._is_busy, "an effect may only post events for later"
         self._is_busy = True
@@ -82,7 +82,7 @@ class OpenRun:
         self._handle(event)
 
     def tick(self) -> None:
-        """The one timer fired."""
+        """Called when the core's timer fires."""
         if self.core.next_deadline_s() <= self.clock():
             self.tell(ev.Tick())
 
@@ -117,8 +117,8 @@ def _tape_of(root: Path, core: SyncerCore, clock: Callable[[], float]) -> TapeWr
 class GlobalParameters:
     """The state and the published versions of each fragment.
 
-    Only the control thread writes here. States are replaced, never changed, so any thread can read
-    the one it has without a lock.
+    Only the control thread writes here. States are replaced rather than modified, so a thread that
+    holds one can read it without a lock.
     """
 
     def __init__(self, layout: Layout, settings: SyncerSettings) -> None:
@@ -143,7 +143,7 @@ class GlobalParameters:
         return self._settings.merging(self.layout, {p: each.theta for p, each in states.items()})
 
     def merge_as(self, merging: Merging) -> None:
-        """Apply the choice of `merging_of`, once it is on disk. Nothing is merged before that."""
+        """Apply the result of `merging_of` once it is on disk. Nothing is merged before that."""
         self.merging = merging
         self.mergers = mergers_of(self.layout.fragments, merging.settings)
 
@@ -175,7 +175,7 @@ class GlobalParameters:
             return None if chain is None else chain.update_from(base)
 
     def states(self) -> dict[int, FragmentState]:
-        """All newest states, by fragment."""
+        """The newest state of every fragment."""
         with self._lock:
             return dict(self._states)
 
@@ -187,7 +187,7 @@ def check_initial_file(path: str) -> None:
 
 
 def states_in_file(path: str, parameters: GlobalParameters) -> list[tuple[int, FragmentState]]:
-    """Version 0 of every fragment that has none yet. Raises SyncerError if the file doesn't fit."""
+    """Read version 0 of each fragment that lacks it. Raises SyncerError if the file is unusable."""
     layout = parameters.layout
     missing = [p for p in range(layout.num_fragments) if parameters.state(p) is None]
     if not missing:

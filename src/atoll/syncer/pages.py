@@ -1,4 +1,4 @@
-"""HTTP handlers for everything but fragments: status, metrics, settings, layout, operator's orders.
+"""HTTP handlers for everything but fragments: status, metrics, settings, layout, operator commands.
 
 The first learner's layout becomes the run's, once it is on disk. Later ones are compared with it.
 """
@@ -58,11 +58,11 @@ USUAL_S, PENALTY = 0.5, 10
 excess before it may send another."""
 SMALL_BYTES = 1 << 16
 LOOKS = 100
-"""A request for the history checks this many times for news, then returns without any."""
+"""A request for the history polls this many times for updates before giving up."""
 
 
 class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A layout in JSON. This checks the types, and `Layout` the rest."""
+    """A layout in JSON. Decoding checks the types; `Layout` checks the rest."""
 
     strategy: str
     tensors: list[TensorSpec]
@@ -83,7 +83,7 @@ class Pages:
         self._layout_lock = threading.Lock()
         self._looking: Future[dict[str, Any]] | None = None
         self._next_s: dict[tuple[str, str], float] = {}
-        """By path and sender: when the next large body is allowed; infinite while one arrives."""
+        """By path and sender: when the next large body is allowed; infinite during an upload."""
 
     def routes(self, root: str) -> list[web.RouteDef]:
         return [
@@ -108,7 +108,7 @@ class Pages:
         """Whether the process is working."""
         await self._control.answer(lambda: None)
         response = web.json_response({"ok": True})
-        response.force_close()  # this needs no pass, so keep no connection
+        response.force_close()  # no pass is needed here, so don't keep the connection open
         return response
 
     async def status(self, _: web.Request) -> web.Response:
@@ -117,7 +117,7 @@ class Pages:
         return web.Response(body=msgspec.json.encode(plain), content_type="application/json")
 
     async def _status(self) -> dict[str, Any]:
-        """The status. Concurrent requests share one, so that they don't delay decisions."""
+        """The status. Concurrent requests share a result, so that they don't delay decisions."""
         if self._looking is None or self._looking.done():
             self._looking = self._control.ask(status_of, self._driver)
         return await asyncio.shield(asyncio.wrap_future(self._looking))
@@ -130,7 +130,7 @@ class Pages:
         response.headers["X-Content-Type-Options"] = "nosniff"
         response.headers["Referrer-Policy"] = "no-referrer"
         response.headers["Cache-Control"] = "no-cache"
-        response.force_close()  # as for `health`
+        response.force_close()  # same reason as in `health`
         return response
 
     async def history(self, request: web.Request) -> web.Response:
@@ -172,12 +172,12 @@ class Pages:
         return web.Response(status=202)
 
     async def retire(self, request: web.Request) -> web.Response:
-        """The site `?learner=` won't come back."""
+        """Stop expecting the site `?learner=` to come back."""
         await self._control.answer(self._driver.retire_asked, request.query.get("learner", ""))
         return web.Response(status=202)
 
     async def revoke(self, request: web.Request) -> web.Response:
-        """Remove the learner `?name=`, and revoke its passes, at least those up to `?issued=`."""
+        """Remove the learner `?name=`. Revoke passes issued up to now, or `?issued=` if later."""
         name, issued_ms = request.query.get("name", ""), _number(request, "issued")
         issued_ms = int(min(LARGEST, max(0, issued_ms)))
         saved = await self._control.answer(self._driver.revoke_asked, name, issued_ms)
@@ -212,7 +212,7 @@ class Pages:
         return web.Response(body=run.parameters.layout_json, content_type="application/json")
 
     async def put_layout(self, request: web.Request) -> web.Response:
-        """201: it is now the run's layout; 200: it already was; 409: the run has another one."""
+        """201: it is now the run's layout; 200: it already was; 409: the run's layout differs."""
         run, num_bytes = self._driver.run, request.content_length or 0
         if run is not None and num_bytes > 2 * len(run.parameters.layout_json) + SMALL_BYTES:
             # Reading it could take a minute.
@@ -252,8 +252,9 @@ class Pages:
         """201: saved; 200: the run already has some; 409: they conflict with those."""
         run = self._driver.run
         if request[PASS].is_guest and run is not None and run.state.phase != INITIAL:
-            # A guest that comes later has no say in the export. Its files are only compared, and
-            # not even that if they are much larger: reading 64 MB stalls the syncer for seconds.
+            # A guest that joins late can't change what is exported: its files are only compared
+            # with ours. Skip that if they are much larger, since 64 MB stalls the syncer for
+            # seconds.
             ours, conventions = await self._work(self._files.read)
             if conventions is None or (request.content_length or 0) > 2 * len(ours) + SMALL_BYTES:
                 return web.Response(status=200)
@@ -270,8 +271,9 @@ class Pages:
     ) -> bool:
         """Read a large body, and pass it to `take` on a worker.
 
-        Each sender may only send one at a time, and has to pause after a slow one. If `take` finds
-        that the learner's model doesn't match the run, the status shows that.
+        Each sender may only send one at a time, and has to pause after one that was slow to
+        process. If `take` finds that the learner's model doesn't match the run, the status shows
+        that.
         """
         name, pass_, took_s = learner_of(request), request[PASS], 0.0
         who = (request.path, name if pass_.name == ANYBODY else pass_.name)

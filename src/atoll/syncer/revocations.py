@@ -1,6 +1,6 @@
 """Refuses passes that were revoked, or have expired.
 
-Revoking a name cancels all passes issued to it until then. So the syncer needs no list of passes,
+Revoking a name cancels all passes issued to it so far. This way the syncer needs no list of passes,
 and the same name can get a new pass later.
 """
 
@@ -25,8 +25,8 @@ class Revocations(dict[str, int]):
     def add(self, name: str, issued_ms: Iterable[int]) -> int:
         """Revoke the passes issued so far, and return the cutoff time.
 
-        `issued_ms` says when the known passes were issued. That can be in the future, if they were
-        made on another machine or this clock was set back. They are revoked all the same.
+        `issued_ms` says when the known passes were issued. These times can be in the future, if a
+        pass was issued on another machine or our clock was set back. Such passes are revoked too.
         """
         self[name] = max(int(1000 * time.time()), self.get(name, 0), *issued_ms)
         return self[name]
@@ -57,7 +57,7 @@ def revocations_in(recovered: Recovered | None) -> Revocations:
 
 
 def revoke_in_log(blobs: Blobs, name: str, issued_ms: int) -> bool:
-    """Revoke the passes of a name while no syncer is running. The next one reads it in the log.
+    """Revoke a name's passes while no syncer is running. The next syncer sees this in the log.
 
     Returns False if a syncer is running, or the run hasn't started or was moved. Finding out can
     take a few seconds.

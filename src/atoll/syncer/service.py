@@ -1,4 +1,4 @@
-"""The syncer of one run as a service: how it starts, what it does every second, and how it stops.
+"""The syncer service for one run: how it starts, what it does every second, and how it stops.
 
 To start, it takes over the run, reads the log, and then listens. Without TLS it only accepts local
 connections. To stop, it stops listening, closes the learners' connections, lets the workers finish,
@@ -62,7 +62,7 @@ SWEEP_S = 1.0
 LOG_AGAIN_S = 600.0
 """A problem that comes and goes is logged at most this often."""
 LASTS_S = 10.0
-"""Shorter problems are shown on the page, but not logged."""
+"""Problems that clear up sooner than this are shown on the page, but not logged."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ class SyncerOptions:
     """Take over only if the log still ends with this entry; 0: take over in any case."""
     tls: ssl.SSLContext | None = None
     tapes: Path | None = None
-    """A folder for a recording of all decisions."""
+    """A folder in which to record all decisions."""
     disk: Disk | None = None
     run_file: str = ""
     """The text of the run file, which learners can download."""
@@ -88,10 +88,10 @@ class SyncerOptions:
 
 
 class SyncerService:
-    """Call `start()`, then `wait()` until it is over, and always `stop()`."""
+    """Call `start()`, then `wait()` for the service to end. Always call `stop()` afterwards."""
 
     address: Address
-    """Where it listens. `start` sets this, and the two below."""
+    """The listening address. `start` sets this and the next two attributes."""
     driver: SyncerDriver
     _history: History
 
@@ -138,7 +138,7 @@ class SyncerService:
         return self.address
 
     def num_learners(self) -> int:
-        """How many learners take part or are away; 0 once the service stops."""
+        """How many learners are in the run, including those away; 0 once the service stops."""
         if not self._is_running:
             return 0
         try:
@@ -151,11 +151,11 @@ class SyncerService:
         return self._over.wait(timeout_s)
 
     def ask_to_stop(self) -> None:
-        """Make `wait` return. Safe in a signal handler."""
+        """Make `wait` return. Call it from any thread."""
         self._over.set()
 
     def stop(self) -> None:
-        """Stop everything, after a last snapshot. May be called twice."""
+        """Stop everything, and write a final snapshot unless there was an error. Idempotent."""
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.stop()
@@ -201,7 +201,7 @@ class SyncerService:
         try:
             self._restore(context, recovered)
         except BaseException:
-            # A log thread that stayed would make this syncer look alive to the standbys.
+            # A log thread left running would make this syncer look alive to the standbys.
             workers.finish()
             context.log.finish()
             control.stop()
@@ -261,7 +261,7 @@ class SyncerService:
             self._runner.server,
             loop=context.control.loop,
             keepalive_timeout=IDLE_S,
-            auto_decompress=False,  # a small body could grow without limit
+            auto_decompress=False,  # a small compressed body could expand without limit
             **logs,
         )
         self._connections.open(listener, tls, handler)

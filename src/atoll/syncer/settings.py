@@ -1,6 +1,6 @@
-"""The syncer's settings, and their checks.
+"""The syncer's settings and their validation.
 
-People write them into a run file, which `run/run_file.py` reads. The layout of the model isn't a
+Users write them in a run file, which `run/run_file.py` reads. The model's layout isn't a
 setting, because the first learner sends it.
 """
 
@@ -60,7 +60,7 @@ class ServiceSettings:
     """The process itself: where it listens, and its limits."""
 
     host: str = "127.0.0.1"
-    """Address to listen on. Anything but this machine's own needs TLS."""
+    """Address to listen on. Anything but a loopback address needs TLS."""
     port: int = 0
     """0: any free port."""
     standby: str = ""
@@ -80,13 +80,13 @@ class ServiceSettings:
     initial_file: str = ""
     """Safetensors file with version 0. By default it comes from the first learner."""
     hello_s: float = field(default=10.0, metadata=INTERNAL)
-    """How long a new control connection may take for its first message."""
+    """How long a new control connection may take to send its first message."""
     queue_bytes: int = field(default=8 << 20, metadata=INTERNAL)
-    """A learner whose unread messages exceed this is disconnected."""
+    """A learner is disconnected if its unread messages exceed this many bytes."""
     upload_idle_s: float = field(default=60.0, metadata=INTERNAL)
     """An upload that makes no progress for this long is dropped."""
     snapshot_every_merges: int = field(default=200, metadata=INTERNAL)
-    """Merges between two snapshots. A restart has to repeat at most this many."""
+    """Merges between snapshots. A restart has to replay at most this many."""
     snapshot_every_s: float = field(default=600.0, metadata=INTERNAL)
     """Longest time between two snapshots, if there are merges."""
 
@@ -119,7 +119,7 @@ class SyncerSettings:
     run: RunSettings
     protocol: ProtocolSettings = field(default_factory=ProtocolSettings)
     merge: MergeSettings = field(default_factory=MergeSettings)
-    """For the settings in `left_open`, this has the values for a new model."""
+    """For the settings in `left_open`, this holds the values for a new model."""
     service: ServiceSettings = field(default_factory=ServiceSettings)
     uplink: Codec = "bf16"
     """How learners encode their work."""
@@ -128,8 +128,8 @@ class SyncerSettings:
     seed: int = 0
     """Seed for the order of the data."""
     left_open: tuple[str, ...] = ()
-    """Settings that depend on version 0: the rule, and those of [outer] that the run file leaves
-    out. Empty if the run file sets the rule."""
+    """Settings that depend on version 0: the rule, and any [outer] settings that the run file
+    omits. Empty if the run file sets the rule."""
 
     def __post_init__(self) -> None:
         try:
@@ -182,7 +182,7 @@ class SyncerSettings:
         return Merging(merge, f"{what} ({evidence})", receipt)
 
     def for_learners(self, epoch: int, layout: str) -> dict[str, Any]:
-        """What `GET settings` answers."""
+        """The response to `GET settings`."""
         run = self.run
         return {
             "run": run.run,
@@ -201,7 +201,7 @@ class SyncerSettings:
 
 
 def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
-    """Settings from tables `run`, `protocol`, `merge`, `outer`, `service`, and single values.
+    """Build settings from top-level keys and the tables run, protocol, merge, outer and service.
 
     This also chooses defaults that depend on other settings: how often to merge at the beginning,
     and the outer optimizer for the merge rule. The rule itself depends on version 0
@@ -238,7 +238,7 @@ def _suited(
     given: Mapping[str, Any],
     protocol: ProtocolSettings,
 ) -> MergeSettings:
-    """Merge settings with this rule and its outer optimizer. `given` overrides the latter."""
+    """A copy of `merge` with this rule and outer optimizer. `given` overrides optimizer values."""
     rule, outer, ramp_steps = suiting
     whole = asdict(outer) | {
         "ramp_merges": protocol.rounds_within(ramp_steps),
@@ -257,7 +257,7 @@ def _protocol_from(table: Mapping[str, Any]) -> ProtocolSettings:
 def from_table(
     kind: type[T], table: Mapping[str, Any], where: str = "", *, strict: bool = True
 ) -> T:
-    """Settings from a table that a user wrote. SettingsError if something in it is wrong.
+    """Build settings from a table that a user wrote. Raises SettingsError if it is invalid.
 
     With `strict=False` integers can be written as 12e9.
     """

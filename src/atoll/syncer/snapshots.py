@@ -1,8 +1,8 @@
 """Writes snapshots of the run.
 
-A snapshot is the state after a certain entry of the log. The control thread applies the facts of
-each entry in order, so right after an entry, the core in memory has exactly that state. It is
-copied then, and a worker writes the copy while the run continues.
+A snapshot is the state after a given log entry. The control thread applies the entries in order, so
+right after each one, the core is in exactly that state. The state is copied at that point, and a
+worker writes the copy while the run continues.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from atoll.wire.records import pack
 log = logging.getLogger("atoll.syncer")
 
 MAX_ENTRIES = 2000
-"""The most log entries between two snapshots. A restart reads them all, and even an idle syncer
-writes one per second."""
+"""The maximum number of log entries between snapshots. A restart reads them all, and even an idle
+syncer writes one per second."""
 
 
 @dataclass(frozen=True)
 class _Taken:
-    """The run at one entry. Tensors never change, so only the core has to be copied."""
+    """The run as of one entry. Tensors never change, so only the core has to be copied."""
 
     snapshot: Snapshot
     """Complete, except for `versions` and `kept`."""
@@ -56,7 +56,7 @@ class Snapshots:
         self.newest = newest
         self._context = context
         self._recent: dict[int, deque[str]] = {}
-        """For each fragment, the files with its last changes."""
+        """For each fragment, the files that hold its most recent changes."""
         self._full: dict[int, Version] = {}
         """For each fragment, a version that is stored in full."""
         self._num_merges = 0
@@ -65,7 +65,7 @@ class Snapshots:
         self._last_entry = 0 if newest is None else newest.entry
 
     def begin(self, now_s: float, held: Mapping[int, Held]) -> None:
-        """Start with a run. `held` is what was read from its log."""
+        """Start tracking a run. `held` is what was read from its log."""
         self._last_s = now_s
         for fragment, each in held.items():
             self._full[fragment] = each.full
@@ -77,12 +77,12 @@ class Snapshots:
         self._recent[fragment] = deque(maxlen=KEPT_INCREMENTS)
 
     def has_merged(self, fragment: int, blob: str) -> None:
-        """A fragment has its next version."""
+        """Record a fragment's new version."""
         self._recent[fragment].append(blob)
         self._num_merges += 1
 
     def reached(self, run: OpenRun, place: EntryId) -> None:
-        """The core has the state of this entry: write a snapshot if one is due."""
+        """The core has caught up with this entry: write a snapshot if one is due."""
         now_s, service = run.state.now_s, self._context.settings.service
         is_due = (
             self._num_merges >= service.snapshot_every_merges

@@ -1,7 +1,7 @@
 """Decides when a standby takes over: when nothing new appears in the run's log.
 
-Two standbys may decide this at the same time. The one that writes the next log entry gets the run.
-If the first syncer was alive after all, it notices that and stops, and nothing is lost.
+Two standbys may decide this at the same time. Whichever writes the next log entry gets the run. If
+the first syncer was alive after all, it notices the takeover and stops, and nothing is lost.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Turn:
 
 @dataclass
 class OwnerWatch:
-    """Watches the log of a run."""
+    """Watches a run's log."""
 
     blobs: Blobs
     silence_s: float = SILENCE_S
@@ -46,13 +46,13 @@ class OwnerWatch:
     _since_s: float = 0.0
 
     def look(self) -> Turn:
-        """Read what is new, and decide. Blocks while the store is slow."""
+        """Read any new entries, and decide what to do. May block if the store is slow."""
         try:
             self._read_further()
         except RunNotFound:
             return Turn(WAIT, 0, "the run hasn't started yet")
         except StoreError as error:
-            self._since_s = self.clock()  # the syncer may be writing although we can't read
+            self._since_s = self.clock()  # the syncer may be writing even though we can't read
             return Turn(WAIT, 0, f"can't read the run's log: {error}")
         return self._judge()
 

@@ -1,12 +1,12 @@
 """The syncer's threads: one for decisions, one for the log, and workers for everything slow.
 
     ControlThread   an event loop with the core, its timer, and all connections
-    Workers         hash, decode, merge and write snapshots, so that no heartbeat waits for that
+    Workers         hash, decode, merge and write snapshots, so that heartbeats aren't delayed
     LogThread       writes the run's log
 
-A merge visits all three. The core orders it on the control thread. A worker computes it and calls
-`LogThread.write(facts, then)`. Once the entry is on disk, `then` runs on the control thread, and
-tells the core.
+A merge passes through all three. The core orders it on the control thread. A worker computes it and
+calls `LogThread.write(facts, then)`. Once the entry is on disk, `then` runs on the control thread,
+and tells the core.
 
 An unexpected error on any of these threads stops the service (`on_fatal`), because its state may be
 wrong from then on.
@@ -39,9 +39,9 @@ from atoll.tensors.published import Published
 BULK_THREADS = 4
 IDLE_S = 1.0
 RETRY_S = 1.0
-"""Pause before trying a full disk again."""
+"""How long to wait before retrying a failed write, e.g. on a full disk."""
 PATIENCE_S = 20.0
-"""How long a request waits for the disk. Then its sender has to try again."""
+"""How long a request waits for the disk. After that, the client has to retry."""
 
 log = logging.getLogger("atoll.syncer")
 
@@ -51,7 +51,7 @@ T = TypeVar("T")
 class ControlThread:
     """An event loop, with the core's clock and its only timer.
 
-    Everything that uses the core runs here. Other threads call in with `ask`, coroutines with
+    Everything that uses the core runs here. Other threads submit calls with `ask`; coroutines use
     `answer`.
     """
 
@@ -71,7 +71,7 @@ class ControlThread:
         return time.monotonic() - self._zero_s
 
     def resume_clock(self, core_s: float) -> None:
-        """Continue from the time of a restored core. Call it once, before `start`."""
+        """Resume the clock at a restored core's time. Call it once, before `start`."""
         self._zero_s -= core_s
 
     def start(self, next_deadline_s: Callable[[], float], tick: Callable[[], None]) -> None:
@@ -80,7 +80,7 @@ class ControlThread:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the loop, and wait for it."""
+        """Stop the loop, and wait for its thread to exit."""
         if self._thread.is_alive():
             self.loop.call_soon_threadsafe(self.loop.stop)
             self._thread.join()
@@ -157,7 +157,7 @@ class Workers:
         self.merge = ThreadPoolExecutor(merge_threads, "atoll-merge")
         self.snapshot = ThreadPoolExecutor(1, "atoll-snapshot")
         self.stopping = threading.Event()
-        """Set when the service stops. Threads that are waiting for a full disk then give up."""
+        """Set when the service stops. Threads that are waiting for disk space then give up."""
         self._on_fatal = on_fatal
 
     def submit(self, pool: Executor, function: Callable[..., None], *args: object) -> None:
@@ -192,7 +192,7 @@ class Workers:
 
 @dataclass(frozen=True)
 class EntryId:
-    """An entry of the log."""
+    """Identifies a log entry."""
 
     entry: int
     digest: str
@@ -206,9 +206,9 @@ class _Waiting:
 
 
 class LogThread:
-    """Writes the run's log. A fact only counts once it is there.
+    """Writes the run's log. A fact only takes effect once it is in the log.
 
-    Facts that come in while an entry is being written go into the next one. So a slow store means
+    Facts that come in while an entry is being written go into the next one, so a slow store means
     longer entries, not a longer queue. An idle syncer writes an empty entry every second. That
     tells standbys that it is alive. It is also how a syncer that was frozen finds out that another
     one has taken over.
@@ -228,7 +228,7 @@ class LogThread:
         self.trouble = ""
         """Why the log can't be written right now; empty if it can."""
         self.on_entry: Callable[[EntryId], None] = lambda _: None
-        """Called on the control thread once all facts of an entry have been applied."""
+        """Called on the control thread once all the facts in an entry have been applied."""
         self._writer = writer
         self._ask = ask
         self._stopping = stopping
@@ -261,7 +261,7 @@ class LogThread:
         return waiting.done
 
     def wait_for(self, written: Future[None]) -> None:
-        """Wait for a `write`, on a worker that answers a request. Raises Refusal."""
+        """Wait for a `write`, on a worker that is handling a request. Raises Refusal."""
         try:
             written.result(0.0 if self.trouble else PATIENCE_S)
         except TimeoutError:
@@ -271,17 +271,17 @@ class LogThread:
     def catch_up(self) -> None:
         """Wait for the last write that `wait_for` gave up on. Raises Refusal.
 
-        That write still takes effect. A repeated request has to wait for it, or it would write the
-        same fact twice.
+        That write still takes effect. A retried request has to wait for it, or the same fact would
+        be written twice.
         """
         if self._late is not None:
             self.wait_for(self._late)
 
     def save_body(self, fragment: int, published: Published, form: str, body: Body) -> str:
-        """Store the bytes of a version, and return their name for a fact. Raises StoreError."""
+        """Store a version's bytes, and return the file name to put in a fact. Raises StoreError."""
         which = (published.version, self.epoch, next(self._numbers), published.digest)
         name = str(VersionName(fragment, *which, form))
-        self.blobs.create(name, body)  # the name has our epoch, so if it exists, we wrote it
+        self.blobs.create(name, body)  # named with our epoch, so any existing file is ours
         return name
 
     def finish(self) -> None:

@@ -4,8 +4,8 @@
 have been checked. 202 means that the core has the contribution, or that version 0 is on disk.
 Workers do the hashing, decoding and writing.
 
-**Downloads** are sent straight from memory, in slices, and every slice has a deadline. With `Range`
-and `If-Match` a client gets bytes of a single version.
+**Downloads** are sent straight from memory, in slices, and every slice has a deadline. A client can
+resume with `Range`, and use `If-Match` to make sure that all bytes come from the same version.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ log = logging.getLogger("atoll.syncer")
 COMMIT_BYTES = 1 << 16
 SLICE_BYTES = 1 << 20
 SLICE_S = 60.0
-"""A client that takes longer to read a slice is disconnected. It can continue from there."""
+"""A client that takes longer to read a slice is disconnected. It can resume the download."""
 
 _CUT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
 _CRC = re.compile(r"[0-9a-fA-F]{8}\Z")
@@ -115,14 +115,14 @@ class FragmentHandlers:
     # ------------------------------------------------------------ uploads
 
     async def put_part(self, request: web.Request) -> web.Response:
-        """One part of a contribution, or of version 0."""
+        """Receive one part of a contribution or of version 0."""
         target, memory = await self._target_of(request), self._context.memory
         index, size, crc = part_of(request, target.num_bytes)
         if not target.is_done:
             key = (target.cut, target.fragment)
             guest = request[PASS].name if request[PASS].is_guest else ""
             try:
-                # Reserve the part first, or open uploads could leave no memory for their parts.
+                # Reserve the part first, or open uploads could use up the memory needed for parts.
                 with memory.scratch(target.cut.learner, size, guest) as scratch:
                     upload = target.upload or memory.open(key, target.num_bytes, guest)
                     with memory.pinned(upload):
@@ -202,8 +202,8 @@ class FragmentHandlers:
             ).result()
 
     def _store_initial(self, upload: UploadBuffer, fragment: int) -> None:
-        """Write version 0 of a fragment to disk. The first complete one wins. If its learner dies
-        half-way, the next one sends the other fragments.
+        """Write version 0 of a fragment to disk. The first complete one wins. If the sender dies
+        halfway, the next learner sends the remaining fragments.
         """
         parameters, run_log = self._driver.open_run().parameters, self._context.log
         with self._initial_lock:
@@ -299,8 +299,8 @@ def _update(request: web.Request, parameters: GlobalParameters) -> Update:
 
 
 def _span(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
-    """First byte, end, and HTTP status. An unknown kind of Range is ignored, and so is any Range if
-    there is nothing to send, because the client has the newest version.
+    """The start offset, end offset and HTTP status. Range is ignored if its form is unsupported, or
+    if there is nothing to send because the client is up to date.
     """
     match = _RANGE.match(request.headers.get("Range", ""))
     if match is None or num_bytes == 0:
@@ -313,7 +313,7 @@ def _span(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
 
 
 def _slices(body: Sequence[memoryview], start: int, stop: int) -> Iterator[memoryview]:
-    """The bytes from `start` to `stop` of all parts together, in slices."""
+    """Yield bytes `start` to `stop` of the concatenated parts, in slices."""
     at = 0
     for part in body:
         first, last = max(start - at, 0), min(stop - at, part.nbytes)
@@ -359,7 +359,7 @@ def part_of(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
 
 
 def cut_in(body: CommitBody, target: UploadTarget) -> Cut:
-    """The cut in a commit. It has to be the one in the path."""
+    """The cut in a commit. It has to match the one in the path."""
     try:
         cut = msgspec.json.decode(body.cut, type=Cut)
         check_limits(cut)
@@ -372,7 +372,7 @@ def cut_in(body: CommitBody, target: UploadTarget) -> Cut:
 
 
 def check_commit(body: CommitBody, target: UploadTarget, upload: UploadBuffer) -> None:
-    """Raise Refusal unless a commit fits this upload, and all parts have arrived."""
+    """Raise Refusal unless the commit matches this upload, and all parts have arrived."""
     if body.codec != target.codec:
         text = f"the codec has to be {target.codec}, not {body.codec[:20]!r}"
         raise Refusal(422, "malformed", text)

@@ -1,11 +1,11 @@
 """Memory for uploads: contributions and version 0, which arrive in parts.
 
-The layout and codec give the exact size of an upload before it takes any memory. All contributions
-share one limit. Version 0 doesn't count, because it comes first, and the run needs three times as
-much memory later anyway.
+The layout and codec determine an upload's exact size before any memory is allocated. All
+contributions share one limit. Version 0 doesn't count, because it comes first, and the run needs
+three times as much memory later anyway.
 
-Each part is checked in scratch memory before it is copied into its upload, so a broken part does no
-harm. While a worker uses an upload, it is pinned, and its memory isn't reused. Thread-safe.
+Each part is checked in scratch memory before it is copied into its upload, so a corrupt part does
+no harm. An upload is pinned while in use, so that its memory isn't reused. Thread-safe.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ UploadKey = tuple[CutId, int]
 class UploadBuffer:
     """One upload.
 
-    `crcs` has the checksums of the parts that are in `body`. `claims` also has those of the parts
-    that are still being copied. `sealed` means complete, checked, and handed to the core.
+    `crcs` holds the checksums of the parts in `body`. `claims` also includes parts that are still
+    being copied. `sealed` means complete, checked, and handed to the core.
     """
 
     key: UploadKey
     body: memoryview
-    """All bytes. Only use them while pinned."""
+    """The upload's bytes. Only use them while the upload is pinned."""
     owner: str
-    """Whose share it counts towards: its learner's, or for a guest that of its whole invite."""
+    """Whose share of memory it counts against: the learner's or, for a guest, the invite's."""
     touched_s: float = field(default_factory=time.monotonic)
     claims: dict[int, int] = field(default_factory=dict)
     crcs: dict[int, int] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class UploadBuffer:
     pins: int = 0
 
     def check_wanted(self) -> None:
-        """Raise Refusal if it was dropped, so that a slow sender can't hold on to its memory."""
+        """Raise Refusal if the upload was dropped, so that a slow sender can't tie up memory."""
         if self.dropped:
             raise Refusal(409, "stale", "this upload was dropped: start again")
 
@@ -99,7 +99,7 @@ class UploadMemory:
 
     @contextmanager
     def scratch(self, learner: str, num_bytes: int, guest: str = "") -> Iterator[memoryview]:
-        """Memory for one part, taken before it arrives. `guest` is the name in its invite."""
+        """Reserve memory for one part before it arrives. `guest` is the name on the invite."""
         with self._lock:
             if self._num_parts[learner] >= MAX_PARTS:
                 text = f"{learner} is already sending {MAX_PARTS} parts, the limit per learner"
@@ -127,7 +127,7 @@ class UploadMemory:
 
     def open(self, key: UploadKey, num_bytes: int, guest: str = "") -> UploadBuffer:
         """The upload with this key, created if necessary. A new one replaces unfinished uploads of
-        older cuts of the same learner and fragment. Raises Refusal if there is no room.
+        that learner's older cuts of the same fragment. Raises Refusal if there is no room.
         """
         cut, fragment = key
         with self._lock:
@@ -137,7 +137,7 @@ class UploadMemory:
                     for (other, of), each in self._uploads.items()
                     if not each.sealed and (other.learner, of) == (cut.learner, fragment)
                 ]
-                # Otherwise cuts with falling numbers would pile up. A learner sends two at most.
+                # Otherwise cuts sent in descending order would pile up. Learners send two at most.
                 if len([other for other in unfinished if _age(other) > _age(cut)]) >= 2:
                     raise Refusal(409, "replaced", "a newer cut has replaced it")
                 for other in unfinished:
@@ -155,7 +155,7 @@ class UploadMemory:
             return self._uploads[key]
 
     def _check_share(self, owner: str, num_bytes: int) -> None:
-        """Limit the unfinished uploads of one owner. A single one is always allowed."""
+        """Limit the memory used by one owner's unfinished uploads. One upload is always allowed."""
         mine = sum(len(e.body) for e in self._allocated if e.owner == owner and not e.sealed)
         if mine and mine + num_bytes > self.limit_bytes / 2:
             text = f"{owner} is already sending {mine} bytes and has reached its limit"
@@ -193,20 +193,20 @@ class UploadMemory:
                 )
             if kept is not None or upload.dropped:
                 return
-            # Claim it before copying. If the same part comes twice at once, the second is ignored.
+            # Claim it before copying. Then a concurrent duplicate of this part is ignored.
             upload.claims[index] = found
         part_at(upload.body, index)[:] = body
         upload.crcs[index] = found
 
     def seal(self, upload: UploadBuffer) -> None:
-        """Mark it as complete and checked. Raises Refusal if a newer one has replaced it."""
+        """Mark an upload as complete and checked. Raises Refusal if a newer one has replaced it."""
         with self._lock:
             if upload.dropped:
                 raise Refusal(409, "replaced", "a newer cut has replaced it")
             upload.sealed = True
 
     def sealed(self, key: UploadKey) -> memoryview:
-        """The bytes of a contribution for its merge. They stay until it is dropped."""
+        """A contribution's bytes, for merging. They remain valid until the upload is dropped."""
         with self._lock:
             upload = self._uploads[key]
             assert upload.sealed, "only complete uploads are merged"
@@ -237,7 +237,7 @@ class UploadMemory:
             return self._fates.get(key, ("", ""))
 
     def forget_idle(self, before_s: float) -> list[UploadKey]:
-        """Drop stalled uploads, and return which ones they were."""
+        """Drop stalled uploads, and return their keys."""
         with self._lock:
             idle = [
                 key

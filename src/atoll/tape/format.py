@@ -5,9 +5,10 @@ Each *party* (the syncer or a learner) has numbered files: PARTY/00000001.tape a
     file  = header frame, state frame, an entry frame for each event, and an end frame
     frame = length u32 | crc32 u32 | type u8 | msgpack, little-endian; crc over type and msgpack
 
-A party starts a new file on every restart. Each file can be replayed on its own: the header has the
-core's settings, and the state frame its state at the start of the file. Without an end frame, the
-process was killed, and its last second may be missing. Nothing in a tape is executable.
+A party starts a new file on every restart. Each file can be replayed on its own: the header holds
+the core's settings, and the state frame holds its state at the start of the file. If there is no
+end frame, the process was killed, and its last second may be missing. Nothing in a tape is
+executable.
 """
 
 from __future__ import annotations
@@ -57,6 +58,6 @@ def checksum(kind: int, payload: bytes) -> int:
 
 
 def tape_files(directory: Path) -> list[tuple[int, Path]]:
-    """The numbers and files of a party's tapes, in order."""
+    """A party's tape files as (number, path) pairs, in order."""
     found = [(_FILE.match(path.name), path) for path in directory.iterdir()]
     return sorted((int(match[1]), path) for match, path in found if match)

@@ -42,7 +42,7 @@ class OtherVersionError(TapeError):
 
 @dataclass(frozen=True, slots=True)
 class TapedEvent:
-    """An event of a core, with its time and its effects."""
+    """An event that a core handled, with its time and its effects."""
 
     now_s: float
     event: Any
@@ -70,7 +70,7 @@ class Tape:
         return self.header.party
 
     def entries(self) -> Iterator[TapedEvent]:
-        """Read the entries one by one. Raises TapeError at a bad one."""
+        """Read the entries one by one. Raises TapeError on a bad one."""
         payloads = (payload for kind, payload in _frames(self.path) if kind == ENTRY)
         for number, payload in enumerate(islice(payloads, self.num_entries)):
             try:
@@ -95,7 +95,7 @@ class Tapes:
     damage: list[str]
 
     def of_syncer(self) -> Iterator[tuple[float, TapedEvent]]:
-        """All entries of the syncer, each with its time on the machine's monotonic clock."""
+        """All of the syncer's entries, each with its time on the machine's monotonic clock."""
         for tape in self.tapes:
             if tape.header.role == "syncer":
                 for entry in tape.entries():
@@ -122,7 +122,7 @@ def read_tapes(root: Path) -> Tapes:
             except OtherVersionError:
                 raise
             except TapeError as error:
-                # A process that was killed right after its start may leave half of a first frame.
+                # A process killed right after starting may leave a partial first frame.
                 (found.torn if path == files[-1][1] else found.damage).append(str(error))
                 continue
             found.tapes.append(tape)
@@ -162,7 +162,7 @@ def read_tape(path: Path) -> Tape:
 
 class _BadFrame(ValueError):
     """A frame is incomplete or damaged. `is_end`: nothing follows, so the process was probably
-    killed while it wrote this frame.
+    killed while writing this frame.
     """
 
     def __init__(self, text: str, is_end: bool):
@@ -180,7 +180,7 @@ def _frames(path: Path) -> Iterator[tuple[int, bytes]]:
             at = file.tell()
             payload = file.read(length)
             if len(payload) < length:
-                # If the file was closed properly, then it is the length that is corrupt.
+                # If the file was closed properly, the length field must be corrupt.
                 is_end = not payload.endswith(frame(END, b""))
                 raise _BadFrame(f"{len(payload)} of {length} bytes of a frame", is_end)
             if checksum(kind, payload) != crc:

@@ -1,11 +1,11 @@
-"""Records every event of a core, with its time and effects.
+"""Records every event that a core handles, with its time and effects.
 
 The driver creates a writer before the core's first event, and calls `record` after each `handle`.
 About once a second, the recorded events are written to disk. Long tapes are split into files, and
 the oldest ones are deleted.
 
 A tape must never disturb the run. If something can't be recorded, for example because the disk is
-full, the tape ends with one line in the log. Only one thread may use a writer at a time.
+full, recording stops and one error is logged. Only one thread may use a writer at a time.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ log = logging.getLogger("atoll.tape")
 
 
 class TapeWriter:
-    """Writes the tape of one process. `state` is the core's own object, not a copy."""
+    """Writes the tape for one process. `state` is the core's own object, not a copy."""
 
     def __init__(self, root: Path, header: Header, state: object):
         self.stopped = ""

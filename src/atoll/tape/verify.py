@@ -1,8 +1,8 @@
-"""`atoll verify`: replays the tapes of a run, and checks the rules of `checks.py`.
+"""`atoll verify`: replays a run's tapes, and checks the rules in `checks.py`.
 
 The recorded events go through the cores again, which have to make the same decisions as before.
-Torn and missing tapes are reported but aren't errors, because killed processes leave them behind.
-Damaged tapes are errors.
+Torn and missing tapes are reported but aren't errors: processes get killed, and old files are
+deleted. A damaged tape is an error, and so is a gap in the file numbers.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ALL_RULES = {
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """A rule, and the first violation if there is any."""
+    """A rule, and the first violation if there is one."""
 
     name: str
     ok: bool
@@ -103,7 +103,7 @@ def _play(tape: Tape, checks: Checks, report: VerifyReport) -> None:
                 f"Atoll {recorded_by} decided differently than {__version__}: {text}"
             )
 
-    checks.settings = tape.header.settings  # K may have changed between two starts
+    checks.settings = tape.header.settings  # K may change across a restart
     for entry, core in played(tape, differs):
         checks.num_checked[REPLAY] += 1
         checks.handle(tape.party, core, entry.event, entry.effects)

@@ -1,10 +1,10 @@
-"""The data of the built-in trainer: text, cut into windows, and stacked into batches.
+"""The built-in trainer's data: text that is cut into windows and stacked into batches.
 
 Each byte is a token, and each document ends with a zero byte. Windows don't overlap, so different
 ranges of indices never share a token, and can be leased to different learners.
 
-Some documents are held out for evaluations. The choice depends only on the documents themselves, or
-on the position in a single long file. So it is the same on every machine.
+Some documents are held out for evaluation. The split depends only on the documents themselves (or,
+for plain text files, on the position in the text), so it is the same on every machine.
 
 The optional `datasets` library reads JSON, CSV and Parquet from a folder or from the Hub. To use
 another tokenizer, write your own training loop.
@@ -83,7 +83,7 @@ class Windows:
 
 @dataclass(frozen=True)
 class Sources:
-    """The training data, and the data for evaluations."""
+    """The training data and the evaluation data."""
 
     train: TokenSource
     held_out: TokenSource
@@ -138,8 +138,8 @@ def load_sources(settings: DataSettings, context: int) -> Sources:
 def _stdlib() -> Iterator[tuple[bytes, bytes]]:
     """The standard library's source files, each with its path.
 
-    The path decides whether a file is held out, because its content may differ between versions of
-    Python. Otherwise learners with different versions could train on each other's held-out files.
+    Files are held out by path, because their content may differ between Python versions. Otherwise
+    learners with different versions could train on each other's held-out files.
     The files are sorted by the hash of their paths, so that `max_megabytes` takes a fair sample.
     """
     root = Path(sysconfig.get_path("stdlib"))
@@ -153,7 +153,7 @@ def _stdlib() -> Iterator[tuple[bytes, bytes]]:
 
 
 def stdlib_files(root: Path) -> Iterator[str]:
-    """The library's source files below `root`, without tests and generated files. The paths are
+    """The library's source files under `root`, without tests and generated files. The paths are
     relative to `root`.
     """
     for folder, subfolders, files in os.walk(root):
@@ -186,7 +186,7 @@ def _read_text(settings: DataSettings) -> tuple[bytes, bytes]:
 
 
 def _rows(settings: DataSettings) -> Iterator[tuple[bytes, bytes]]:
-    """The texts of a data set. Identical texts always land on the same side of the split."""
+    """The texts in a data set. Identical texts always land on the same side of the split."""
     try:
         from datasets import load_dataset
     except ImportError as error:

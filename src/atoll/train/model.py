@@ -2,8 +2,8 @@
 
 Its parameters have the same names as those of LlamaForCausalLM in transformers, which makes the
 export simple. It has no buffers: the rotary tables are computed in each call, always in float32.
-The weights are drawn on the CPU, with their own random generator. So a seed gives the same model on
-every machine.
+The weights are initialized on the CPU with a dedicated random generator, so a given seed produces
+the same model on every machine.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ ROPE_THETA = 10_000.0
 NORM_EPSILON = 1e-5
 EXPERTS_PER_TOKEN = 2
 BALANCE = 0.01
-"""Weight of the loss that balances the experts. If it is much smaller, a few do all the work."""
+"""Weight of the load-balancing loss. If it were much smaller, a few experts would do everything."""
 
 
 class Linear(nn.Linear):
-    """A matrix without bias. `build_model` draws its weights."""
+    """A linear layer without a bias. `build_model` initializes its weights."""
 
     def __init__(self, in_features: int, out_features: int) -> None:
         super().__init__(in_features, out_features, bias=False)
 
     def reset_parameters(self) -> None:
-        """Do nothing, because torch's initialisation would use the global random state."""
+        """Do nothing, because torch's initialization would use the global random state."""
 
 
 class Embedding(nn.Embedding):
-    """A table of vectors. `build_model` draws its weights."""
+    """An embedding table. `build_model` initializes its weights."""
 
     def reset_parameters(self) -> None:
         """Do nothing, as in `Linear`."""
@@ -73,7 +73,7 @@ class Attention(nn.Module):
         self.o_proj = Linear(settings.dim, settings.dim)
 
     def forward(self, x: Tensor, tables: list[Tensor]) -> Tensor:
-        """[batch, length, dim] to the same."""
+        """Input and output are both [batch, length, dim]."""
         query = rotate(self._heads(self.q_proj(x)), tables)
         key = rotate(self._heads(self.k_proj(x)), tables)
         value = self._heads(self.v_proj(x))
@@ -82,7 +82,7 @@ class Attention(nn.Module):
         return output
 
     def _heads(self, x: Tensor) -> Tensor:
-        """[batch, length, dim] to [batch, heads, length, head_dim]."""
+        """Reshape [batch, length, dim] to [batch, heads, length, head_dim]."""
         batch_size, length, _ = x.shape
         return x.view(batch_size, length, -1, self.head_dim).transpose(1, 2)
 
@@ -97,7 +97,7 @@ class FeedForward(nn.Module):
         self.down_proj = Linear(settings.hidden_dim, settings.dim)
 
     def forward(self, x: Tensor) -> Tensor:
-        """[batch, length, dim] to the same."""
+        """Input and output are both [batch, length, dim]."""
         hidden = F.silu(self.gate_proj(x)) * self.up_proj(x)
         output: Tensor = self.down_proj(hidden)
         return output
@@ -113,10 +113,10 @@ class Experts(nn.Module):
         self.imbalance = torch.zeros(())
         """For the last batch: 1 if all experts were used equally, otherwise higher."""
 
-    # Not compiled: torch would recompile it for every number of tokens that an expert gets.
+    # Not compiled: torch would recompile it whenever an expert's token count changed.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
-        """[batch, length, dim] to the same."""
+        """Input and output are both [batch, length, dim]."""
         tokens = x.flatten(0, 1)
         scores = F.softmax(self.gate(tokens).float(), dim=-1)
         weights, chosen = scores.topk(EXPERTS_PER_TOKEN, dim=-1)
@@ -143,7 +143,7 @@ class Layer(nn.Module):
         self.mlp = Experts(settings) if settings.num_experts else FeedForward(settings)
 
     def forward(self, x: Tensor, tables: list[Tensor]) -> Tensor:
-        """[batch, length, dim] to the same."""
+        """Input and output are both [batch, length, dim]."""
         x = x + self.self_attn(self.input_layernorm(x), tables)
         output: Tensor = x + self.mlp(self.post_attention_layernorm(x))
         return output
@@ -160,7 +160,7 @@ class Trunk(nn.Module):
         self.norm = nn.RMSNorm(settings.dim, NORM_EPSILON)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Token ids [batch, length] to normed vectors [batch, length, dim]."""
+        """Map token ids [batch, length] to normalized vectors [batch, length, dim]."""
         tables = rotary_tables(tokens.shape[1], self.settings, tokens.device)
         x = self.embed_tokens(tokens)
         for layer in self.layers:
@@ -170,7 +170,7 @@ class Trunk(nn.Module):
 
 
 class Decoder(nn.Module):
-    """The language model. Use `build_model`, which also draws the weights."""
+    """The language model. Use `build_model`, which also initializes the weights."""
 
     def __init__(self, settings: ModelSettings) -> None:
         super().__init__()
@@ -210,8 +210,8 @@ class Decoder(nn.Module):
 def build_model(settings: ModelSettings, seed: int) -> Decoder:
     """Make a decoder with random weights, in float32 on the CPU.
 
-    Matrices have a variance of 1 / inputs, so that their output is about as large as their input.
-    Those that write to the residual stream are scaled down, so that it doesn't grow with depth.
+    Matrices have a variance of 1 / fan-in, so that their output is about as large as their input.
+    Those that write to the residual stream are scaled down to keep it from growing with depth.
     """
     model = Decoder(settings)
     generator = torch.Generator().manual_seed(seed)
@@ -231,13 +231,13 @@ def build_model(settings: ModelSettings, seed: int) -> Decoder:
 
 
 def layout_of(settings: ModelSettings, num_fragments: int, strategy: Strategy) -> Layout:
-    """The layout of such a decoder. Doesn't allocate its weights."""
+    """The layout of a decoder with these settings. Doesn't allocate its weights."""
     with torch.device("meta"):
         return Layout.from_module(Decoder(settings), num_fragments, strategy)
 
 
 def to_hf_config(settings: ModelSettings) -> dict[str, Any]:
-    """config.json for transformers: a LlamaForCausalLM, or with experts a MixtralForCausalLM."""
+    """config.json for transformers: LlamaForCausalLM, or MixtralForCausalLM with experts."""
     config = {
         "architectures": ["LlamaForCausalLM"],
         "model_type": "llama",
@@ -274,7 +274,7 @@ def to_hf_config(settings: ModelSettings) -> dict[str, Any]:
 def to_hf_state(model: Decoder) -> dict[str, Tensor]:
     """The weights under the names that transformers expects, on the CPU, without a tied head.
 
-    If the model is on the CPU, they are not copied, so they change if training continues.
+    If the model is on the CPU, the tensors aren't copied, so further training changes them.
     """
     state = {name: tensor.detach().cpu() for name, tensor in model.state_dict().items()}
     if model.settings.tied_embedding:

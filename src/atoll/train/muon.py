@@ -1,7 +1,7 @@
 """Muon for the matrices of a model and AdamW for everything else, as one optimizer.
 
-Both share one `state` and one list of `param_groups`. So learning rates and checkpoints work as
-with any other optimizer. Muon's steps are scaled to the size of AdamW's, so that both can have the
+Both share one `state` and one list of `param_groups`, so learning rates and checkpoints work as
+with any other optimizer. Muon's steps are scaled to the size of AdamW's, so that both can use the
 same learning rate.
 """
 
@@ -19,7 +19,7 @@ from atoll.train.settings import OptimizerSettings
 def build_adamw(
     parameters: Sequence[Tensor], settings: OptimizerSettings, fused: bool | None = None
 ) -> torch.optim.AdamW:
-    """AdamW, without weight decay for vectors such as the weights of norms."""
+    """AdamW, without weight decay for vectors such as normalization weights."""
     groups = [
         {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": settings.weight_decay},
         {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},
@@ -71,7 +71,7 @@ class MuonWithAdamW(torch.optim.Optimizer):
 
 
 def split(model: nn.Module) -> tuple[list[Tensor], list[Tensor]]:
-    """Split the trained parameters into the matrices between embedding and head, and the rest."""
+    """Split the trainable parameters into the hidden layers' matrices and everything else."""
     tables = {id(m.weight) for m in model.modules() if isinstance(m, nn.Embedding)}
     matrices: list[Tensor] = []
     others: list[Tensor] = []

@@ -1,7 +1,7 @@
 """The settings of the built-in trainer.
 
 This module doesn't import torch or numpy, so that reading a run file only takes milliseconds. The
-types carry the limits, which are checked when a run file is read.
+type annotations specify the limits, which are checked when a run file is read.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ModelSettings:
     context: Count = 128
     """Longest input, in tokens."""
     tied_embedding: bool = True
-    """Whether the output head has the same weights as the embedding."""
+    """Whether the output head shares its weights with the embedding."""
     num_experts: Annotated[int, Meta(ge=0)] = 0
     """Experts per layer. Each token uses two of them. 0: no experts."""
 
@@ -81,7 +81,7 @@ class DataSettings:
     kind: Literal["stdlib", "text", "huggingface"] = "stdlib"
     path: str = ""
     """A file or folder. For `huggingface`, it can also be the name of a data set on the Hub.
-    Ignored for `stdlib`, and by `atoll learner`, which has `--data`."""
+    Ignored for `stdlib`, and by `atoll learner`, which uses `--data` instead."""
     field: str = "text"
     """Name of the field or column with the text (`huggingface`)."""
     subset: str = ""
@@ -89,12 +89,12 @@ class DataSettings:
     split: str = "train"
     """Split of a `huggingface` data set. A part of it is held out."""
     max_megabytes: Positive = 8.0
-    """Limit for the size of the text, including the held-out part."""
+    """Maximum size of the text, including the held-out part."""
     leases: bool = True
-    """Let all learners share passes over the data. Otherwise each learner reads all of it, in its
-    own order."""
+    """Split each pass over the data among the learners. Otherwise each learner reads all of it,
+    in its own order."""
     held_out_share: float = dataclasses.field(default=0.05, metadata=INTERNAL)
-    """Share of the data for evaluations, between 0 and 1."""
+    """Share of the data held out for evaluation, between 0 and 1."""
 
     def __post_init__(self) -> None:
         if self.kind != "stdlib" and not self.path:
@@ -111,15 +111,15 @@ class OptimizerSettings:
     kind: Literal["adamw", "muon"] = "adamw"
     """`muon`: Muon for the matrices between embedding and head, and AdamW for the rest."""
     learning_rate: Positive = 3e-3
-    """The highest learning rate, reached at the end of the warm-up."""
+    """The peak learning rate, reached at the end of the warm-up."""
     weight_decay: Annotated[float, Meta(ge=0)] = 0.1
     """Multiplied by the learning rate. Only for tensors with two or more dimensions."""
     warmup_share: Annotated[float, Meta(ge=0, lt=1)] = 0.02
-    """Share of the run in which the learning rate rises from 0. 0: no warm-up."""
+    """Share of the run during which the learning rate rises from 0. 0: no warm-up."""
     beta1: float = dataclasses.field(default=0.8, metadata=INTERNAL)
-    """AdamW's decay of the first moment."""
+    """AdamW's decay rate for the first moment."""
     beta2: float = dataclasses.field(default=0.95, metadata=INTERNAL)
-    """AdamW's decay of the second moment, for a single learner. See `shared_by`."""
+    """AdamW's decay rate for the second moment, with a single learner. See `shared_by`."""
 
     def shared_by(self, num_learners: int) -> OptimizerSettings:
         """The settings for one of `num_learners` learners. Each sees only part of the tokens, so it
@@ -139,7 +139,7 @@ class StepSettings:
     matmul: Literal["highest", "high", "medium"] = "highest"
     """The precision of float32 matrix products (`torch.set_float32_matmul_precision`)."""
     compile: bool = False
-    """Whether to compile the forward pass. Needs a C++ compiler, and a minute at the beginning."""
+    """Whether to compile the forward pass. Needs a C++ compiler, and adds a minute at startup."""
 
 
 @dataclass(frozen=True, slots=True)

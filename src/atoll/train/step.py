@@ -21,7 +21,7 @@ from atoll.train.settings import OptimizerSettings, StepSettings
 
 
 def build_optimizer(model: nn.Module, settings: OptimizerSettings) -> torch.optim.Optimizer:
-    """Make the optimizer for a model. Vectors, such as those of norms, have no weight decay."""
+    """Make the optimizer for a model. Vectors, such as norm weights, get no weight decay."""
     if settings.kind == "muon":
         return MuonWithAdamW(*split(model), settings)
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -88,8 +88,8 @@ def _forward(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
 
 @functools.cache
 def _compiled() -> Callable[[nn.Module, Tensor, Tensor], Tensor]:
-    """The compiled forward pass. torch compiles it again for each new shape of model or batch."""
-    from torch._dynamo import config  # deferred: it takes a second
+    """The compiled forward pass. torch recompiles it for each new model or batch shape."""
+    from torch._dynamo import config  # deferred: the import takes a second
 
     config.recompile_limit = 64  # beyond the limit, torch warns and runs uncompiled
     return torch.compile(_forward, dynamic=False)
@@ -110,11 +110,11 @@ def _matmul_precision(device: torch.device, settings: StepSettings) -> Iterator[
 
 
 FINAL_SHARE = 0.1
-"""The learning rate at the end of the run, as a share of the highest one."""
+"""The learning rate at the end of the run, as a fraction of the peak rate."""
 
 
 def learning_rate_factor(progress: float, settings: OptimizerSettings) -> float:
-    """The learning rate at `progress`, as a share of the highest: warm-up, then a cosine."""
+    """The learning rate at `progress`, as a fraction of the peak: warm-up, then cosine decay."""
     if not 0.0 <= progress <= 1.0:
         raise ValueError(f"progress = {progress}: it has to be between 0 and 1")
     if progress < settings.warmup_share:
@@ -125,5 +125,5 @@ def learning_rate_factor(progress: float, settings: OptimizerSettings) -> float:
 
 
 def learning_rate_at(progress: float, settings: OptimizerSettings) -> float:
-    """The learning rate at this progress."""
+    """The learning rate at this point in the run."""
     return settings.learning_rate * learning_rate_factor(progress, settings)

@@ -1,6 +1,6 @@
-"""Turns messages into bytes and back: control frames, the protocol's version, records for tapes.
+"""Turns messages into bytes and back: control frames, the protocol version, records for tapes.
 
-Nothing here opens a socket. Bytes only ever become instances of the classes that are listed here.
+Nothing here opens a socket. Decoding only ever creates instances of the classes listed here.
 This package checks types, sizes and ranges. Whether a message makes sense is for the cores to
 decide.
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 
 class WireError(ValueError):
-    """A frame, header or file was refused. It has changed nothing.
+    """A frame, header or file was refused. Nothing was changed.
 
     `code` is for programs and counters, `sentence` for people.
     """

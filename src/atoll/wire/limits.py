@@ -1,4 +1,4 @@
-"""Limits for the fields of messages, by field name.
+"""Limits on message fields, by field name.
 
 They bound sizes and rule out impossible values. Every field needs a limit: without one, decoding
 the message fails with a KeyError, so any test that sends it fails.
@@ -15,7 +15,7 @@ from typing import Any
 from atoll.core.ids import is_name
 
 LARGEST = (1 << 53) - 1
-"""The largest integer that every JSON reader holds exactly."""
+"""The largest integer that every JSON parser can represent exactly."""
 LONGEST_TEXT = 2000
 MAX_ITEMS = 1 << 16
 MAX_FIGURES = 32
@@ -59,12 +59,12 @@ _LIMITS: dict[str, Limit] = {
     "figures": _are_figures,
 }
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}
-"""Text for people. The sender shortens it to this length, so that the message isn't refused."""
+"""Human-readable fields. The sender truncates them to these lengths to avoid a refusal."""
 
 
 def check_limits(message: Any) -> None:
-    """Raise ValueError if a field exceeds its limit, nested ones included. The decoder has checked
-    the types.
+    """Raise ValueError if any field, including a nested one, exceeds its limit. The decoder has
+    already checked the types.
     """
     for each in fields(message):
         value = getattr(message, each.name)

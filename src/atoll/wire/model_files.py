@@ -31,7 +31,7 @@ CODE = (
     *[f"{each}_implementation" for each in ("attn", "_attn", "experts", "_experts")],
     *[f"{each}_implementation_internal" for each in ("_attn", "_experts")],
 )
-"""Keys under which libraries look for code. The implementations can be kernels on the Hub."""
+"""Keys under which libraries look for code. An `*_implementation` can name a Hub kernel."""
 PATHS = ("_file", "_files")
 """Suffixes of keys that name a file on the machine that loads the model."""
 _MODEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]*\Z")
@@ -43,7 +43,7 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The files of one model, as text."""
 
     texts: dict[str, str] = {}
-    """The text of each file, by its name."""
+    """The text of each file, by file name."""
     names: dict[str, str] = {}
     """Maps a tensor's name in the run to its name in the library's files, where they differ."""
 
@@ -62,8 +62,8 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def conventions(self) -> dict[str, str]:
         """What the model's numbers mean, such as the label of output 0.
 
-        Two sites may have tensors of the same shapes and still disagree here. Then each undoes what
-        the other one has learned, and no metric shows why.
+        Two sites may have tensors with the same shapes and still disagree on these. Then each
+        undoes what the other one has learned, and no metric shows why.
         """
         tokenizer = _read(self.texts.get("tokenizer.json", ""), _Tokenizer)
         labels = _read(self.texts.get("config.json", ""), _Config).id2label or {}
@@ -72,7 +72,7 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if words := tokenizer.model.vocab:
             digest = hashlib.sha256()
             for piece in json.JSONEncoder(sort_keys=True).iterencode(words):
-                digest.update(piece.encode())  # in pieces, so that other threads can work
+                digest.update(piece.encode())  # in pieces, so that other threads can run
             found["the vocabulary"] = f"{len(words)} tokens, digest {digest.hexdigest()[:16]}"
         # Without names, transformers calls them LABEL_0 and so on.
         found |= {f"label {n}": str(x) for n, x in labels.items() if x != f"LABEL_{n}"}
@@ -102,7 +102,7 @@ def _without_code(name: str, text: str) -> str:
 
     Searching the text for them isn't enough, because JSON can escape any letter of a key.
     """
-    if not name.endswith(".json") or name == "tokenizer.json":  # that is large, and only has words
+    if not name.endswith(".json") or name == "tokenizer.json":  # large; just vocabulary
         return text
     try:
         plain = json.loads(text)
@@ -148,7 +148,7 @@ class _Adapter(msgspec.Struct):
 
 
 def _read(text: str, kind: type[T]) -> T:
-    """Parse a text from a learner. If it is invalid, return the defaults."""
+    """Parse JSON from a learner. If it is invalid, return the defaults."""
     try:
         return msgspec.json.decode(text, type=kind)
     except msgspec.MsgspecError:
@@ -156,7 +156,7 @@ def _read(text: str, kind: type[T]) -> T:
 
 
 def model_files_in(body: bytes) -> ModelFiles:
-    """Decode the files. Raises WireError unless each is a text with a plain name."""
+    """Decode the files. Raises WireError unless each is a text file with a simple name."""
     try:
         files = msgspec.json.decode(body, type=ModelFiles)
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:

@@ -1,8 +1,8 @@
-"""Encodes events, effects, messages and states of the cores as msgpack, and decodes them exactly.
+"""Converts the cores' events, effects, messages and states to msgpack and back, losslessly.
 
-This is for tapes and the log, which we wrote ourselves. So types are checked, but limits are not.
+This is for tapes and the log, which we wrote ourselves, so types are checked, but limits are not.
 Only the classes registered here are ever built. A field with a default may be missing, so records
-of an older version can be read.
+from an older version can be read.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from atoll.core.syncer_state import SyncerState
 
 
 class RecordError(ValueError):
-    """This isn't a record of this version of Atoll. The message says why."""
+    """This isn't a valid record in this version of Atoll. The message says why."""
 
 
 RECORDS: dict[str, type] = {"SyncerState": SyncerState, "LearnerState": LearnerState}
-"""Everything that can be stored, by the name of its class."""
+"""Everything that can be stored, by class name."""
 for _module in (messages, events, effects):
     for _name, _each in vars(_module).items():
         is_record = isinstance(_each, type) and is_dataclass(_each)
