@@ -44,10 +44,10 @@ def learner(
         ),
     ] = "",
     batch_size: Annotated[
-        int, typer.Option(metavar="N", help="Sequences per step; 0: as in the run file.")
+        int, typer.Option(metavar="N", help="Sequences per step; 0 uses the run file's value.")
     ] = 0,
     threads: Annotated[
-        int, typer.Option(metavar="N", help="Torch threads; 0: as in the run file.")
+        int, typer.Option(metavar="N", help="Torch threads; 0 uses the run file's value.")
     ] = 0,
     metrics: Annotated[
         Path | None,

@@ -32,7 +32,7 @@ def syncer(
         bool,
         typer.Option("--standby", help="Wait, and take over when the first syncer is gone."),
     ] = False,
-    port: Annotated[int, typer.Option(help="Port to listen on; 0: as in the run file.")] = 0,
+    port: Annotated[int, typer.Option(help="Port to listen on; 0 uses the run file's value.")] = 0,
     takeover_after: Annotated[
         float, typer.Option(metavar="S", help="Seconds of silence before a standby takes over.")
     ] = SILENCE_S,

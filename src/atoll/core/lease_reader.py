@@ -37,7 +37,7 @@ class HeldLease:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Items drawn together from one lease: `first <= index < stop` of pass `turn`."""
+    """A range of items from one lease, `first <= index < stop`, in pass number `turn`."""
 
     lease: int
     turn: int

@@ -150,7 +150,7 @@ class Together:
     def cross_until(
         self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
     ) -> None:
-        """Cross boundaries without steps, until `should_stop` is true in the first process."""
+        """Keep doing jobs, without training, until `should_stop` is true in the first process."""
         while True:
             stop = self.driver is not None and should_stop(self.driver)
             self.cross(report, is_closing=is_closing, stop=stop)
@@ -159,7 +159,7 @@ class Together:
             time.sleep(PAUSE_S)
 
     def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
-        """Cross boundaries without steps until the condition holds. All processes stop together."""
+        """Keep doing jobs, without training, until `is_there()`. All processes stop together."""
         self.cross(report)
         until_s = self.now_s + limit_s
         while not is_there() and self.now_s < until_s and self.mailbox.over is None:

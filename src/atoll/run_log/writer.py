@@ -98,4 +98,4 @@ def take_from_syncer(blobs: Blobs, is_rollback: bool = False) -> Writer:
     for _ in range(TRIES):
         with suppress(Fenced):
             return take_over(blobs, read_run(blobs), is_rollback)
-    raise StoreError("the run's syncer is too busy to be interrupted: stop it first")
+    raise StoreError("can't take the run over while its syncer keeps writing: stop it, then retry")
