@@ -147,3 +147,13 @@ def test_unusable_keys_and_hosts_are_refused_with_the_reason(tmp_path: Path) -> 
         client_context("nonsense")
     with pytest.raises(AccessError, match="atoll init"):
         server_context(tmp_path / "none", tmp_path / "none")
+
+
+def test_syncer_sends_no_session_tickets(tmp_path: Path) -> None:
+    """They race with the first request of a client that reads and writes in different threads."""
+    made = make_certificate("reef", HOSTS)
+    wire = Wire(server_of(tmp_path, made), client_context(made.certificate_pem), HOSTS[0])
+    wire.shake_hands()
+    wire.server.write(b"hello")
+    assert wire.client.read() == b"hello"
+    assert wire.client.session is None or not wire.client.session.has_ticket

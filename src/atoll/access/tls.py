@@ -75,6 +75,9 @@ def write_credentials(credentials: Credentials, certificate: Path, key: Path) ->
 def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
     """The syncer's TLS context. Raises AccessError if others can read the key file."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    # Clients never resume sessions. A ticket would arrive just while a WebSocket client sends its
+    # request from another thread, and that race hung about one in 200 connections of a busy client.
+    context.num_tickets = 0
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ecdh_curve(CURVE)
     try:
