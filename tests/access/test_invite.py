@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from pathlib import Path
@@ -136,3 +137,13 @@ def test_listening_without_tls_is_only_allowed_on_loopback() -> None:
     for host in ("0.0.0.0", "::", "10.0.0.1", "localhost.example.org", "syncer"):
         with pytest.raises(AccessError, match="without TLS"):
             refuse_plain_listener(host)
+
+
+def test_full_disk_leaves_no_empty_invite(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(_: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", full)
+    with pytest.raises(AccessError, match="No space left"):
+        write_invite(tmp_path / "run.invite", invite())
+    assert not [*tmp_path.iterdir()]

@@ -143,3 +143,8 @@ def _flat(tables: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, An
             yield from _flat(value, f"{before}{key}.")
         else:
             yield before + key, list(value) if isinstance(value, tuple) else value
+
+
+def test_setting_in_the_wrong_table_is_pointed_to_the_right_one() -> None:
+    with pytest.raises(SettingsError, match=r"service.H belongs in \[protocol\]"):
+        parse({"run": {"run": "reef", "budget_steps": 1}, "service": {"H": 48}})

@@ -132,7 +132,7 @@ def test_log_with_a_hole_is_refused_with_a_fix_that_works(tmp_path: Path) -> Non
     files = sorted((tmp_path / "runs").rglob("*"))
     with running(syncer(tmp_path, settings)) as process:
         assert process.code() == 2, "a restart wouldn't help"
-        assert "move the run's `log` folder elsewhere" in " ".join(process.errors().split())
+        assert "move state/RUN/log elsewhere" in " ".join(process.errors().split())
     assert sorted((tmp_path / "runs").rglob("*")) == files
     log.rename(tmp_path / "elsewhere")
     with running(syncer(tmp_path, settings)) as process:

@@ -141,6 +141,27 @@ def test_full_disk_stops_merging_until_there_is_room(tmp_path: Path) -> None:
         client.leave()
 
 
+def test_full_disk_is_logged_once_and_not_for_every_try(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    disk = FaultyDisk(tmp_path / "graveyard")
+    with serving(tmp_path / "runs", settings_of(), new=True, disk=disk) as service:
+        client = begun(service.address.port)
+        disk.faults = replace(disk.faults, room_bytes=0)
+        waiting = Thread(target=Merger(client).round)
+        waiting.start()
+        fragments, first_s = (
+            service.driver.open_run().state.fragments,
+            service.settings.protocol.retry_s,
+        )
+        until(lambda: any(each.retry_pause_s > first_s for each in fragments), "a second try")
+        disk.faults = Faults()
+        waiting.join(20)
+        client.leave()
+    said = [each for each in caplog.messages if ".step" in each and "the run is" not in each]
+    assert len(said) == 1
+
+
 def test_missing_room_for_a_snapshot_is_reported_until_it_is_written(tmp_path: Path) -> None:
     class NoSnapshots(Disk):
         """A disk with room for entries, but not for snapshots."""

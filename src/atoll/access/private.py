@@ -26,11 +26,15 @@ def write_private(path: Path, data: bytes) -> None:
         raise AccessError(f"{path} already exists: remove it, or use another file") from None
     except OSError as error:
         raise AccessError(f"can't write {path}: {error.strerror}") from error
-    with os.fdopen(fd, "wb") as file:
-        os.fchmod(fd, OWNER_ONLY)  # the umask may have removed a permission
-        file.write(data)
-        file.flush()
-        os.fsync(fd)
+    try:
+        with os.fdopen(fd, "wb") as file:
+            os.fchmod(fd, OWNER_ONLY)  # the umask may have removed a permission
+            file.write(data)
+            file.flush()
+            os.fsync(fd)
+    except OSError as error:
+        path.unlink()  # otherwise the next try would find that it already exists
+        raise AccessError(f"can't write {path}: {error.strerror}") from error
 
 
 def read_private(path: Path, check: Callable[[bytes], T]) -> T:

@@ -120,7 +120,11 @@ def parse(plain: Mapping[str, Any]) -> RunFile:
             raise SettingsError(f"{key} = {value!r}: this has to be a table of settings")
     local = from_table(LocalSettings, plain.get("local", {}), "local")
     tables = {key: value for key, value in plain.items() if key in SYNCER_KEYS}
+    homes = {key: name for name, kind in SYNCER_TABLES.items() for key in names_for_users(kind)}
     for name, kind in SYNCER_TABLES.items():
+        for key in tables.get(name, {}):
+            if key in homes and key not in names_for_users(kind):
+                raise SettingsError(f"{name}.{key} belongs in [{homes[key]}]: move it there")
         refuse_unknown(kind, tables.get(name, {}), name)
     tables["protocol"] = {"M": local.learners, **plain.get("protocol", {})}
     syncer = settings_from(tables)

@@ -43,8 +43,9 @@ class LogDamaged(StoreError):
     def __init__(self, name: str, reason: str) -> None:
         self.what = f"{name} is damaged: {reason}"
         super().__init__(
-            f"{self.what}. Nothing was changed. Restore the file from a backup. If there is none, "
-            "move the run's `log` folder elsewhere to continue from the last snapshot"
+            f"{self.what}. Nothing was changed. Restore the file in state/RUN from a backup. If "
+            "there is none, move state/RUN/log elsewhere to continue from the last snapshot. "
+            "Later merges are then lost for good"
         )
 
 
