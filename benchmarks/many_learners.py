@@ -1,6 +1,7 @@
 """What hundreds of learners cost one syncer, and whether learners on bad links keep up.
 
-A real syncer with TLS and the default protocol settings. Every learner takes one step per second.
+A real syncer with TLS and the default settings, except that H is 24 from the start, as it is later
+in a run. Every learner takes one step per second.
 Most of them are scripted threads of this process. Two are real learners in their own processes:
 
     far      its round trip to the syncer takes 150 ms
@@ -39,6 +40,7 @@ from atoll.access.addresses import Address
 from atoll.access.invite import Invite
 from atoll.chaos.network import Links
 from atoll.chaos.proxy import Shape
+from atoll.links import RefusedError
 from atoll.links.bulk_connection import Request
 from atoll.tensors import Layout, TensorSpec
 from atoll.wire.protocol import FRAGMENT
@@ -80,8 +82,12 @@ def script(one: Scripted, stop: threading.Event, phase_s: float) -> None:
         if time.monotonic() >= step_at_s:
             step_at_s += STEP_S
             one.train()
-            while one.calls:  # as in a real learner, a cut waits for the end of the step
-                one.contribute(one.calls.popleft(), what)
+            # As in a real learner, a cut waits for the end of the step, and answers the last call.
+            calls = {call.fragment: call for call in one.calls}
+            one.calls.clear()
+            for call in calls.values():
+                with suppress(RefusedError):  # too late, which lowers the participation
+                    one.contribute(call, what)
 
 
 def learn(invite: Invite, name: str) -> None:
@@ -132,7 +138,9 @@ def noticed_s(syncer: ScriptedSyncer, name: str, process: BaseProcess, how: int)
 
 def measure(M: int, seconds: float) -> Row:
     with ExitStack() as stack:
-        syncer = stack.enter_context(ScriptedSyncer({"protocol": {"M": M}}, tls=True))
+        syncer = stack.enter_context(
+            ScriptedSyncer({"protocol": {"M": M, "first_H": "H"}}, tls=True)
+        )
         links = stack.enter_context(closing(Links(syncer.invite.addresses[0].port, 2)))
         links.open()
         links.shape([0], Shape(delay_s=0.075), Shape(delay_s=0.075))
@@ -154,6 +162,8 @@ def measure(M: int, seconds: float) -> Row:
             time.sleep(min(seconds, 12.0))
             looks.append(syncer.status())
         took_s = time.monotonic() - began_s
+        assert all(one.rounds_s for one in scripted), "a scripted learner has stopped"
+        assert looks[-1]["live"] + looks[-1]["busy"] == M, "a learner has dropped out"
         merged, live = (
             looks[-1]["tally"][key] - first["tally"][key]
             for key in ("learners_merged", "learners_live")
