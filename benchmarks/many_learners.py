@@ -10,9 +10,9 @@ Most of them are scripted threads of this process. Two are real learners in thei
 The fragments are tiny, so the figures show the cost of the protocol, not that of the data. At the
 end one real learner is killed and the other is frozen, to see when the syncer notices.
 
-With 512 learners, this process is busier than the syncer, and adds to the time of a round.
+The scripted learners need most of a core themselves. On two cores, 512 learners are too many.
 
-    python benchmarks/many_learners.py [--quick] [--learners 64 512] [--seconds 130]
+    python benchmarks/many_learners.py [--quick] [--learners 64 192] [--seconds 130]
 """
 
 from __future__ import annotations
@@ -199,7 +199,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--quick", action="store_true", help="short, and without writing results")
-    parser.add_argument("--learners", type=int, nargs="+", default=[64, 512])
+    parser.add_argument("--learners", type=int, nargs="+", default=[64, 192])
     parser.add_argument("--seconds", type=float, default=130.0)
     arguments = parser.parse_args()
     counts, seconds = ([16], 10.0) if arguments.quick else (arguments.learners, arguments.seconds)
