@@ -14,7 +14,7 @@ import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.causes import causes_of
-from pair import FAST, ROUGH, Run, event_of, of, sail
+from pair import FAST, ROUGH, HandSyncer, Run, event_of, of, sail
 
 NOTHING_LOST = {"merged", "in_flight", "open"}
 """The fates of tokens if a learner has lost nothing."""
@@ -327,3 +327,21 @@ def test_learners_with_different_links_share_a_run() -> None:
     run.go(300.0)
     for name in "abc":
         assert run.fates(name)["merged"] > 0.8
+
+
+@pytest.mark.parametrize(("receipt", "least", "most"), [("keep", 0.95, 1), ("overwrite", 0, 0.6)])
+def test_training_during_a_full_disk_is_merged_only_under_keep(
+    receipt: str, least: float, most: float
+) -> None:
+    run = began(sail([1.0, 1.0], receipt=receipt))
+    run.world.syncer.disk_full = True
+    run.go(300.0)
+    run.world.syncer.disk_full = False
+    run.go(300.0)
+    assert least <= run.fates("a")["merged"] <= most
+
+
+def test_status_names_a_site_as_soon_as_it_is_away() -> None:
+    syncer = HandSyncer("a", "b")
+    syncer.lose("b")
+    assert syncer.core.status()["remark"] == "waiting for b to reconnect"

@@ -98,7 +98,7 @@ def test_jump_of_the_wall_clock_does_not_count_as_time(tmp_path: Path) -> None:
         for status in statuses(1, 60):
             history.look(status)
             if history.needs_saving:
-                history.keep()
+                history.save()
                 num_kept += 1
     assert history.past.figures[-1].asked_s == pytest.approx(59)
     assert num_kept == 6, "one every ten seconds"
@@ -109,7 +109,7 @@ def test_restarted_syncer_continues_the_history(tmp_path: Path) -> None:
     history = History(FolderBlobs(tmp_path))
     for status in (before, last):
         history.look(status)
-    history.keep()
+    history.save()
     received = history.past.figures[-1].bytes_in
     assert received > 0
     history = History(FolderBlobs(tmp_path))
@@ -149,7 +149,7 @@ def test_learner_that_left_does_not_leave_again_after_a_restart(tmp_path: Path) 
     for learners in (last["learners"], alone, alone):
         history = History(FolderBlobs(tmp_path))
         history.look(last | {"learners": learners})
-        history.keep()
+        history.save()
     kinds = [each.kind for each in history.past.events if each.learner == "island-1"]
     assert kinds == ["joined", "left"]
 
@@ -179,7 +179,7 @@ def test_extended_run_shows_new_learners_without_losses(
     history = History(FolderBlobs(tmp_path))
     history.look(last)
     history.look(last | {"phase": "ended"})
-    history.keep()
+    history.save()
     history = History(FolderBlobs(tmp_path))
     again = last | {"epoch": 2}
     history.look(again | {"learners": {}})

@@ -37,6 +37,7 @@ NOT_RUN = {
 """`test_pages.py` still checks the options of our own scripts and targets."""
 KEEP_RUNNING = ("syncer", "learner", "watch")
 BLOCKS = [each for each in blocks("sh") if each.page.parent in (ROOT, ROOT / "docs")]
+PAGES = sorted({each.page for each in BLOCKS if "atoll " in each.text})
 
 
 class Reader:
@@ -46,6 +47,7 @@ class Reader:
         self._stack = stack
         self._running: dict[str, Process] = {}
         self._run = ""
+        self._environment: dict[str, str] = {}
 
     def type(self, line: str) -> None:
         """Type a line from a page."""
@@ -71,7 +73,9 @@ class Reader:
                 words[words.index("--nproc-per-node") + 1] = "2"
                 self._start(*words, program="torch.distributed.run")
                 self._wait_for_merge_of("site-a")
-            case ["for" | "export", *_]:
+            case ["export", assignment]:
+                name, _, self._environment[name] = assignment.partition("=")
+            case ["for", *_]:
                 subprocess.run(line, shell=True, check=True)
             case words:
                 assert not words or words[0] in NOT_RUN, f"don't know how to run: {line}"
@@ -124,7 +128,9 @@ class Reader:
 
     def _start(self, *words: str, program: str = "atoll") -> None:
         with Path("terminals.log").open("ab") as log:
-            process = self._stack.enter_context(forked.python(["-m", program, *words], log, log))
+            process = self._stack.enter_context(
+                forked.python(["-m", program, *words], log, log, self._environment)
+            )
         self._stack.callback(process.terminate)
         self._running[" ".join(words)] = process
         if words[0] == "learner":
@@ -178,7 +184,7 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", sorted({each.page for each in BLOCKS}), ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_commands_in_the_docs_run(page: Path, reader: Reader) -> None:
     lacks_rsync = False
     for block in (each for each in BLOCKS if each.page == page):

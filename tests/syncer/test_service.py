@@ -329,7 +329,7 @@ def test_only_one_of_several_uploads_of_model_files_is_kept(tmp_path: Path) -> N
     blobs = FolderBlobs(tmp_path)
     bodies = [json.dumps({"texts": {"vocab.txt": "x" * n * 10**6}}).encode() for n in range(1, 5)]
     with ThreadPoolExecutor() as learners:
-        taken = list(learners.map(SavedFiles(blobs).keep, bodies))
+        taken = list(learners.map(SavedFiles(blobs).save, bodies))
     assert taken.count(True) == 1
     assert load_model_files(blobs) == model_files_in(bodies[taken.index(True)])
 

@@ -79,8 +79,9 @@ def export(
         print_json({**document, **figures, "loader": loader})
         return
     low, high = min(parameters.versions), max(parameters.versions)
+    merges = str(low) if low == high else f"{low} to {high}"
     print(f"{bucket or out}: {count:,} parameters of run {parameters.run!r}, ", end="")
-    print(f"read from the {parameters.source}, versions {low} to {high}")
+    print(f"read from the {parameters.source}; each fragment was merged {merges} times")
     if loader:
         print(f"  load it with {loader}(...); see its README.md")
         print(f"  to push it to the Hugging Face Hub: hf upload YOU/NAME {out}")

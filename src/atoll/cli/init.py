@@ -22,7 +22,9 @@ from atoll.run_log.entries import checked_name
 OWN_LOOP = """
   with atoll.attach(model, optimizer, invite="{invite}", name="site-a"):
       for batch in loader:
-          ...  # your loop, unchanged"""
+          ...  # your loop, unchanged
+
+With Hugging Face's Trainer or Lightning, use AtollCallback instead (see docs/your-loop.md)."""
 
 
 def init(

@@ -18,6 +18,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from atoll.blobs import StoreError
 from atoll.cli.headline import COLOURS, figures, headline, next_step, truncated
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
@@ -101,7 +102,7 @@ def _raised_budget(folder: RunFolder) -> str:
         new = read_run_file(file).syncer.run
         text = documents.load(folder.blobs(), documents.RUN_FILE).decode()
         old = parse(tomllib.loads(text)).syncer.run
-    except ValueError:  # this isn't the run's folder, or the file is being edited
+    except (ValueError, StoreError):  # this isn't the run's folder, or the file is being edited
         return ""
     if new.unit == old.unit and new.budget > old.budget:
         return f"the budget in {file} was raised to {new.budget:,} {new.unit}"

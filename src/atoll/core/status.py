@@ -22,6 +22,10 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     joined, too_few = len(state.processes), ""
     if joined < settings.M:
         too_few = f"{joined} of {settings.M} expected sites have joined so far"
+    # For its first seconds away, a site doesn't make the run degraded yet (`RECONNECTS_S`).
+    away = (
+        f"waiting for {enumerated(roster.names(AWAY))} to reconnect" if roster.count(AWAY) else ""
+    )
     waiting = "" if pause else _why_stalled(state, settings, run) or _why_delayed(state, settings)
     return {
         "run": run.run,
@@ -30,7 +34,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "why": state.why,
         "waiting": waiting,
         "pause": pause,
-        "remark": pause or _limited_guests(state) or too_few,
+        "remark": pause or away or _limited_guests(state) or too_few,
         "registered": len(roster.everybody()),
         "live": roster.count(LIVE),
         "busy": roster.count(BUSY),

@@ -20,7 +20,7 @@ from atoll.core.reasons import ENDED
 from atoll.core.roster import AWAY, BUSY, LIVE
 from atoll.run_log import documents
 
-KEEP_EVERY_S = 10.0
+SAVE_EVERY_S = 10.0
 MAX_FIGURES = 2000
 RECENT_FIGURES = 600
 """This many of the newest samples are never thinned out."""
@@ -134,7 +134,7 @@ class History:
         self.past = load_history(blobs)
         self._blobs = blobs
         self._wall_s = max(time.time(), self.past.at) - time.monotonic()
-        self._kept_at = self.past.at
+        self._saved_at = self.past.at
         self._totals: tuple[int, ...] = ()
         self._token_s = 0.0
         """A learner's seconds per token, averaged over the most recently merged tokens."""
@@ -194,11 +194,11 @@ class History:
     @property
     def needs_saving(self) -> bool:
         """Whether it is time to save the history."""
-        return self.past.at >= self._kept_at + KEEP_EVERY_S
+        return self.past.at >= self._saved_at + SAVE_EVERY_S
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Save the history next to the run's log. Failures are ignored: the run doesn't need it."""
-        self._kept_at = self.past.at
+        self._saved_at = self.past.at
         try:
             documents.save(self._blobs, documents.HISTORY, msgspec.json.encode(self.past))
         except StoreError as error:

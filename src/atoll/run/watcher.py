@@ -21,7 +21,7 @@ import msgspec
 from atoll.access.invite import Invite
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import store_at
-from atoll.dashboard.history import KEEP_EVERY_S, Past, load_history
+from atoll.dashboard.history import SAVE_EVERY_S, Past, load_history
 from atoll.links import LinkError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.conversation import Conversation
@@ -99,7 +99,7 @@ class Watcher:
             self._changed_s = now_s
         self._written_at = past.at
         age_s = min(abs(time.time() - past.at), now_s - self._changed_s)
-        if past.status and age_s < 3 * KEEP_EVERY_S:
+        if past.status and age_s < 3 * SAVE_EVERY_S:
             return past.status, ""
         return {}, "its syncer hasn't written anything for a while"
 

@@ -37,7 +37,7 @@ class SavedFiles:
                 self._kept = msgspec.json.encode(files), files.conventions if files.texts else None
             return self._kept
 
-    def keep(self, body: bytes) -> bool:
+    def save(self, body: bytes) -> bool:
         """Save the files, unless the run already has some. Returns whether they were saved.
 
         Raises Refusal if they conflict with the saved ones. Also raises WireError and StoreError.

@@ -259,7 +259,7 @@ class Pages:
             if conventions is None or (request.content_length or 0) > 2 * len(ours) + SMALL_BYTES:
                 return web.Response(status=200)
         try:
-            is_new = await self._take_model(request, MODEL_FILES_BYTES, self._files.keep)
+            is_new = await self._take_model(request, MODEL_FILES_BYTES, self._files.save)
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
         except StoreError as error:

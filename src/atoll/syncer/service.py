@@ -284,7 +284,7 @@ class SyncerService:
             if status["phase"] == TRAINING and (why := self.driver.over_limit()):
                 context.control.ask(self.driver.stop_asked, why)
             if self._history.needs_saving:
-                await context.workers.work(self._history.keep)
+                await context.workers.work(self._history.save)
             for place in context.memory.forget_idle(time.monotonic() - idle_s):
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
 
@@ -313,7 +313,7 @@ class SyncerService:
         context.workers.finish()
         context.log.finish()
         if snapshot:
-            self._history.keep()
+            self._history.save()
             context.control.ask(self.driver.snapshots.write_last, self.driver.run).result()
             context.log.close(has_ended)
         context.control.stop()
