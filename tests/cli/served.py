@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import select
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -36,13 +35,6 @@ def command(*arguments: object) -> int:
         return main([*map(str, arguments)])
     except SystemExit as end:
         return end.code if isinstance(end.code, int) else 1
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def prepare(run_file: Path, folder: RunFolder) -> None:

@@ -14,9 +14,9 @@ from atoll.access.invite import read_invite, read_secret
 from atoll.access.passes import presented
 from atoll.access.tls import client_context, server_context
 from atoll.run.run_file import parse, read_run_file
-from atoll.run.run_folder import RunFolder
+from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.template import BUDGETS, run_file_text
-from cli.served import atoll, command, free_port, served
+from cli.served import atoll, command, served
 
 
 def init(*options: object) -> int:

@@ -8,8 +8,9 @@ import pytest
 
 from atoll.access.invite import read_invite, write_invite
 from atoll.access.private import write_private
+from atoll.run.run_folder import free_port
 from atoll.run.watcher import history_of, watcher_at
-from cli.served import command, free_port
+from cli.served import command
 from syncer.client import SECRET, begun, operators_invite, serving, settings_of, until
 
 

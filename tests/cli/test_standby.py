@@ -12,8 +12,8 @@ from cryptography import x509
 from atoll.access.addresses import Address
 from atoll.access.invite import read_invite
 from atoll.run.run_file import read_run_file
-from atoll.run.run_folder import RunFolder
-from cli.served import command, free_port, served
+from atoll.run.run_folder import RunFolder, free_port
+from cli.served import command, served
 
 
 def names_in(certificate: Path) -> set[str]:

@@ -14,12 +14,12 @@ from atoll.access.invite import invite_to, read_invite, write_invite
 from atoll.access.passes import new_secret
 from atoll.cli.watch import is_over, summary, view
 from atoll.dashboard.history import Past
-from atoll.run.run_folder import RunFolder
+from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.template import run_file_text
 from atoll.run.watcher import Look, Watcher
 from atoll.run_log import documents
 from atoll.syncer.status import save_status
-from cli.served import command, free_port, served
+from cli.served import command, served
 
 WAITING = "1 of 2 required learners are live"
 STATUS: dict[str, Any] = {

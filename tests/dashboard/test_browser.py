@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 
 import words
 from atoll.dashboard import saved
+from atoll.run.run_folder import free_port
 from dashboard.made_up import history_of
 from syncer.client import Client, Merger, begun, settings_of, until
 from syncer.processes import running, syncer
@@ -58,13 +58,6 @@ def complaints(page: Any) -> list[str]:
 def text(page: Any, selector: str) -> str:
     found = page.execute_script(f"return document.querySelector('{selector}')?.innerText ?? ''")
     return str(found)
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def test_page_follows_a_run_through_a_restart(tmp_path: Path, page: Any) -> None:

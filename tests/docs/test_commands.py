@@ -22,9 +22,10 @@ from torch import nn
 
 import atoll
 import forked
+from atoll.run.run_folder import free_port
 from atoll.run.starter import Process
 from atoll.run.watcher import watcher_at
-from cli.served import LIMIT_S, free_port
+from cli.served import LIMIT_S
 from docs.test_pages import ROOT, blocks
 
 NOT_RUN = {

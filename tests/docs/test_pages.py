@@ -24,10 +24,10 @@ import atoll
 from atoll.chaos.fault_plan import parse_plan
 from atoll.cli import build_app
 from atoll.run.run_file import parse
-from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.run_folder import RunFolder, free_port, invite_at
 from atoll.run.template import run_file_text
 from atoll.run.watcher import ask_to_stop
-from cli.served import free_port, served
+from cli.served import served
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -27,9 +26,7 @@ class Islands(World):
 
     def start_each(self, command: list[str], name: str, size: int) -> None:
         """Start the processes of a learner, like torchrun."""
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = str(probe.getsockname()[1])
+        port = str(free_port())
         for rank in range(size):
             place = {"RANK": str(rank), "WORLD_SIZE": str(size), "MASTER_PORT": port}
             self._start(f"{name}-{rank}", command, {**place, "MASTER_ADDR": "127.0.0.1"})

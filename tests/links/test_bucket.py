@@ -19,7 +19,8 @@ import pytest
 
 from atoll.blobs import BucketFailed
 from atoll.blobs.places import check_store, store_at
-from cli.served import atoll, environment, free_port
+from atoll.run.run_folder import free_port
+from cli.served import atoll, environment
 
 WEED = Path(sys.executable).with_name("weed")
 KEYS = {"accessKey": "key", "secretKey": "secret"}

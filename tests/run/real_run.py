@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any
 import forked
 from atoll.access.invite import Invite, read_invite
 from atoll.run.run_file import read_run_file, with_leases, write_resolved
-from atoll.run.run_folder import RunFolder
+from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.starter import Process
 from atoll.run.watcher import fetch_status
 from atoll.tape.verify import VerifyReport, verify
@@ -64,13 +63,10 @@ min_step_s = 0.05
 
 
 def free_ports(count: int) -> list[int]:
-    probes = [socket.socket() for _ in range(count)]
-    for probe in probes:
-        probe.bind(("127.0.0.1", 0))
-    ports = [int(probe.getsockname()[1]) for probe in probes]
-    for probe in probes:
-        probe.close()
-    return ports
+    ports: set[int] = set()
+    while len(ports) < count:
+        ports.add(free_port())
+    return [*ports]
 
 
 class RealRun:

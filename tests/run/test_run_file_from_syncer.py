@@ -13,8 +13,8 @@ import torch
 from atoll.learner import JoinError, join
 from atoll.learner.join import fetch_run_file
 from atoll.run.run_file import parse, read_run_file
-from atoll.run.run_folder import RunFolder
-from cli.served import atoll, command, free_port, served
+from atoll.run.run_folder import RunFolder, free_port
+from cli.served import atoll, command, served
 
 
 @pytest.mark.slow

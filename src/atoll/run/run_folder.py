@@ -17,7 +17,7 @@ import secrets
 import shutil
 import socket
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -336,10 +336,17 @@ def _with_data_of(asked: RunFile, kept: RunFile) -> RunFile:
 
 
 def free_port() -> int:
-    """A free port on this machine."""
-    with socket.socket() as probe:
-        probe.bind((LOOPBACK, 0))
-        return int(probe.getsockname()[1])
+    """A free port on this machine, below 32768.
+
+    The system gives higher ports to outgoing connections. One of those could take the port in the
+    seconds before the syncer listens on it.
+    """
+    for _ in range(100):
+        port = 20_000 + secrets.randbelow(12_000)
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind((LOOPBACK, port))
+            return port
+    raise SettingsError("can't find a free port: set port in [service]")
 
 
 def _on_this_machine(run_file: RunFile) -> RunFile:
