@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from atoll.run.run_folder import free_port
 from learner.test_end_to_end import SETTINGS, World
 
 RANK = Path(__file__).with_name("rank_process.py")
