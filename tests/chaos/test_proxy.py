@@ -207,7 +207,9 @@ def test_lost_packets_delay_bytes() -> None:
     assert Direction(Shape()).wait_s(1 << 20, now_s=0.0) == 0.0
 
 
-def test_link_process_ends_with_its_parent(echo: Echo) -> None:
+def test_link_process_ends_quietly_with_its_parent(
+    echo: Echo, capfd: pytest.CaptureFixture[str]
+) -> None:
     ways = Links(echo.port, 1)
     ways.open()
     with closing(socket.create_connection(("127.0.0.1", ways.ports[0]), LIMIT_S)) as connection:
@@ -218,3 +220,4 @@ def test_link_process_ends_with_its_parent(echo: Echo) -> None:
             assert connection.recv(1) == b""
         except ConnectionResetError:
             pass
+    assert not capfd.readouterr().err

@@ -46,14 +46,14 @@ def prepare(run_file: Path, folder: RunFolder) -> None:
 
 
 @contextmanager
-def served(run_file: Path, folder: Path) -> Iterator[dict[str, object]]:
+def served(run_file: Path, folder: Path, *options: str) -> Iterator[dict[str, object]]:
     """Run `atoll syncer`, and kill it at the end. Yields its first line of output.
 
     Makes the folder if it doesn't exist.
     """
     if not folder.exists():
         prepare(run_file, RunFolder(folder))
-    command = ["-m", "atoll", "syncer", str(run_file), "--dir", str(folder), "--json"]
+    command = ["-m", "atoll", "syncer", str(run_file), "--dir", str(folder), "--json", *options]
     log = folder.parent / "syncer.log"
     with log.open("ab") as errors, forked.python(command, None, errors) as process:
         assert process.stdout is not None

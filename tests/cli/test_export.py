@@ -91,6 +91,7 @@ def test_export_works_without_a_syncer(trained, tmp_path, capsys):
         and document["loader"] == "AutoModelForCausalLM.from_pretrained"
     )
     assert min(document["versions"]) >= 1
+    assert len({each.stat().st_mode for each in out.iterdir()}) == 1, "others can read the weights"
     run = read_run_file(run_dir / "run.toml")
     tensors, expected = load_file(out / "model.safetensors"), dict(_named(run))
     assert {name: each.shape for name, each in tensors.items()} == expected

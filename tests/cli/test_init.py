@@ -134,6 +134,7 @@ def test_syncer_starts_and_continues_a_prepared_run(tmp_path):
         with served(folder / "reef.toml", folder) as ready:
             assert (ready["run"], ready["port"], ready["tls"]) == ("reef", port, False)
     assert (folder / "run.invite").read_bytes() == invite
+    assert "forward" not in (tmp_path / "syncer.log").read_text()
     written = (folder / "reef.toml").read_text()
     changed = written.replace('# uplink = "int4"', 'uplink = "bf16"')
     assert changed != written
@@ -141,3 +142,11 @@ def test_syncer_starts_and_continues_a_prepared_run(tmp_path):
     refused = atoll("syncer", folder / "reef.toml")
     assert refused.returncode == 2
     assert "uplink: 'int4' in the run, 'bf16' in the file" in refused.stderr
+
+
+@pytest.mark.slow
+def test_syncer_says_when_it_listens_on_another_port_than_the_invite_has(tmp_path):
+    folder, port = tmp_path / "reef", free_port()
+    assert init(folder, "--address", "127.0.0.1:7420") == 0
+    with served(folder / "reef.toml", folder, "--port", str(port)):
+        assert f"forward 127.0.0.1:7420 to port {port}" in (tmp_path / "syncer.log").read_text()

@@ -220,7 +220,7 @@ def test_a_learner_that_is_back_after_the_others_says_how_much_is_lost_and_why()
     (over,) = of(learner(ev.Uploaded(announce.cut.id)), fx.Over)
     assert str(over.reason) == (
         "the loop is over; 28% of its training was merged or sent, 2% was overwritten during "
-        "merges, 70% was lost"
+        "merges, 70% was lost (dropped by the syncer, or never sent)"
     )
 
 

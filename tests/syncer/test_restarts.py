@@ -203,6 +203,18 @@ def test_version_0_decides_the_merge_settings_for_good(tmp_path: Path) -> None:
             http.close()
 
 
+def test_run_says_when_its_rule_turns_off_the_settings_for_pretrained_models(
+    tmp_path: Path,
+) -> None:
+    specs = [TensorSpec(f"{i}.weight", (64,), "vector") for i in range(2)]
+    with serving(tmp_path, settings_of(), new=True) as service:
+        client = begun(service.address.port, layout=Layout.from_specs(specs, 2))
+        assert client.http.status()["merging"].endswith(
+            'as set in the run file; the defaults for pretrained models need rule = "auto"'
+        )
+        client.close()
+
+
 def test_run_cannot_continue_with_other_merge_settings(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True):
         pass

@@ -173,6 +173,8 @@ async def main() -> None:
     for pid in frozen:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
+    # Returning would cancel the open connections, and asyncio would print a traceback for each.
+    os._exit(0)
 
 
 if __name__ == "__main__":

@@ -81,6 +81,8 @@ def syncer(
         print(f"to watch the run: atoll watch {folder.root} --open", file=sys.stderr)
     service = run.syncer.service
     service = replace(service, host=host or service.host, port=port or service.port)
+    if not (standby or folder.is_shared):
+        _mention_other_port(folder, service.port)
     # A standby may start while the store is down, so don't ask the store whether the run is new.
     options = folder.syncer_options(run, new=not standby and folder.is_new)
     process_options = ProcessOptions(as_json, takeover_after if standby else 0.0, watch_stdin)
@@ -113,6 +115,17 @@ def _refuse_second_syncer(folder: RunFolder) -> None:
     if fetch_status(invite):
         raise SettingsError(
             f"run {invite.run!r} already has a syncer: stop that one first, or add --standby"
+        )
+
+
+def _mention_other_port(folder: RunFolder, port: int) -> None:
+    """Say so if the invite has another port. That is only right behind port forwarding."""
+    addresses = invite_at(folder.invite).addresses
+    if all(each.port != port for each in addresses):
+        print(
+            f"learners will look for the syncer at {addresses[0]}, as the invite says: forward "
+            f"{addresses[0]} to port {port}, or restart with --port {addresses[0].port}",
+            file=sys.stderr,
         )
 
 

@@ -82,6 +82,8 @@ def _write_weights(path: Path, tensors: dict[str, Tensor]) -> None:
         save_file(tensors, path, {"format": "pt"})
     except SafetensorError as error:  # disk errors are wrapped in this
         raise SettingsError(f"can't write the weights ({error}): use another --out") from error
+    # safetensors makes the file private. Use the umask instead, as the new folder did.
+    path.chmod(path.parent.stat().st_mode & 0o666)
 
 
 def _write_json(path: Path, content: dict[str, Any]) -> None:

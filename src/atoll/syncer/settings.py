@@ -159,10 +159,12 @@ class SyncerSettings:
     def merging(self, layout: Layout, version_0: Mapping[int, Tensor]) -> Merging:
         """How to merge a run that starts with these values."""
         receipt = self.protocol.receipt
+        start, evidence = start_of(layout, version_0)
         if not self.left_open:
             why = "as set in the run file"
+            if start in ("trained", "adapter"):
+                why += '; the defaults for pretrained models need rule = "auto"'
             return Merging(self.merge, why, "overwrite" if receipt == "auto" else receipt)
-        start, evidence = start_of(layout, version_0)
         what = {
             "new": "the model is new",
             "trained": "the model is already trained",
