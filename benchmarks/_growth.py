@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import statistics
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -27,8 +27,8 @@ RESOURCES = ("rss_mb", "descriptors", "threads")
 MAX_PER_HOUR = {"rss_mb": 20.0, "descriptors": 2.0, "threads": 2.0}
 """Limits for long-lived processes. For memory, the first quarter of their life is left out."""
 MAX_FILE_GROWTH = 1.25
-"""The log grows between snapshots, and is trimmed after each. So the fewest files of the run's last
-quarter are compared with the fewest of its second. Permanent snapshots add about 8%."""
+"""The log grows between snapshots and is trimmed after each, so we compare the peaks of the run's
+two halves. The lows mean nothing: two snapshots in quick succession leave almost no log."""
 MAX_PROCESSES_PER_HOUR = 2.0
 
 Points = list[tuple[float, float]]
@@ -98,7 +98,7 @@ class Growth:
                 for each in long
             ],
             "processes": describe(self.processes),
-            "state_files": describe(self.state_files, min),
+            "state_files": peaks(self.state_files),
         }
         return {**found, "limits": limits_of(found, self.lasted_s)}
 
@@ -126,7 +126,7 @@ def limits_of(found: dict[str, Any], lasted_s: float) -> dict[str, bool]:
         for name, most in MAX_PER_HOUR.items()
     }
     files, processes = found["state_files"], found["processes"]
-    is_met = files["last_quarter"] <= MAX_FILE_GROWTH * files["second_quarter"]
+    is_met = files["second_half"] <= MAX_FILE_GROWTH * files["first_half"]
     limits[f"files of the state at most {MAX_FILE_GROWTH - 1:.0%} more"] = is_met
     name = f"processes at most {MAX_PROCESSES_PER_HOUR:g} more per hour"
     limits[name] = processes["per_hour"] <= MAX_PROCESSES_PER_HOUR
@@ -149,24 +149,26 @@ def show(report: dict[str, Any]) -> None:
         slopes = ", ".join(f"{name} {life[name]:+g}" for name in RESOURCES)
         print(f"  {life['name']}, {life['minutes']:g} minutes: {slopes} per hour")
     files = report["state_files"]
-    print(f"  files of the state {files['second_quarter']:g} -> {files['last_quarter']:g}")
+    print(f"  files of the state {files['first_half']:g} -> {files['second_half']:g} at most")
     for name, is_met in report["limits"].items():
         print(f"  {name}: {'met' if is_met else 'NOT MET'}")
     if not report["limits"]:
         print(f"  not judged: shorter than {JUDGED_S / 60:.0f} minutes")
 
 
-def describe(
-    points: Points, pick: Callable[[Iterable[float]], float] = statistics.median
-) -> dict[str, float]:
-    """One value each for the first, second and last quarter of a series, and its slope."""
+def peaks(points: Points) -> dict[str, float]:
+    """The highest value in each half of a series."""
+    values, half = [value for _, value in points], (len(points) + 1) // 2
+    return {"first_half": max(values[:half]), "second_half": max(values[-half:])}
+
+
+def describe(points: Points) -> dict[str, float]:
+    """The medians of the first and last quarter of a series, and its slope."""
     quarter = max(1, len(points) // 4)
-    first = pick(value for _, value in points[:quarter])
-    second = pick(value for _, value in points[-3 * quarter :][:quarter])
-    last = pick(value for _, value in points[-quarter:])
+    first = statistics.median(value for _, value in points[:quarter])
+    last = statistics.median(value for _, value in points[-quarter:])
     return {
         "first_quarter": round(first, 1),
-        "second_quarter": round(second, 1),
         "last_quarter": round(last, 1),
         "per_hour": round(slope(points) * 3600, 2),
     }

@@ -90,6 +90,7 @@ def test_growing_number_of_files_is_found(growth: Any) -> None:
 def test_log_that_is_trimmed_after_each_snapshot_is_no_leak(growth: Any) -> None:
     run = run_of(growth)
     run.state_files = [(at_s, 600 + at_s % 700) for at_s, _ in run.state_files]
+    run.state_files[120] = (1200.0, 150.0)  # a snapshot right after another one
     assert growth.is_kept(run.report())
 
 
