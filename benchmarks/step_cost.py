@@ -21,7 +21,6 @@ import json
 import logging
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -40,6 +39,7 @@ import atoll
 from atoll.access.invite import write_invite
 from atoll.learner import Learner
 from atoll.learner.model_access import CarriedOut, Job, ModelAccess
+from atoll.run.run_folder import free_port
 
 SEED = 0
 QUIET = {"M": 1, "P": 4, "H": 1 << 40}
@@ -149,10 +149,7 @@ def nothing_due(num_calls: int) -> dict[str, Any]:
 
 def in_an_island(num_calls: int) -> list[dict[str, float]]:
     """The same for a learner with two processes, which have to agree at each step."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = str(probe.getsockname()[1])
-    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": "2"}
+    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     with ScriptedSyncer({"protocol": QUIET}) as syncer, TemporaryDirectory() as folder:
         invite = Path(folder, "run.invite")
         write_invite(invite, syncer.invite)

@@ -20,7 +20,6 @@ import argparse
 import json
 import os
 import signal
-import socket
 import statistics
 import subprocess
 import sys
@@ -40,6 +39,7 @@ from atoll.chaos.faults import Struck
 from atoll.core.effects import Merge
 from atoll.core.events import Boundary, Merged
 from atoll.run.run_file import read_run_file, write_resolved
+from atoll.run.run_folder import free_port
 from atoll.tape.read import Tapes, read_tapes
 from common import write_results
 
@@ -292,13 +292,6 @@ def started(command: list[str], log: Path, environment: dict[str, str]) -> Any:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         process.wait()
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def wait_until(condition: Any, log: Path) -> None:

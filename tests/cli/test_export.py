@@ -121,6 +121,14 @@ def test_export_from_a_syncer_only_needs_an_invite(trained, tmp_path, capsys):
     assert _files(tmp_path / "served") == _files(tmp_path / "store")
 
 
+def test_export_works_where_permissions_cannot_be_changed(trained, tmp_path, monkeypatch):
+    def refuse(*_):
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr(Path, "chmod", refuse)
+    assert export(trained[0], "--out", tmp_path / "model") == 0
+
+
 def test_export_creates_only_one_folder(tmp_path, capsys):
     assert export(tmp_path, "--out", tmp_path / "no/such/model") == 2
     assert f"{tmp_path}/no/such doesn't exist" in " ".join(capsys.readouterr().err.split())

@@ -8,6 +8,7 @@ weights, and its README says how to load them. If the export fails, no folder is
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -83,7 +84,8 @@ def _write_weights(path: Path, tensors: dict[str, Tensor]) -> None:
     except SafetensorError as error:  # disk errors are wrapped in this
         raise SettingsError(f"can't write the weights ({error}): use another --out") from error
     # safetensors makes the file private. Use the umask instead, as the new folder did.
-    path.chmod(path.parent.stat().st_mode & 0o666)
+    with suppress(OSError):  # network shares and mounted buckets may not allow chmod
+        path.chmod(path.parent.stat().st_mode & 0o666)
 
 
 def _write_json(path: Path, content: dict[str, Any]) -> None:
