@@ -28,10 +28,9 @@ from torch import Tensor
 
 from atoll.tensors import FragmentLayout, Piece
 from atoll.tensors.codecs import decode, encode
-from atoll.tensors.merge import FragmentMerger, average
+from atoll.tensors.merge import Displacement, FragmentMerger, average
 from atoll.tensors.settings import CODECS, Codec, MergeSettings, Rule
 from atoll.tensors.sizes import encoded_bytes
-from atoll.tensors.trust import Displacement
 
 NUM_CONTRIBUTIONS = 8
 COPY_BUFFER_BYTES = 1 << 28

@@ -29,10 +29,9 @@ from transformers import (
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge import FragmentMerger
+from atoll.tensors.merge import Displacement, FragmentMerger
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import MergeSettings
-from atoll.tensors.trust import Displacement
 from common import parser_of, write_results
 
 CONTEXT, BATCH = 32, 32

@@ -17,7 +17,6 @@ from unittest import mock
 
 import training
 from atoll.tensors import merge, trust
-from atoll.tensors.trust import Displacement
 from atoll.train.data import Ids, TokenSource, load_sources
 from configuration import half_run
 from judging import judge
@@ -62,10 +61,8 @@ class Mixed(TensorPayload):
             self.sources = ours
 
 
-def _believe_all(
-    _: Any, __: Any, contributions: Sequence[Displacement], *___: Any
-) -> tuple[Sequence[Displacement], tuple[str, ...]]:
-    return contributions, ()
+def _believe_all(_: int, __: int, claims: Sequence[trust.Claim], *___: Any) -> trust.Verdict:
+    return trust.as_claimed(claims)
 
 
 def losses(seed: int) -> Iterator[tuple[str, float, float]]:
@@ -73,10 +70,10 @@ def losses(seed: int) -> Iterator[tuple[str, float, float]]:
     settings = half_run(seed)
     train = settings.train
     sources = load_sources(train.data, train.model.context)
-    for name, believed in (("all work is believed", _believe_all), ("the rule", trust.believed)):
+    for name, rules in (("all work is believed", _believe_all), ("the rule", trust.judge)):
         with (
             mock.patch.object(training, "TensorPayload", Mixed),
-            mock.patch.object(merge, "believed", believed),
+            mock.patch.object(merge, "judge", rules),
         ):
             for _ in simulate_training(settings, sources):
                 pass

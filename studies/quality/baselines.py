@@ -28,10 +28,9 @@ from atoll.core.order import EpochOrder
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge import FragmentMerger
+from atoll.tensors.merge import Displacement, FragmentMerger
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
-from atoll.tensors.trust import Displacement
 from atoll.train.data import Sources, load_batch
 from atoll.train.model import Decoder
 from atoll.train.step import build_optimizer

@@ -18,10 +18,9 @@ from atoll.run_log.versions import read_parameters
 from atoll.run_log.writer import Writer, begin_run
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
-from atoll.tensors.merge import FragmentMerger, FragmentState
+from atoll.tensors.merge import Displacement, FragmentMerger, FragmentState
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import MergeSettings, OuterSettings
-from atoll.tensors.trust import Displacement
 
 LAYOUT = Layout.from_specs([TensorSpec("t", (64, 32), "matrix")], 1)
 SETTINGS = MergeSettings("mean", OuterSettings(0.7, 0.9, ramp_merges=0), "int4")

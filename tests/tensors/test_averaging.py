@@ -12,9 +12,8 @@ from torch import Tensor
 
 from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import decode, encode
-from atoll.tensors.merge import average
+from atoll.tensors.merge import Displacement, average
 from atoll.tensors.settings import CODECS, Codec
-from atoll.tensors.trust import Displacement
 
 MakeFragment = Callable[..., FragmentLayout]
 BF16_TOLERANCE = 2**-8

@@ -11,12 +11,11 @@ from torch import Tensor
 
 from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import encode, is_finite
-from atoll.tensors.merge import FragmentMerger, FragmentState, MergeError, average
+from atoll.tensors.merge import Displacement, FragmentMerger, FragmentState, MergeError, average
 from atoll.tensors.published import Update, apply_update
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import CODECS, Codec, MergeSettings, OuterSettings
 from atoll.tensors.sizes import encoded_bytes
-from atoll.tensors.trust import Displacement
 
 MakeFragment = Callable[..., FragmentLayout]
 PLAIN = OuterSettings(0.7, 0.0, 0)

@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout, Layout, Piece
-from atoll.tensors.merge import average, isotropic
-from atoll.tensors.trust import Displacement
+from atoll.tensors.merge import Displacement, average, isotropic
 
 MakeFragment = Callable[..., FragmentLayout]
 

@@ -9,9 +9,8 @@ import torch
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout
-from atoll.tensors.merge import FragmentMerger, outer_step
+from atoll.tensors.merge import Displacement, FragmentMerger, outer_step
 from atoll.tensors.settings import MergeSettings, OuterSettings
-from atoll.tensors.trust import Displacement
 
 MakeFragment = Callable[..., FragmentLayout]
 NUMEL = (1 << 18) + 33

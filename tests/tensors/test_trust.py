@@ -10,14 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.codecs import encode
 from atoll.tensors.settings import OuterSettings
-from atoll.tensors.trust import Displacement, Strengths, believed
+from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, judge
 
-FRAGMENTS = Layout.from_specs([TensorSpec("t", (256, 64), "matrix")], 4).fragments
-KNOWN = (torch.ones(4096), torch.zeros(4096))
-OUTER = OuterSettings()
+NUMEL = 4096
 
 
 def work(number: int, strength: float = 1.0, agreement: float = 0.5) -> Tensor:
@@ -28,8 +24,11 @@ def work(number: int, strength: float = 1.0, agreement: float = 0.5) -> Tensor:
     return strength * (agreement * common + (1 - agreement**2) ** 0.5 * own) / 64
 
 
-def given_by(**displacements: Tensor) -> list[Displacement]:
-    return [Displacement(n, "fp32", encode("fp32", v), 1.0) for n, v in displacements.items()]
+def measured(vectors: list[Tensor], parameter_squares: float = NUMEL) -> Sums:
+    values = torch.stack(vectors)
+    products = values @ values.T
+    rows = tuple(map(tuple, products.tolist()))
+    return Sums(tuple(products.diagonal().tolist()), rows, parameter_squares, 0.0)
 
 
 def honest(num: int) -> dict[str, Tensor]:
@@ -37,150 +36,130 @@ def honest(num: int) -> dict[str, Tensor]:
 
 
 def judged(
-    made: list[Displacement], fragment: int = 0, lately: Strengths | None = None
-) -> tuple[list[Displacement], tuple[str, ...]]:
-    return believed(FRAGMENTS[fragment], KNOWN, made, OUTER, lately or Strengths())
+    works: dict[str, Tensor],
+    *special: Claim,
+    fragment: int = 0,
+    history: WorkHistory | None = None,
+    parameter_squares: float = NUMEL,
+) -> Verdict:
+    """Learners without a `special` claim are trusted, and have the weight 1."""
+    by_name = {each.name: each for each in special}
+    claims = [by_name.get(name, Claim(name, 1.0)) for name in works]
+    sums = measured(list(works.values()), parameter_squares)
+    return judge(fragment, NUMEL, claims, sums, history or WorkHistory(), OuterSettings())
+
+
+def mean_of(num: int, *strays: str, num_left_out: int = 0) -> Verdict:
+    shares = (1 / num,) * num + (0.0,) * (num_left_out or len(strays))
+    return Verdict(shares, shares, strays)
+
+
+def guest(name: str = "x", weight: float = 1.0) -> Claim:
+    return Claim(name, weight, is_guest=True)
+
+
+def test_sums_of_parts_add_up() -> None:
+    vectors = [torch.arange(8.0), torch.ones(8), -torch.arange(8.0) % 3]
+    first, second = (measured([v[at] for v in vectors], 4) for at in (slice(3), slice(3, None)))
+    assert first + second == measured(vectors, 8)
 
 
 @settings(max_examples=30, deadline=None)
 @given(st.integers(2, 12), st.floats(0.3, 0.9))
 def test_honest_work_is_merged_unchanged(num: int, agreement: float) -> None:
-    made = given_by(**{f"site-{n}": work(n, 1 + n / 10, agreement) for n in range(num)})
-    assert judged(made) == (made, ())
+    assert judged({f"site-{n}": work(n, 1 + n / 10, agreement) for n in range(num)}) == mean_of(num)
 
 
 def test_sites_with_unlike_data_are_all_merged() -> None:
     """For example, a site with only cats and one with only dogs."""
     ones = {"cats": work(0, 1.0, 0.0), "dogs": work(1, 1.0, 0.0), "cows": work(2, 1.0, 0.0)}
-    made = given_by(**{**ones, "dogs": ones["dogs"] - 0.3 * ones["cats"]})
-    kept, strays = judged(made)
-    assert not strays and [each.scale > 0.9 for each in kept] == [True] * 3
+    verdict = judged({**ones, "dogs": ones["dogs"] - 0.3 * ones["cats"]})
+    assert not verdict.strays and min(verdict.parameters) > 0.3
 
 
 def test_site_that_learns_nothing_does_not_slow_down_the_others() -> None:
-    made = given_by(site=work(0), idle=work(1, strength=0.001))
-    assert judged(made) == (made[:1], ())
-    idle = given_by(a=torch.zeros(4096), b=torch.zeros(4096))
-    assert judged(idle) == (idle, ())
+    assert judged({"site": work(0), "idle": work(1, 0.001)}) == mean_of(1, num_left_out=1)
+    assert judged({"a": torch.zeros(NUMEL), "b": torch.zeros(NUMEL)}) == mean_of(2)
 
 
 def test_strong_work_does_not_make_that_of_the_others_look_idle() -> None:
-    made = given_by(**honest(4), liar=work(9, strength=300.0, agreement=0.0))
-    kept, _ = believed(FRAGMENTS[0], (1e4 * KNOWN[0], KNOWN[1]), made, OUTER, Strengths())
-    assert kept[:4] == made[:4]
+    works = {**honest(4), "liar": work(9, strength=300.0, agreement=0.0)}
+    assert judged(works, parameter_squares=1e8 * NUMEL).parameters[:4] == (0.2,) * 4
 
 
 def test_faster_learner_keeps_its_full_influence() -> None:
-    made = given_by(**honest(4), fast=work(9, strength=6.0, agreement=0.7))
-    assert judged(made) == (made, ())
+    assert judged({**honest(4), "fast": work(9, strength=6.0, agreement=0.7)}) == mean_of(5)
 
 
 @pytest.mark.parametrize("strength", [-1.0, -5.0, -9.0])
 def test_opposite_of_honest_work_is_left_out(strength: float) -> None:
-    made = given_by(**honest(4), liar=work(9, strength))
-    kept, strays = judged(made)
-    assert strays == ("liar",) and kept == made[:4]
+    assert judged({**honest(4), "liar": work(9, strength)}) == mean_of(4, "liar")
 
 
 def test_site_with_its_own_alphabet_may_change_those_embeddings() -> None:
     """It changes the rest of the model less than the others do."""
-    lately = Strengths()
+    history = WorkHistory()
     for fragment in range(1, 4):
-        kept, _ = judged(given_by(**honest(4), greek=work(9, 0.5)), fragment, lately)
-        assert kept[4].scale == 1.0
-    letters = given_by(**honest(4), greek=work(9, strength=1.7, agreement=0.0))
-    assert judged(letters, 0, lately) == (letters, ())
-    assert judged(letters)[0][4].scale < 0.7, "nothing is known yet of other fragments"
+        works = {**honest(4), "greek": work(9, 0.5)}
+        assert judged(works, fragment=fragment, history=history).parameters[4] == 0.2
+    letters = {**honest(4), "greek": work(9, strength=1.7, agreement=0.0)}
+    assert judged(letters, history=history) == mean_of(5)
+    assert judged(letters).parameters[4] < 0.14, "nothing is known yet of other fragments"
 
 
-def test_noise_in_all_fragments_is_limited_in_all() -> None:
-    lately = Strengths()
+def test_noise_counts_no_more_than_honest_work_in_any_fragment() -> None:
+    history = WorkHistory()
     for round_ in range(8):
-        made = given_by(**honest(4), liar=work(9, strength=9.0, agreement=0.0))
-        kept, _ = judged(made, round_ % 4, lately)
-        assert 0.1 < kept[4].scale < 0.25
-
-
-def test_noise_counts_no_more_than_honest_work() -> None:
-    made = given_by(**honest(4), liar=work(9, strength=9.0, agreement=0.0))
-    kept, strays = judged(made)
-    assert not strays and kept[:4] == made[:4]
-    assert 0.1 < kept[4].scale < 0.25
+        works = {**honest(4), "liar": work(9, strength=9.0, agreement=0.0)}
+        verdict = judged(works, fragment=round_ % 4, history=history)
+        assert not verdict.strays and verdict.parameters[:4] == (0.2,) * 4
+        assert 0.02 < verdict.parameters[4] < 0.05
 
 
 def test_learner_that_claims_many_tokens_needs_matching_work() -> None:
-    made = given_by(**honest(4), large=work(9, agreement=0.9), liar=torch.zeros(4096))
-    made[4:] = [replace(each, weight=3600.0) for each in made[4:]]
-    kept, strays = judged(made)
-    assert (kept, strays) == (made[:5], ("liar",))
+    works = {**honest(4), "large": work(9, agreement=0.9), "liar": torch.zeros(NUMEL)}
+    verdict = judged(works, Claim("large", 3596.0), Claim("liar", 3596.0))
+    assert verdict.parameters[4:] == (3596 / 3600, 0.0) and verdict.strays == ("liar",)
 
 
 def test_with_two_learners_neither_is_left_out() -> None:
-    made = given_by(a=work(1), b=-work(2))
-    assert judged(made) == (made, ())
+    assert judged({"a": work(1), "b": -work(2)}) == mean_of(2)
+
+
+def test_work_whose_strength_overflows_is_left_out_even_as_the_majority() -> None:
+    huge = torch.full((NUMEL,), 1e30)
+    assert judged({"a": work(0), "x": huge, "y": huge, "z": huge}) == mean_of(1, "x", "y", "z")
 
 
 @pytest.mark.parametrize(("num_honest", "strength"), [(7, 8.0), (1, 8.0), (1, 500.0)])
 def test_guest_that_agrees_on_purpose_is_limited(num_honest: int, strength: float) -> None:
     """It also claims many rounds, which would excuse any strength."""
-    *others, liar = given_by(**honest(num_honest), liar=work(99, strength, agreement=0.8))
-    liar = replace(liar, rounds=1000.0)
-    assert judged([*others, liar])[0][-1].scale == 1.0
-    *kept, guest = judged([*others, replace(liar, is_guest=True)])[0]
-    assert kept == others and guest.scale * strength < 1.7
-
-
-def test_guest_that_is_merged_alone_cannot_escalate() -> None:
-    lately = Strengths()
-    judged(given_by(**honest(3)), lately=lately)
-    for strength in [*(1.05**merge for merge in range(100)), 1e16]:
-        (alone,) = given_by(x=work(0, strength))
-        (kept,), _ = judged([replace(alone, is_guest=True, is_backed=False)], lately=lately)
-        assert kept.scale * strength < 1.6
-    assert kept.scale == 0
-
-
-def test_work_whose_strength_overflows_is_left_out_even_as_the_majority() -> None:
-    huge = torch.full((4096,), 1e30)
-    made = given_by(a=work(0), x=huge, y=huge, z=huge)
-    assert judged(made) == (made[:1], ("x", "y", "z"))
-
-
-def test_guest_cannot_hide_its_strength_in_the_codec() -> None:
-    """The scales of int4 only show the largest value of a block, and here all are that large."""
-    plain = work(0)
-    dense = work(1).sign() * plain.abs().max()
-    made = [
-        Displacement(n, "int4", encode("int4", v), 1.0, is_guest=n == "x")
-        for n, v in (("a", plain), ("x", dense))
-    ]
-    assert judged(made)[0][1].scale * dense.norm() < 1.6 * plain.norm()
+    works = {**honest(num_honest), "x": work(99, strength, agreement=0.8)}
+    claim, share = Claim("x", 1.0, rounds=1000.0), 1 / len(works)
+    assert judged(works, claim).parameters[-1] >= share
+    assert judged(works, replace(claim, is_guest=True)).parameters[-1] * strength < 1.7 * share
 
 
 @pytest.mark.parametrize("is_guest", [True, False])
 def test_guest_that_never_agrees_is_left_out_until_it_does(is_guest: bool) -> None:
-    lately = Strengths()
+    history, claim = WorkHistory(), Claim("x", 1.0, is_guest=is_guest)
 
     def is_left_out(agreement: float) -> bool:
-        *others, x = given_by(**honest(4), x=work(99, agreement=agreement))
-        return judged([*others, replace(x, is_guest=is_guest)], lately=lately)[1] == ("x",)
+        works = {**honest(4), "x": work(99, agreement=agreement)}
+        return judged(works, claim, history=history).strays == ("x",)
 
     assert [is_left_out(0.0) for _ in range(8)] == [is_guest] * 8
     assert not [is_left_out(0.5) for _ in range(4)][-1]
 
 
 def test_guest_that_sends_zeros_is_reported() -> None:
-    *others, idle = given_by(**honest(3), x=0 * work(9))
-    assert judged([*others, idle]) == (others, ())
-    assert judged([*others, replace(idle, is_guest=True)]) == (others, ("x",))
+    works = {**honest(3), "x": 0 * work(9)}
+    assert judged(works) == mean_of(3, num_left_out=1)
+    assert judged(works, guest()) == mean_of(3, "x")
 
 
 @pytest.mark.parametrize("against", [0.3, 0.6, 0.7, 1.0])
 def test_guest_cannot_undo_the_work_of_the_only_trusted_learner(against: float) -> None:
-    own = work(1, agreement=1.0)
-    lie = work(2, 1.4, agreement=-against)
-    trusted, guest = given_by(a=own, x=lie)
-    kept, strays = judged([trusted, replace(guest, is_guest=True)])
-    scale = kept[1].scale if len(kept) > 1 else 0.0
-    assert float((own + scale * lie) @ own) > 0.49 * float(own @ own)
-    assert (scale == 1.0, strays) == (against == 0.3, ("x",) * (against == 1.0))
+    own, lie = work(1, agreement=1.0), work(2, 1.4, agreement=-against)
+    ours, theirs = judged({"a": own, "x": lie}, guest()).parameters
+    assert float((own + theirs / ours * lie) @ own) > 0.49 * float(own @ own)

@@ -32,8 +32,6 @@ from atoll.tensors.sizes import BLOCK_NUMEL, CODE_BYTES, SCALE_BYTES, encoded_by
 Payload = Tensor | bytes | bytearray | memoryview
 
 LARGEST_CODE: dict[Codec, int] = {"int8": 127, "int4": 7}
-LARGEST_BY_USUAL = 3
-"""A block's largest value relative to its root mean square, for normally distributed values."""
 
 SMALLEST_SCALE = torch.finfo(torch.float32).tiny
 """A smaller scale is set to zero, because some devices flush subnormal numbers to zero."""
@@ -111,16 +109,6 @@ def is_finite(codec: Codec, payload: Payload, numel: int, num_exact: int = 0) ->
     # encode never writes the codes -128 and -8, but a sender may
     reach += codec in ("int8", "int4")
     return bool(torch.isfinite(low.float() * reach) & torch.isfinite(high.float() * reach))
-
-
-@torch.no_grad()
-def strength(codec: Codec, payload: Payload, numel: int) -> float:
-    """Estimate the norm of the values from the blocks' scales, without decoding."""
-    values = split(codec, payload, numel)[0]
-    found = float(torch.linalg.vector_norm(values, dtype=torch.float32))
-    if codec in ("fp32", "bf16"):
-        return found
-    return found * float(BLOCK_NUMEL[codec] ** 0.5 * LARGEST_CODE[codec] / LARGEST_BY_USUAL)
 
 
 def sections(

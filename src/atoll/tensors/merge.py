@@ -3,8 +3,8 @@
     average, rounded to bf16 -> outer step -> next published version
 
 The core has chosen the contributions and their weights, but has never seen their values. So
-`trust.py` checks the values first, and may leave some out. A merge returns a new state and never
-changes the old one, so an error does no harm. The order of the contributions doesn't matter.
+the values are measured first, and `trust.judge` may leave some out. A merge returns a new state and
+never changes the old one, so an error does no harm. The order of the contributions doesn't matter.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from math import frexp, fsum
+from math import frexp, isnan
 
 import torch
 from torch import Tensor
@@ -28,8 +28,8 @@ from atoll.tensors.codecs import (
 )
 from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.published import Published, first_version, next_version
-from atoll.tensors.settings import MergeSettings, OuterSettings, Rule
-from atoll.tensors.trust import Displacement, Strengths, believed
+from atoll.tensors.settings import Codec, MergeSettings, OuterSettings, Rule
+from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, as_claimed, judge
 
 CHEAP = 128
 """At least this many directions are adjusted individually (all of them, in a smaller matrix)."""
@@ -45,10 +45,30 @@ NEARLY_ALL = 0.75
 """If more than this share of the directions is in use, count all of them, because any square matrix
 has a few weak ones.
 """
+LOOKS = 8
+"""In a large fragment without guests, agreement is measured on only one chunk in this many."""
 
 
 class MergeError(ValueError):
     """A merge failed. The state is unchanged."""
+
+
+@dataclass(frozen=True, slots=True)
+class Displacement:
+    """A contribution's values, still encoded, with the fields of its `trust.Claim`."""
+
+    name: str
+    codec: Codec
+    payload: Payload
+    weight: float
+    scale: float = 1.0
+    rounds: float = 1.0
+    is_guest: bool = False
+    is_backed: bool = True
+
+    @property
+    def claim(self) -> Claim:
+        return Claim(self.name, self.weight, self.scale, self.rounds, self.is_guest, self.is_backed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,14 +95,18 @@ class MergeResult:
 
 
 class FragmentMerger:
-    """Merges one fragment. Its only state is the history of learners' work in `Strengths`."""
+    """Merges one fragment. Its only state is the `WorkHistory`."""
 
     def __init__(
-        self, fragment: FragmentLayout, settings: MergeSettings, lately: Strengths | None = None
+        self,
+        fragment: FragmentLayout,
+        settings: MergeSettings,
+        history: WorkHistory | None = None,
+        number: int = 0,
     ) -> None:
         self.fragment = fragment
         self.settings = settings
-        self._lately = lately or Strengths()
+        self._history, self._number = history or WorkHistory(), number
 
     def initial(self, theta: Tensor) -> FragmentState:
         """Version 0, from flat fp32 values."""
@@ -117,10 +141,11 @@ class FragmentMerger:
         """The next version. Raises MergeError if it isn't finite."""
         ordered = sorted(contributions, key=lambda each: each.name)
         outer = self.settings.outer.at(state.version + 1)
-        known = state.theta, state.momentum
-        kept, strays = believed(self.fragment, known, ordered, outer, self._lately)
-        delta = average(self.fragment, state.theta, kept, self.settings.rule)
-        return MergeResult(*self.apply(state, delta), strays)
+        fragment, claims = self.fragment, [each.claim for each in ordered]
+        sums = measure(fragment, state, ordered)
+        verdict = judge(self._number, fragment.numel, claims, sums, self._history, outer)
+        delta = average(fragment, state.theta, ordered, self.settings.rule, verdict)
+        return MergeResult(*self.apply(state, delta), verdict.strays)
 
     def apply(self, state: FragmentState, delta: Tensor) -> tuple[FragmentState, Tensor]:
         """Take the outer step with an average in bf16. Returns the next state and its increment."""
@@ -140,15 +165,46 @@ class FragmentMerger:
 def mergers_of(
     fragments: Sequence[FragmentLayout], settings: MergeSettings
 ) -> list[FragmentMerger]:
-    """One merger for each fragment of a run. They share one `Strengths`."""
-    lately = Strengths()
-    return [FragmentMerger(each, settings, lately) for each in fragments]
+    """One merger for each fragment of a run. They share one `WorkHistory`."""
+    history = WorkHistory()
+    return [FragmentMerger(each, settings, history, n) for n, each in enumerate(fragments)]
+
+
+@torch.no_grad()
+def measure(
+    fragment: FragmentLayout, state: FragmentState, contributions: Sequence[Displacement]
+) -> Sums:
+    """The sums that `trust.judge` needs. Raises MergeError if a value is NaN."""
+    bodies = [
+        sections(e.codec, e.payload, fragment.numel, fragment.num_exact) for e in contributions
+    ]
+    parts = [(coded[0], split(*coded)) for coded, *_ in bodies]
+    bounds, num = chunk_bounds(fragment.first_buffer), len(contributions)
+    is_sampled = len(bounds) > LOOKS and not any(each.is_guest for each in contributions)
+    squares = torch.zeros(num, dtype=torch.float64)
+    products = torch.zeros(num, num, dtype=torch.float64)
+    for index, bound in enumerate(bounds):
+        values = torch.stack([decode_range(codec, part, *bound) for codec, part in parts])
+        squares += torch.linalg.vector_norm(values, dim=1).double().square()
+        if not is_sampled or (index + state.version) % LOOKS == 0:
+            products += (values @ values.T).double()
+    if any(map(isnan, squares.tolist())):
+        raise MergeError("a contribution has infinite or NaN values")
+    parameters, momentum = (
+        float(torch.linalg.vector_norm(each[: fragment.first_buffer])) ** 2
+        for each in (state.theta, state.momentum)
+    )
+    return Sums(tuple(squares.tolist()), tuple(map(tuple, products.tolist())), parameters, momentum)
 
 
 def average(
-    fragment: FragmentLayout, theta: Tensor, contributions: Sequence[Displacement], rule: Rule
+    fragment: FragmentLayout,
+    theta: Tensor,
+    contributions: Sequence[Displacement],
+    rule: Rule,
+    verdict: Verdict | None = None,
 ) -> Tensor:
-    """The weighted mean of what the learners changed, in bf16.
+    """The weighted mean of what the learners changed, in bf16. A verdict replaces their weights.
 
     For buffers, learners send values rather than changes, and the change is measured from `theta`.
     So the result is always between theta and these values, and a variance stays positive.
@@ -158,7 +214,8 @@ def average(
     several fragments, each part is treated as a separate matrix. So is each matrix in a stack, such
     as a layer's experts.
     """
-    displacement = _mean(fragment, theta, contributions)
+    verdict = verdict or as_claimed([each.claim for each in contributions])
+    displacement = _mean(fragment, theta, contributions, verdict)
     if rule == "mean" or not is_finite("bf16", displacement, fragment.numel):
         return displacement
     for piece in fragment.pieces:
@@ -174,31 +231,25 @@ def average(
 
 
 @torch.no_grad()
-def _mean(fragment: FragmentLayout, theta: Tensor, contributions: Sequence[Displacement]) -> Tensor:
+def _mean(
+    fragment: FragmentLayout, theta: Tensor, contributions: Sequence[Displacement], verdict: Verdict
+) -> Tensor:
     """The mean, calculated in chunks that stay in the cache."""
-    total = fsum(each.weight for each in contributions)
     numel, num_exact = fragment.numel, fragment.num_exact
     bodies = [sections(each.codec, each.payload, numel, num_exact) for each in contributions]
     parts = [split(*coded) for coded, *_ in bodies]
     mean = torch.empty(numel, dtype=torch.bfloat16)
     for start, stop in chunk_bounds(fragment.first_buffer):
         summed = torch.zeros(stop - start)
-        for each, part in zip(contributions, parts, strict=True):
-            values = decode_range(each.codec, part, start, stop)
-            summed.add_(values, alpha=each.weight / total * each.scale)
+        for each, part, share in zip(contributions, parts, verdict.parameters, strict=True):
+            if share:
+                summed.add_(decode_range(each.codec, part, start, stop), alpha=share)
         mean[start:stop] = summed
     if num_exact:
         summed = torch.zeros(num_exact)
-        changes = [decode(*exact).sub_(theta[-num_exact:]) for _, exact in bodies]
-        # Buffers may change by any factor, so `trust.py` can't judge them, and one variance of 1e30
-        # ruins a model. So a guest's change is replaced by the median of all changes. If their
-        # number is even, a zero change is added to break the tie. If a merge has only unbacked
-        # guests, the buffers don't change.
-        tie = [torch.zeros(num_exact)] * (1 - len(changes) % 2)
-        voted = torch.stack(changes + tie).median(0).values
-        for each, change in zip(contributions, changes, strict=True):
-            moved = voted if each.is_guest else change
-            summed.add_(moved, alpha=each.weight / total * each.scale * each.is_backed)
+        for (_, exact), share in zip(bodies, verdict.buffers, strict=True):
+            if share:
+                summed.add_(decode(*exact).sub_(theta[-num_exact:]), alpha=share)
         # Round towards zero. Otherwise a variance close to zero could become negative.
         mean[-num_exact:] = (summed.view(torch.int32) & ~0xFFFF).view(torch.float32)
     return mean

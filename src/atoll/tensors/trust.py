@@ -2,7 +2,8 @@
 
 Nobody can tell whether a displacement is good. But honest ones have about the same *strength*
 (their norm), and they *agree*: each has a positive cosine with the sum of the others. "Usual" means
-the median in this merge. `believed` applies these rules in order:
+the median in this merge. `judge` never sees a tensor, only a few `Sums` that a merger has measured.
+It applies these rules in order:
 
 1. Work that is ten times as strong as usual comes from a broken device or loop. It is left out.
 2. Work that changes almost nothing is left out, so that it doesn't dilute the others. That happens
@@ -40,16 +41,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import fsum, hypot, inf
+from math import fsum, inf
+from operator import add, mul
 from statistics import median_high, median_low
 
-import torch
-from torch import Tensor
-
 from atoll.core.guests import highest_backed
-from atoll.tensors.codecs import Payload, chunk_bounds, decode_range, sections, split, strength
-from atoll.tensors.pieces import FragmentLayout
-from atoll.tensors.settings import Codec, OuterSettings
+from atoll.tensors.settings import OuterSettings
 
 IDLE = 0.01
 """Work below this fraction of the usual strength is assumed to be nothing but weight decay."""
@@ -80,17 +77,13 @@ NOISE = 0.1
 nobody can tell whose work is wrong."""
 MIN_LEARNERS = 3
 """With two learners, nobody can tell which one is wrong."""
-LOOKS = 8
-"""In a large fragment, agreement is measured on only one chunk in this many."""
 
 
 @dataclass(frozen=True, slots=True)
-class Displacement:
-    """A displacement, still encoded, with its weight and scale. `name` is its cut's ID."""
+class Claim:
+    """What the core knows about a contribution. `name` is its cut's ID."""
 
     name: str
-    codec: Codec
-    payload: Payload
     weight: float
     scale: float = 1.0
     rounds: float = 1.0
@@ -105,11 +98,51 @@ class Displacement:
         return self.name.partition(".")[0]
 
 
-class Strengths:
+@dataclass(frozen=True, slots=True)
+class Sums:
+    """What was measured of a merge's contributions, in the order of their claims. Buffers are not
+    measured. The sums of a fragment's parts add up to those of the fragment.
+    """
+
+    squares: tuple[float, ...]
+    """Each contribution's exact squared norm. It may be infinite."""
+    products: tuple[tuple[float, ...], ...]
+    """The inner product of every pair, and of each with itself, over a sample of the fragment. If
+    the merge has a guest, the sample must be the whole fragment: a liar could hide in the rest.
+    """
+    parameter_squares: float
+    momentum_squares: float
+    """The squared norms of the parameters and of the outer momentum. Estimates will do."""
+
+    def __add__(self, other: Sums) -> Sums:
+        rows = zip(self.products, other.products, strict=True)
+        return Sums(
+            tuple(map(add, self.squares, other.squares)),
+            tuple(tuple(map(add, ours, theirs)) for ours, theirs in rows),
+            self.parameter_squares + other.parameter_squares,
+            self.momentum_squares + other.momentum_squares,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """A coefficient for each contribution, in the order of the claims. Skip a contribution whose
+    coefficient is 0, because its values may overflow. All coefficients may be 0.
+    """
+
+    parameters: tuple[float, ...]
+    """The merged work is sum(coefficient * work)."""
+    buffers: tuple[float, ...]
+    """The new buffers are old + sum(coefficient * (sent - old))."""
+    strays: tuple[str, ...] = ()
+    """The contributions that broke a rule, and were left out or given less influence."""
+
+
+class WorkHistory:
     """How strong the work was in each fragment's last merge. All fragments share one of these."""
 
     def __init__(self) -> None:
-        self._merges: dict[FragmentLayout, tuple[float, dict[str, float]]] = {}
+        self._merges: dict[int, tuple[int, float, dict[str, float]]] = {}
         self._agreements: dict[str, list[tuple[float, float]]] = {}
 
     def is_unrelated(self, guest: str, agreement: float, expected: float) -> bool:
@@ -121,65 +154,99 @@ class Strengths:
         own, usual = (fsum(each) / len(recent) for each in zip(*recent, strict=True))
         return usual > NOISE and own < MIN_AGREEMENT * usual
 
-    def keep(self, fragment: FragmentLayout, usual: float, sizes: dict[str, float]) -> None:
+    def keep(self, fragment: int, numel: int, usual: float, sizes: dict[str, float]) -> None:
         """Remember a merge's usual strength, and each learner's strength after capping."""
         if usual < ABSURD:  # a new dict, because other merges may be reading this one
-            self._merges = {**self._merges, fragment: (usual, sizes)}
+            self._merges = {**self._merges, fragment: (numel, usual, sizes)}
 
-    def typical(self, fragment: FragmentLayout) -> float:
+    def typical(self, numel: int) -> float:
         """The usual strength in the whole model, for a fragment of this size."""
-        whole = fsum(usual**2 for usual, _ in self._merges.values())
-        numel = sum(each.numel for each in self._merges)
-        return (whole / numel * fragment.numel) ** 0.5 if numel else 0.0
+        merges = self._merges.values()
+        whole, known = fsum(usual**2 for _, usual, _ in merges), sum(n for n, _, _ in merges)
+        return (whole / known * numel) ** 0.5 if known else 0.0
 
-    def last(self, fragment: FragmentLayout) -> float:
+    def last(self, fragment: int, numel: int) -> float:
         """The usual strength in the fragment's last merge; infinity before the first merge."""
-        usual, _ = self._merges.get(fragment, (0.0, {}))
-        return max(usual, self.typical(fragment)) or inf
+        _, usual, _ = self._merges.get(fragment, (0, 0.0, {}))
+        return max(usual, self.typical(numel)) or inf
 
-    def spared(self, learner: str, fragment: FragmentLayout) -> float:
+    def spared(self, learner: str, fragment: int) -> float:
         """How much less than usual a learner changed the other fragments, as a sum of squares."""
         others = [merge for each, merge in self._merges.items() if each != fragment]
-        spared = fsum(usual**2 - sizes.get(learner, usual) ** 2 for usual, sizes in others)
+        spared = fsum(usual**2 - sizes.get(learner, usual) ** 2 for _, usual, sizes in others)
         return max(0.0, spared)
 
 
-def believed(
-    fragment: FragmentLayout,
-    known: tuple[Tensor, Tensor],
-    contributions: Sequence[Displacement],
+def judge(
+    fragment: int,
+    numel: int,
+    claims: Sequence[Claim],
+    sums: Sums,
+    history: WorkHistory,
     outer: OuterSettings,
-    lately: Strengths,
-) -> tuple[list[Displacement], tuple[str, ...]]:
-    """The contributions to merge, and the names of those that broke a rule. `known` has the
-    parameters, and the outer optimizer's momentum.
+) -> Verdict:
+    """Decide how much of each contribution to merge, and note this merge in `history`. `outer` has
+    the settings for this version.
     """
-    typical = lately.typical(fragment)
-    strays = _far_too_strong(fragment, known, contributions, typical)  # rule 1
-    kept = [each for each in contributions if each.name not in strays]
+    kept, strays = _believed(fragment, numel, claims, sums, history, outer)
+    found, names = as_claimed(kept), [each.name for each in kept]
+    parameters, buffers = (
+        tuple(values[names.index(each.name)] if each.name in names else 0.0 for each in claims)
+        for values in (found.parameters, found.buffers)
+    )
+    return Verdict(parameters, buffers, strays)
+
+
+def as_claimed(claims: Sequence[Claim]) -> Verdict:
+    """The weighted mean, without any checks.
+
+    Buffers may change by any factor, so they can't be judged, and one variance of 1e30 ruins a
+    model. So guests have no say in them.
+    """
+    total = fsum(each.weight for each in claims)
+    trusted = fsum(each.weight for each in claims if not each.is_guest)
+    return Verdict(
+        tuple(each.weight / total * each.scale for each in claims),
+        tuple(0.0 if each.is_guest else each.weight / trusted * each.scale for each in claims),
+    )
+
+
+def _believed(
+    fragment: int,
+    numel: int,
+    claims: Sequence[Claim],
+    sums: Sums,
+    lately: WorkHistory,
+    outer: OuterSettings,
+) -> tuple[list[Claim], tuple[str, ...]]:
+    """The contributions to merge, and the names of those that broke a rule."""
+    typical = lately.typical(numel)
+    rows = {each.name: row for row, each in enumerate(claims)}
+    strays = _far_too_strong(claims, sums, typical)  # rule 1
+    kept = [each for each in claims if each.name not in strays]
     if not kept:
-        return [_like_earlier_merges(fragment, contributions[0], known[1], outer)], strays
+        return [_like_earlier_merges(claims[0], sums, outer)], strays
 
     usual_weight = median_low([each.weight for each in kept])
     guests = {each.learner for each in kept if each.is_guest}
-    measure = _exact_strength if guests else _strength
-    sizes = {each.learner: measure(fragment, each) for each in kept}
+    sizes = {each.learner: sums.squares[rows[each.name]] ** 0.5 for each in kept}
     backed = highest_backed(sizes, guests)
 
     # Rule 2. Idle work is only suspicious if it comes from a guest, or claims many tokens.
     least = IDLE * min(backed, median_high(sizes.values()))  # with two, use the stronger
-    idle = [each for each in kept if sizes[each.learner] < least]  # NaN is refused later
+    idle = [each for each in kept if sizes[each.learner] < least]
     strays += tuple(e.name for e in idle if e.is_guest or e.weight > BOLD * usual_weight)
     kept = [each for each in kept if not sizes[each.learner] < least]
     strengths = [sizes[each.learner] for each in kept]
     usual = median_low(strengths)
     if not (usual or typical):
-        lately.keep(fragment, usual, sizes)
+        lately.keep(fragment, numel, usual, sizes)
         return kept, strays
 
     # With nobody to compare to, a guest could double its strength at every merge.
-    ceiling = inf if kept[0].is_backed else lately.last(fragment)
-    others = _Others(fragment, kept, strengths, usual_weight, backed, typical, lately)
+    ceiling = inf if kept[0].is_backed else lately.last(fragment, numel)
+    products = [[sums.products[rows[a.name]][rows[b.name]] for b in kept] for a in kept]
+    others = _Others(fragment, kept, strengths, products, usual_weight, backed, typical, lately)
     found = []
     for each, size in zip(kept, strengths, strict=True):
         if others.is_contradicted(each):
@@ -192,7 +259,7 @@ def believed(
         sizes[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
     if ceiling == inf:  # unbacked guests must not define the usual strength
-        lately.keep(fragment, usual, sizes)
+        lately.keep(fragment, numel, usual, sizes)
     return found or [replace(kept[0], scale=0.0)], strays
 
 
@@ -201,13 +268,14 @@ class _Others:
 
     def __init__(
         self,
-        fragment: FragmentLayout,
-        kept: list[Displacement],
+        fragment: int,
+        kept: list[Claim],
         strengths: list[float],
+        products: list[list[float]],
         usual_weight: float,
         backed: float,
         typical: float,
-        lately: Strengths,
+        lately: WorkHistory,
     ) -> None:
         self._fragment, self._lately = fragment, lately
         self._usual, self._typical, self._backed = median_low(strengths), typical, backed
@@ -218,12 +286,12 @@ class _Others:
         """The trusted learner, if the merge has just that one and a guest."""
         agreements = [0.0] * len(kept)
         if self._are_enough or self._partner:
-            agreements = _agreements(fragment, kept, strengths, self._usual)
+            agreements = _agreements(products, strengths, self._usual)
         self._agreement = {each.name: a for each, a in zip(kept, agreements, strict=True)}
         self._usual_agreement = median_low(agreements)
         self._do_agree = self._are_enough and self._usual_agreement > NOISE
 
-    def is_contradicted(self, each: Displacement) -> bool:
+    def is_contradicted(self, each: Claim) -> bool:
         """Whether to leave a contribution out: rules 6, 8 and 3."""
         agreement = self._agreement[each.name]
         if each.is_guest and self._are_enough:
@@ -235,12 +303,12 @@ class _Others:
             return agreement < -AGAINST
         return self._do_agree and agreement < -AGAINST * self._usual_agreement
 
-    def claims_too_much(self, each: Displacement) -> bool:
+    def claims_too_much(self, each: Claim) -> bool:
         """Rule 4."""
         is_bold = each.weight > BOLD * self._usual_weight
         return self._do_agree and is_bold and self._agreement[each.name] < self._usual_agreement / 2
 
-    def strongest(self, each: Displacement, size: float) -> float:
+    def strongest(self, each: Claim, size: float) -> float:
         """The maximum strength allowed for a contribution: rules 5, 7 and 8."""
         agreement = self._agreement[each.name]
         earned = self._usual * (1 + ROOM * max(0.0, agreement)) if self._are_enough else size
@@ -254,81 +322,41 @@ class _Others:
         return limit
 
 
-def _like_earlier_merges(
-    fragment: FragmentLayout, lone: Displacement, momentum: Tensor, outer: OuterSettings
-) -> Displacement:
+def _like_earlier_merges(lone: Claim, sums: Sums, outer: OuterSettings) -> Claim:
     """A merge's only contribution is far too strong: scale it to the strength of earlier merges.
 
     Noise then cancels out over many merges, while real work adds up. A liar's work would add up
     too, so an unbacked guest's work is scaled to zero.
     """
-    usual = (1 - outer.momentum**2) * float(torch.linalg.vector_norm(momentum))
-    size = max(_strength(fragment, lone), _exact_strength(fragment, lone))
-    return replace(lone, scale=usual / size if lone.is_backed else 0.0)
+    usual = (1 - outer.momentum**2) * sums.momentum_squares**0.5
+    return replace(lone, scale=usual / sums.squares[0] ** 0.5 if lone.is_backed else 0.0)
 
 
-def _agreements(
-    fragment: FragmentLayout,
-    contributions: Sequence[Displacement],
-    strengths: list[float],
-    usual: float,
-) -> list[float]:
+def _agreements(products: list[list[float]], strengths: list[float], usual: float) -> list[float]:
     """The cosine between each contribution and the sum of the others, after those that are too
     strong were scaled down.
-
-    In a large fragment, only some chunks are compared. A liar can't predict which, because the
-    choice depends on everybody's work.
     """
-    parts = []
-    for each in contributions:
-        coded = sections(each.codec, each.payload, fragment.numel, fragment.num_exact)[0]
-        parts.append((each.codec, split(*coded)))
-    bounds = chunk_bounds(fragment.first_buffer)
-    first = int(min(ABSURD, fsum(strengths)) * 1e6) % LOOKS if len(bounds) > LOOKS else 0
-    step = LOOKS if len(bounds) > LOOKS else 1
-    num = len(contributions)
-    products = torch.zeros(num, num, dtype=torch.float64)
-    for start, stop in bounds[first::step]:
-        values = torch.stack([decode_range(codec, part, start, stop) for codec, part in parts])
-        products += (values @ values.T).double()
-    scales = torch.tensor([min(1.0, usual / size) if size else 0.0 for size in strengths]).double()
-    products = products * scales * scales[:, None]
-    own, whole = products.diagonal(), products.sum(1)
-    others = products.sum() - 2 * whole + own
-    cosines = (whole - own) / (own * others).clamp(min=1e-30).sqrt()
-    return [float(each) for each in cosines]
+    scales = [min(1.0, usual / size) if size else 0.0 for size in strengths]
+    with_all = [
+        scale * fsum(map(mul, row, scales)) for scale, row in zip(scales, products, strict=True)
+    ]
+    whole, cosines = fsum(with_all), []
+    for row, scale in enumerate(scales):
+        own = scale**2 * products[row][row]
+        others = whole - 2 * with_all[row] + own
+        cosines.append((with_all[row] - own) / max(1e-30, own * others) ** 0.5)
+    return cosines
 
 
-def _far_too_strong(
-    fragment: FragmentLayout,
-    known: tuple[Tensor, Tensor],
-    contributions: Sequence[Displacement],
-    typical: float,
-) -> tuple[str, ...]:
+def _far_too_strong(claims: Sequence[Claim], sums: Sums, typical: float) -> tuple[str, ...]:
     """Contributions that break rule 1: they are much stronger than the others and than earlier
     merges, and are also large relative to the parameters.
     """
-    found = {each.name: _strength(fragment, each) / max(1.0, each.rounds) for each in contributions}
+    pairs = zip(claims, sums.squares, strict=True)
+    found = {each.name: squares**0.5 / max(1.0, each.rounds) for each, squares in pairs}
     usual = max(typical, median_low(found.values()) if len(found) > 1 else 0.0)
-    if max(found.values()) <= min(STRAY * usual, ABSURD):
-        return ()
-    theta, momentum = known
-    before = float(torch.linalg.vector_norm(momentum))
-    parameters = theta[: fragment.first_buffer]
-    room = USUAL_SHARE * float(torch.linalg.vector_norm(parameters))
+    before, room = sums.momentum_squares**0.5, USUAL_SHARE * sums.parameter_squares**0.5
     if not usual and not before:
         return ()  # the first merge: there is nothing to compare with
     limit = min(STRAY * max(usual, before, room), ABSURD)
     return tuple(name for name, size in found.items() if size > limit)
-
-
-def _exact_strength(fragment: FragmentLayout, each: Displacement) -> float:
-    """The exact norm. Slower than `_strength`, but a liar can skew that estimate threefold."""
-    part = split(*sections(each.codec, each.payload, fragment.numel, fragment.num_exact)[0])
-    chunks = (decode_range(each.codec, part, *at) for at in chunk_bounds(fragment.first_buffer))
-    return hypot(*(float(torch.linalg.vector_norm(chunk)) for chunk in chunks))
-
-
-def _strength(fragment: FragmentLayout, each: Displacement) -> float:
-    """The strength without buffers, which may change by any factor."""
-    return strength(*sections(each.codec, each.payload, fragment.numel, fragment.num_exact)[0])
