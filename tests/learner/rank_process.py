@@ -141,7 +141,7 @@ def main() -> None:
                 break
             time.sleep(0.01)  # the pace of a step
     told = {"rank": dist.get_rank(), "steps": steps, "progress": learner.progress}
-    told["tokens"] = learner.state_dict()["tokens"]
+    told |= {"tokens": learner.state_dict()["tokens"], "version": learner.version}
     told |= {"restored": learner.restored.source, "remainders": sorted(remainders)}
     replica = torch.cat([whole(each).detach().reshape(-1) for each in model.parameters()])
     with record.open("a") as out:

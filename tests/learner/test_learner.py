@@ -834,3 +834,41 @@ def test_missing_syncer_causes_only_one_warning(
     until_s = time.monotonic() + 3.0
     steps_until(learner, lambda: time.monotonic() > until_s)
     assert caplog.text.count("no connection to the syncer") == 1
+
+
+def test_heartbeats_continue_while_an_install_is_prepared(
+    joined: tuple[ScriptedSyncer, nn.Module, Learner], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncer, model, learner = joined
+    is_preparing, may_finish = threading.Event(), threading.Event()
+
+    def slowly(fragment: int, values: torch.Tensor) -> torch.Tensor:
+        is_preparing.set()
+        may_finish.wait()
+        return values
+
+    monkeypatch.setattr(learner._model, "rounded", slowly)
+    chain = syncer.chains[0]
+    chain.append(*next_version(chain.published, chain.published.values + 1, "fp32"))
+    syncer.say(words.Published(1, 0, 1, chain.published.digest))
+    try:
+        steps_until(learner, is_preparing.is_set, model)
+        num_heard = len(syncer.heard)
+        steps_until(learner, lambda: len(syncer.heard) > num_heard + 2, model)
+        assert learner.version == 0
+    finally:
+        may_finish.set()
+    steps_until(learner, lambda: learner.version == 1, model)
+
+
+def test_buffers_are_still_merged_after_the_model_was_moved(syncer: ScriptedSyncer) -> None:
+    model = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8))
+    syncer.chains = {f: Chain(first_version(flat)) for f, flat in enumerate(flats(model))}
+    with atoll.join(model, invite=syncer.invite, name="ann", options=SOON) as learner:
+        model.double().float()  # like a move to another device, this replaces the buffers
+        for fragment, chain in syncer.chains.items():
+            chain.append(*next_version(chain.published, chain.published.values + 1, "fp32"))
+            syncer.say(words.Published(1, fragment, 1, chain.published.digest))
+        steps_until(learner, lambda: learner.version == SETTINGS.P)
+        assert torch.equal(model.get_buffer("1.running_mean"), torch.ones(8))
+        learner.close(0.0)

@@ -74,6 +74,7 @@ def test_sharded_and_plain_learner_train_one_model(islands: Islands) -> None:
     first, second = islands.ends("sharded")
     assert first["steps"] == second["steps"], "told to leave, all leave after the same step"
     assert first["progress"] == second["progress"] > 0
+    assert first["version"] == second["version"] > 0
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 from atoll.tensors import Layout, first_difference
@@ -247,3 +248,16 @@ def test_a_head_that_peft_replaced_is_not_compared() -> None:
     one, other = described
     assert one.frozen_digests == other.frozen_digests
     assert any("modules_to_save" in each.name for each in one.tensors)
+
+
+def test_shards_at_the_same_offset_are_not_tied() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        mesh = init_device_mesh("cpu", (1,))
+        model = nn.Sequential(*(nn.Linear(4, 4, bias=False) for _ in range(3)))
+        first, second = (torch.randn(8, 4)[4:] for _ in range(2))
+        for layer, shard in zip(model, (first, second, first), strict=True):
+            layer.weight = nn.Parameter(DTensor.from_local(shard, mesh, [Shard(0)]))
+        assert list(tensors_of(model)) == ["0.weight", "1.weight"]
+    finally:
+        dist.destroy_process_group()

@@ -21,7 +21,7 @@ import shutil
 import struct
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
@@ -33,6 +33,7 @@ from torch import Tensor
 
 from atoll.core import events as ev
 from atoll.core.causes import DISK
+from atoll.learner.model_access import on_stream
 from atoll.tensors.describe import is_sharded, local_part
 from atoll.tensors.raw_bytes import byte_view
 
@@ -264,7 +265,7 @@ class Checkpoint:
         device = next((each.device for each in state.values() if each.is_cuda), None)
         # Use a separate stream, so that training doesn't wait for the copies.
         stream = None if device is None else torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        with torch.cuda.stream(stream):
+        with nullcontext() if stream is None else on_stream(stream):
             for tensor in state.values():
                 if self._stopping.is_set():
                     return False

@@ -36,10 +36,13 @@ class DeviceScalars:
         taken: dict[str, Scalar] = {}
         for name, value in group.items():
             if isinstance(value, Tensor) and value.is_cuda:
-                held = torch.empty((), dtype=value.dtype, pin_memory=True)
+                held = torch.empty((), dtype=value.dtype, device="cpu", pin_memory=True)
                 taken[name] = held.copy_(value.detach(), non_blocking=True)
+                stream = torch.cuda.current_stream(value.device)  # may not be the current device
+                if ready is not None:  # an earlier value may be on another GPU
+                    stream.wait_event(ready)
                 ready = new_event()
-                ready.record()
+                ready.record(stream)
             else:
                 taken[name] = value.item() if isinstance(value, Tensor) else value
         self._pending.append((taken, ready))

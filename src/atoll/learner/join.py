@@ -48,7 +48,7 @@ from atoll.learner.together import GatheredModel, Together, reshard
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
 from atoll.tensors import Layout, first_difference
-from atoll.tensors.describe import canonical_tensors, describe, local_part, tensors_of
+from atoll.tensors.describe import LocalParts, canonical_tensors, describe, tensors_of
 from atoll.tensors.shares import local_layout
 from atoll.tensors.start import is_norm
 
@@ -411,7 +411,7 @@ def _make_processes(
     ranks: Ranks | Alone, local: _LocalModel, run: _Run, name: str, options: IslandOptions
 ) -> tuple[OneProcess | Together, ModelAccess]:
     """Create the object that does the driver's jobs in this process, and its `ModelAccess`."""
-    tensors = {key: local_part(tensor) for key, tensor in local.tensors().items()}
+    tensors = LocalParts(local.tensors(), local.model)
     mailbox = Mailbox()
 
     def make_driver(seen: DriversModel) -> LearnerDriver:

@@ -30,7 +30,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from operator import itemgetter
 
@@ -168,11 +168,11 @@ class DriversModel(ABC):
 
 
 class ModelAccess(DriversModel):
-    """The tensors of a model in this process."""
+    """The tensors of a model in this process. They are looked up anew for each use."""
 
     def __init__(self, layout: Layout, tensors: Mapping[str, Tensor]):
         super().__init__(layout, {name: tensor.dtype for name, tensor in tensors.items()})
-        self.tensors = dict(tensors)
+        self.tensors = tensors
         self.device = next(iter(self.tensors.values())).device
         self._largest = max(fragment.numel for fragment in layout.fragments)
         self._free: deque[Staging] = deque()
@@ -184,6 +184,10 @@ class ModelAccess(DriversModel):
         """If the tensors are only copies of the trained ones, this updates the named copies."""
         self.after_write: Callable[[], None] = lambda: None
         """Called after the tensors have been changed."""
+        self.installing: Callable[[int], AbstractContextManager[None]] = lambda _: nullcontext()
+        """Each install of a fragment happens inside this block."""
+        self._initial: dict[int, Tensor] = {}
+        """Host copies for `snapshot`, if only the training thread may use the device."""
 
     def prepare(self) -> None:
         """Allocate the memory that boundaries need."""
@@ -195,6 +199,8 @@ class ModelAccess(DriversModel):
             self.give_back(staging)
         if self.device.type == "cuda":
             self._side = torch.cuda.Stream(self.device)  # type: ignore[no-untyped-call]
+        elif self.device.type != "cpu":  # MPS can abort the process if two threads use it
+            self._initial = {at: self.snapshot(at) for at in range(self.layout.num_fragments)}
 
     # ------------------------------------------------------------ in the training thread
 
@@ -216,7 +222,8 @@ class ModelAccess(DriversModel):
                 staging.copy(self.layout, job.fragment, self.tensors, self._side, buffers)
                 cuts.append(TakenCut(job, staging, self.held[job.fragment]))
             elif has_passed(job.ready):
-                measured[job.fragment] = self._install(job)
+                with self.installing(job.fragment):
+                    measured[job.fragment] = self._install(job)
                 installs.append(job)
             else:
                 left.append(job)
@@ -233,7 +240,7 @@ class ModelAccess(DriversModel):
         is_fp32 = all(rows.dtype == torch.float32 and rows.is_contiguous() for _, rows in pieces)
         if received.rule == "set":
             scatter_(self.layout, job.fragment, received.published, self.tensors)
-        elif is_fp32 and self.device.type == "cpu":
+        elif is_fp32 and self.device.type == "cpu" and all(rows.is_cpu for _, rows in pieces):
             # Work in place, in blocks that stay in the cache.
             for piece, rows in pieces:
                 values = rows.detach().view(-1)
@@ -244,11 +251,13 @@ class ModelAccess(DriversModel):
         else:  # on a GPU, one kernel per piece would be slower than a copy
             fragment = self.layout.fragments[job.fragment]
             numel, first_buffer = fragment.numel, fragment.first_buffer
+            received = received.each(lambda t: t.to(self.device))  # `bring` only does it for CUDA
             theta = gather(self.layout, job.fragment, self.tensors, out=self._scratch[:numel])
             receive_(theta[:first_buffer], received.between(0, first_buffer, is_buffer=False))
             receive_(theta[first_buffer:], received.between(first_buffer, numel, is_buffer=True))
             scatter_(self.layout, job.fragment, theta, self.tensors)
         self.held[job.fragment] = job.published
+        self._initial.pop(job.fragment, None)
         for tensor in (received.published, received.base, received.accepted):
             if tensor is not None and tensor.is_cuda:
                 # Its memory was allocated on the side stream: tell torch this stream uses it too.
@@ -283,13 +292,15 @@ class ModelAccess(DriversModel):
         if self._side is None:
             return super().bring(received)
         ready = new_event()
-        with torch.cuda.stream(self._side):
+        with on_stream(self._side):
             there = received.each(lambda t: t.pin_memory().to(self.device, non_blocking=True))
             ready.record(self._side)
         return there, ready
 
     def snapshot(self, fragment: int) -> Tensor:
         """A fragment's current values in host memory. Don't call it while the model trains."""
+        if (initial := self._initial.get(fragment)) is not None:
+            return initial
         return gather(self.layout, fragment, self.tensors).cpu()
 
 
@@ -299,6 +310,14 @@ Event = torch.cuda.Event
 def new_event() -> Event:
     """Create a CUDA event."""
     return Event()  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def on_stream(stream: torch.cuda.Stream) -> Iterator[None]:
+    """Queue work on this stream, from any thread."""
+    # A new thread is on GPU 0, and leaving `torch.cuda.stream` alone would open a context there.
+    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+        yield
 
 
 def has_passed(event: Event | None) -> bool:
@@ -311,7 +330,7 @@ class Staging:
 
     def __init__(self, numel: int, device: torch.device):
         is_cuda = device.type == "cuda"
-        self.host = torch.empty(numel, dtype=torch.float32, pin_memory=is_cuda)
+        self.host = torch.empty(numel, dtype=torch.float32, device="cpu", pin_memory=is_cuda)
         """The copy in host memory, complete once `values` returns."""
         self._there = torch.empty_like(self.host, device=device) if is_cuda else self.host
         self._done = new_event() if is_cuda else None
@@ -337,7 +356,7 @@ class Staging:
             return
         assert side is not None, "a model on a GPU has a side stream"
         side.wait_stream(torch.cuda.current_stream(copied.device))
-        with torch.cuda.stream(side):
+        with on_stream(side):
             self.host[: self._numel].copy_(copied, non_blocking=True)
             self._done.record(side)
 

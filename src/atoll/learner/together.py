@@ -98,7 +98,7 @@ class Together:
         fragments = range(whole.num_fragments)
         model.held = dict.fromkeys(fragments, NO_VERSION)
         self.held = dict.fromkeys(fragments, NO_VERSION)
-        """In the first process: the installed version of each fragment."""
+        """The installed version of each fragment. Only the first process has the values."""
         theirs = None if driver is None else driver.mailbox
         self.courier = Courier(ranks, whole, boxes, model, theirs, (theirs or self.mailbox).die)
         self._num_done = 0
@@ -210,7 +210,7 @@ class Together:
         found = {}
         for fragment, held in self.held.items():
             numel = self._whole.fragments[fragment].numel
-            values = torch.empty(numel) if self.driver is None else held.values
+            values = _flat(numel) if self.driver is None else held.values
             self.ranks.broadcast(values)
             found[fragment] = share_of(self._whole, fragment, self._box, values).contiguous()
         return found
@@ -289,6 +289,7 @@ class Together:
         assert not done.left, "all processes were ready for these jobs"
         whole = [self.courier.gather(cut) for cut in done.cuts]
         if self.driver is None:
+            self.held.update(self._model.held)
             return CarriedOut()
         installs = tuple(cast(InstallJob, ordered[each]) for each in done.installs)
         for install in installs:
@@ -301,6 +302,11 @@ class Together:
             else:
                 cuts.append(TakenCut(order, staging, self.held[order.fragment]))
         return CarriedOut(tuple(cuts), installs)
+
+
+def _flat(numel: int) -> Tensor:
+    """Host memory for fp32 values, whatever the script's default dtype and device are."""
+    return torch.empty(numel, dtype=torch.float32, device="cpu")
 
 
 def reshard(model: nn.Module | None) -> None:
@@ -383,6 +389,7 @@ class JobHeader:
     """The receipt rule for an install. Empty for a cut."""
     has: tuple[bool, ...] = ()
     """Which of an install's tensors follow."""
+    version: int = -1
     lease: NewLease | None = None
 
 
@@ -491,7 +498,7 @@ class Courier:
             received = job.received
             tensors = (received.published, received.base, received.accepted)
             has = tuple(each is not None for each in tensors)
-            header = JobHeader(job.fragment, received.rule, has)
+            header = JobHeader(job.fragment, received.rule, has, job.published.version)
         else:
             header = JobHeader(job.fragment)
         for rank in range(1, self._ranks.size):
@@ -517,7 +524,7 @@ class Courier:
         while (header := ranks.receive_plain(JobHeader | None, 0, ranks.shares)) is not None:
             numel = self._model.layout.fragments[header.fragment].numel if header.has else 0
             shares = [
-                ranks.receive(torch.empty(numel), 0, ranks.shares) if is_there else None
+                ranks.receive(_flat(numel), 0, ranks.shares) if is_there else None
                 for is_there in header.has
             ]
             self.ready.append(Ready(self._job(header, shares)))
@@ -531,7 +538,8 @@ class Courier:
         published, base, accepted = shares
         assert published is not None, "an install has a version"
         received = Received(header.rule, published, base, accepted)
-        return InstallJob(header.fragment, NO_VERSION, *self._model.bring(received))
+        version = replace(NO_VERSION, version=header.version)
+        return InstallJob(header.fragment, version, *self._model.bring(received))
 
     # ------------------------------------------------------------ cuts
 
@@ -552,7 +560,7 @@ class Courier:
                 for rank in self._givers[fragment]:
                     share = staging.values()
                     if rank != 0:
-                        empty = torch.empty(self._parts[rank][fragment].numel)
+                        empty = _flat(self._parts[rank][fragment].numel)
                         share = self._ranks.receive(empty, rank, self._ranks.cuts)
                     put_share(self._whole, fragment, self._boxes[rank], share, gathered.host)
             except Exception as error:

@@ -38,6 +38,33 @@ class ModelDescription:
     frozen: Mapping[str, Tensor]
 
 
+class LocalParts(Mapping[str, Tensor]):
+    """This process's part of each tensor, looked up anew for each use.
+
+    Moving a model replaces its buffers, and under FSDP2 the shards inside its parameters. Some
+    modules also replace a buffer at every step. A tensor that we kept would then be dead memory.
+    """
+
+    def __init__(self, tensors: Mapping[str, Tensor], model: nn.Module | None = None):
+        self._tensors = dict(tensors)
+        names = {id(tensor): name for name, tensor in tensors.items()}
+        self._owners: dict[str, tuple[nn.Module, str]] = {}
+        for module in () if model is None else model.modules():
+            for attribute, buffer in module.named_buffers(recurse=False):
+                if id(buffer) in names:
+                    self._owners.setdefault(names[id(buffer)], (module, attribute))
+
+    def __getitem__(self, name: str) -> Tensor:
+        owner = self._owners.get(name)
+        return local_part(self._tensors[name] if owner is None else getattr(*owner))
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._tensors)
+
+    def __len__(self) -> int:
+        return len(self._tensors)
+
+
 def describe(model: nn.Module) -> ModelDescription:
     """Describe a model, keeping its tensors in model order."""
     # Parameters, then persistent floating-point buffers, each under its first name.
@@ -164,8 +191,11 @@ def is_quantized(tensor: Tensor) -> bool:
 
 def _identity(tensor: Tensor) -> object:
     """A key shared by tensors with the same memory and shape; unique if there is no storage."""
-    place = tensor.data_ptr()
-    return (place, tuple(tensor.shape), tensor.stride(), tensor.dtype) if place else id(tensor)
+    part = local_part(tensor)
+    # A tensor that only wraps others has no storage, and reports its offset as its address.
+    if part.data_ptr() <= part.storage_offset() * part.element_size():
+        return id(tensor)
+    return part.device, part.data_ptr(), tuple(tensor.shape), part.stride(), part.dtype
 
 
 def _spec(name: str, tensor: Tensor, is_embedding: bool, is_buffer: bool) -> TensorSpec:
