@@ -5,19 +5,20 @@ from __future__ import annotations
 import json
 import sys
 import tomllib
+import weakref
+from collections import UserDict
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from atoll.access.addresses import Address
 from atoll.access.invite import invite_to, write_invite
 from atoll.access.passes import new_secret
 from atoll.core.settings import SettingsError
-from atoll.learner.model_files import files_of
-from atoll.run.export import write_model
+from atoll.run.export import Exported, write_model
 from atoll.run.parameters import Parameters
 from atoll.run.run_file import RunFile, parse, read_run_file
 from atoll.tensors import Layout
@@ -195,7 +196,7 @@ def test_own_model_keeps_its_tensor_names(tmp_path):
     own = {f"body.{number}.weight": torch.randn(6, 3) for number in range(8)}
     layout = Layout.from_tensors(own, 8, "layer")
     parameters = Parameters("mine", layout, own, (3,) * 8, "syncer", ModelFiles())
-    assert write_model(tmp_path / "model", parameters, OWN) == ""
+    assert write_model(tmp_path / "model", parameters, OWN) == Exported("")
     assert sorted(_files(tmp_path / "model")) == ["README.md", "atoll.json", "model.safetensors"]
     loaded = load_file(tmp_path / "model/model.safetensors")
     assert all(torch.equal(loaded[name], tensor) for name, tensor in own.items())
@@ -216,11 +217,12 @@ def test_library_model_is_exported_with_its_files_and_tensor_names(tmp_path):
         ({"config.json": "?", "tokenizer_config.json": "{}"}, "AutoModel", "model.safetensors"),
         (ADAPTER, "PeftModel", "adapter_model.safetensors"),
     ):
-        out, files = tmp_path / loader, ModelFiles(texts, names)
+        out, files = tmp_path / loader, ModelFiles(texts, names, base="some/model")
         parameters = Parameters("mine", layout, own, (3,), "syncer", files)
-        assert write_model(out, parameters, OWN) == f"{loader}.from_pretrained"
+        assert write_model(out, parameters, OWN).loader == f"{loader}.from_pretrained"
         assert loader in (out / "README.md").read_text()
-        assert {name: (out / name).read_text() for name in texts} == texts
+        config = "base_config.json" if texts is ADAPTER else "config.json"
+        assert (out / config).read_text() == texts["config.json"]
         if loader == "AutoModel":
             assert "AutoTokenizer" in (out / "README.md").read_text()
         if loader == "Some":
@@ -230,29 +232,42 @@ def test_library_model_is_exported_with_its_files_and_tensor_names(tmp_path):
         assert list(load_file(out / weights)) == ["body.a.weight"]
 
 
-@pytest.mark.heavy
-@pytest.mark.filterwarnings("ignore")
-def test_readme_loads_a_model_with_frozen_parameters_and_a_new_head(tmp_path, monkeypatch):
-    """With plain `from_pretrained`, the frozen layers would be random."""
-    transformers = pytest.importorskip("transformers")
-    sizes = {"vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
-    config = transformers.BertConfig(**sizes, intermediate_size=8, num_labels=5)
-    transformers.BertForSequenceClassification(config).save_pretrained(tmp_path / "ITS BASE MODEL")
-    config.num_labels = 3
-    model = transformers.BertForSequenceClassification.from_pretrained(
-        tmp_path / "ITS BASE MODEL", config=config, ignore_mismatched_sizes=True
-    ).eval()
-    model.bert.requires_grad_(False)
-    trained = tensors_of(model)
-    files = files_of(model, trained)
-    parameters = Parameters("m", Layout.from_module(model, 1), trained, (3,), "syncer", files)
-    assert write_model(tmp_path / "path/of/this/folder", parameters, OWN) == ""
-    code = (tmp_path / "path/of/this/folder/README.md").read_text().split("```")[1]
-    assert "from atoll" not in code, "the model has to load without Atoll"
-    monkeypatch.chdir(tmp_path)
-    exec(code.removeprefix("python"), found := {})
-    ids = torch.tensor([[1, 2, 3]])
-    assert torch.equal(found["model"](ids).logits, model(ids).logits)
+def test_own_model_with_frozen_tensors_is_partial_until_its_base_is_given(tmp_path):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 2))
+    save_file({"other.name": model[0].weight}, tmp_path / "base.safetensors")
+    model.bfloat16()[0].weight.requires_grad_(False)
+    layout = Layout.from_module(model, 1)
+    found = Parameters("reef", layout, tensors_of(model), (1,), "store", ModelFiles())
+    assert write_model(tmp_path / "part", found, OWN).is_partial
+    assert [each.name for each in tmp_path.glob("part/*.safe*")] == ["trained_only.safetensors"]
+    write_model(tmp_path / "whole", found, OWN, str(tmp_path / "base.safetensors"))
+    loaded = load_file(tmp_path / "whole/model.safetensors")
+    torch.testing.assert_close(loaded, dict(model.state_dict()), rtol=0, atol=0)
+    save_file({"0.weight": model[0].weight * 1.01}, tmp_path / "base.safetensors")
+    with pytest.raises(SettingsError, match=r"has other values for them, such as 0\.weight"):
+        write_model(tmp_path / "wrong", found, OWN, str(tmp_path))
+    assert not (tmp_path / "wrong").exists()
+
+
+def test_large_model_is_written_in_shards_without_being_held_in_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr("atoll.run.export.SHARD_BYTES", 3 * 400)
+    alive: list[weakref.ref[torch.Tensor]] = []
+
+    class OnDemand(UserDict):
+        def __getitem__(self, name):
+            assert sum(each() is not None for each in alive) <= 3
+            tensor = self.data[name].clone()
+            alive.append(weakref.ref(tensor))
+            return tensor
+
+    own = {f"body.{number}.weight": torch.randn(10, 10) for number in range(10)}
+    layout = Layout.from_tensors(own, 2)
+    found = Parameters("reef", layout, OnDemand(own), (1, 1), "store", ModelFiles())
+    write_model(tmp_path / "model", found, OWN)
+    index = json.loads((tmp_path / "model/model.safetensors.index.json").read_text())["weight_map"]
+    assert len(alive) == 10 and index["body.9.weight"] == "model-00004-of-00004.safetensors"
+    for name, tensor in own.items():
+        assert torch.equal(load_file(tmp_path / "model" / index[name])[name], tensor)
 
 
 @pytest.mark.heavy

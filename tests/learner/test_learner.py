@@ -400,7 +400,7 @@ def test_own_figures_are_reported_with_the_next_step(
     learner.show(grad_norm=torch.tensor(0.5, requires_grad=True), broken=math.inf)
     learner.step(tokens=10, loss=2.5)
     syncer.wait(lambda: len(told()) == 1)
-    learner.show(**{"rewards/mean": 1, "no name": 1, "words": "many", "vector": torch.ones(3)})
+    learner.show(**{"rewards/mean": 1, "peak (GiB)": 1, "words": "many", "vector": torch.ones(3)})
     learner.step(tokens=torch.tensor(10))
     syncer.wait(lambda: len(told()) == 2)
     for _ in range(2):
@@ -408,7 +408,7 @@ def test_own_figures_are_reported_with_the_next_step(
     learner.step(tokens=10)
     syncer.wait(lambda: len(told()) == 3)
     first = {"grad_norm": 0.5, "loss": 2.5}
-    assert told()[:2] == [first, {**first, "rewards/mean": 1.0}]
+    assert told()[:2] == [first, {**first, "rewards/mean": 1.0, "peak_GiB": 1.0}]
     assert len(told()[2]) == MAX_FIGURES - 1, "broken is none that can be told"
     assert caplog.text.count("can't show the metric") == 7, "once for each name"
 

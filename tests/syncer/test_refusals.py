@@ -26,7 +26,7 @@ from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
 from atoll.wire import WireError
 from atoll.wire.frames import encode as frame_of
-from atoll.wire.model_files import ModelFiles, model_files_in
+from atoll.wire.model_files import BASE, ModelFiles, model_files_in
 from atoll.wire.protocol import LEARNER_HEADER, PROTOCOL
 from syncer.client import (
     PART,
@@ -184,6 +184,32 @@ def test_entries_with_code_are_removed_from_configurations() -> None:
     assert json.loads(model_files_in(body).texts["config.json"]) == {"label2id": {"log_file": 0}}
     with pytest.raises(WireError, match="the same name"):
         model_files_in(json.dumps({"names": {"a": "x", "b": "x"}}).encode())
+
+
+def test_model_files_name_no_path_and_no_foreign_class() -> None:
+    def received(name: str, content: object) -> object:
+        body = json.dumps({"texts": {name: json.dumps(content)}}).encode()
+        return json.loads(model_files_in(body).texts[name])
+
+    known = {"pad_token": "/pad", "padding_side": "left", "legacy": True, "box": [0, 1]}
+    paths = {"vocab": "key", "init_inputs": ["key"], "new": {"path": "key"}}
+    for name in ("tokenizer_config.json", "Special_Tokens_Map.json", "sentence_bert_config.json"):
+        assert received(name, known | paths) == known
+    for base, kept in (("some/model", "some/model"), ("/home/key", None), ("a/../../b", None)):
+        assert received("adapter_config.json", {BASE: base}) == {BASE: kept}
+        assert model_files_in(json.dumps({"base": base}).encode()).base == (kept or "")
+    pooling = "sentence_transformers.models.Pooling"
+    assert received("modules.json", [{"type": pooling, "path": "1_Pooling"}])
+    for name, content in (
+        ("tokenizer.json", {"model": {"vocab": "key"}}),
+        ("tokenizer.json", {"model": {"merges": "key"}}),
+        ("Modules.json", [{"type": "evil.Pooling", "path": ""}]),
+        ("modules.json", [{"type": pooling, "path": "../other"}]),
+    ):
+        with pytest.raises(WireError, match="is invalid"):
+            received(name, content)
+    with pytest.raises(WireError, match="invalid name"):
+        model_files_in(json.dumps({"folders": {"a": ".."}}).encode())
 
 
 def test_conventions_are_what_two_sites_can_disagree_about() -> None:

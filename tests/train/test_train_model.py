@@ -14,6 +14,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from atoll.tensors.describe import tensors_of
 from atoll.train import model as train_model
 from atoll.train.model import (
     NORM_EPSILON,
@@ -23,7 +24,7 @@ from atoll.train.model import (
     rotary_tables,
     rotate,
     to_hf_config,
-    to_hf_state,
+    to_hf_name,
 )
 from atoll.train.settings import PRESETS, ModelSettings
 
@@ -123,6 +124,12 @@ def test_logits_and_loss_equal_the_slow_model(settings: ModelSettings) -> None:
     assert float(loss) == pytest.approx(np.mean(log_sums - chosen), rel=1e-4)
 
 
+def to_hf_state(model: Decoder) -> dict[str, torch.Tensor]:
+    return {
+        to_hf_name(name, model.settings): each.detach() for name, each in tensors_of(model).items()
+    }
+
+
 def test_rotation_equals_the_complex_one() -> None:
     heads = torch.randn(10, SETTINGS.head_dim, generator=torch.Generator().manual_seed(0))
     turned = rotate(heads, rotary_tables(10, SETTINGS, torch.device("cpu")))
@@ -209,7 +216,6 @@ def test_export_has_the_names_and_shapes_of_llama() -> None:
     assert {name: tuple(tensor.shape) for name, tensor in tied.items()} == expected
     untied = to_hf_state(build_model(UNTIED, 0))
     assert set(untied) - set(tied) == {"lm_head.weight"}
-    assert all(not tensor.requires_grad for tensor in tied.values())
 
 
 def test_training_balances_experts_and_returns_the_plain_loss(

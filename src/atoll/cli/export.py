@@ -33,13 +33,24 @@ def export(
     snapshot: Annotated[
         int | None, typer.Option(help="Number of an earlier snapshot. Default: the newest model.")
     ] = None,
+    base: Annotated[
+        str,
+        typer.Option(
+            help="The model that the learners loaded, as a folder or a name on the Hub. Frozen "
+            "tensors are copied from it. Default: the name that the run recorded."
+        ),
+    ] = "",
+    partial: Annotated[
+        bool, typer.Option("--partial", help="Leave out the frozen tensors.")
+    ] = False,
     only_list: Annotated[bool, typer.Option("--list", help="Only list the snapshots.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Save the merged model in a folder that from_pretrained can load.
 
-    You can do this at any time, even during the run. Models that aren't from transformers or
-    PEFT are saved as safetensors, under their original tensor names.
+    You can do this at any time, even during the run. The model is complete, including its frozen
+    tensors, and an adapter stays an adapter. Models that aren't from transformers, PEFT or
+    sentence-transformers are saved as safetensors, under their original tensor names.
     """
     from atoll.learner.join import fetch_run_file  # deferred: importing torch takes seconds
     from atoll.run.export import write_model
@@ -67,26 +78,26 @@ def export(
         run_file = parse(tomllib.loads(documents.load(blobs, documents.RUN_FILE).decode()))
     if bucket:
         with TemporaryDirectory() as temporary:
-            loader = write_model(Path(temporary) / "model", parameters, run_file)
+            exported = write_model(Path(temporary) / "model", parameters, run_file, base, partial)
             copy_folder(Path(temporary) / "model", bucket)
     else:
-        loader = write_model(out, parameters, run_file)
-    count = sum(tensor.numel() for tensor in parameters.tensors.values())
+        exported = write_model(out, parameters, run_file, base, partial)
+    count, loader = parameters.layout.numel, exported.loader
     if as_json:
         document = {"command": "export", "run": parameters.run, "out": bucket or str(out)}
         document["source"] = parameters.source
         figures = {"parameters": count, "versions": list(parameters.versions)}
-        print_json({**document, **figures, "loader": loader})
+        print_json({**document, **figures, "loader": loader, "partial": exported.is_partial})
         return
     low, high = min(parameters.versions), max(parameters.versions)
     merges = str(low) if low == high else f"{low} to {high}"
-    print(f"{bucket or out}: {count:,} parameters of run {parameters.run!r}, ", end="")
+    print(f"{bucket or out}: {count:,} trained parameters of run {parameters.run!r}, ", end="")
     print(f"read from the {parameters.source}; each fragment was merged {merges} times")
     if loader:
         print(f"  load it with {loader}(...); see its README.md")
         print(f"  to push it to the Hugging Face Hub: hf upload YOU/NAME {out}")
-    elif parameters.layout.frozen_digests:
-        print("  the frozen parameters aren't included; its README.md shows how to load it")
+    elif exported.is_partial:
+        print("  this isn't the whole model: the frozen tensors are missing; see its README.md")
     else:
         print("  it uses your own model's tensor names; see its README.md")
 

@@ -35,11 +35,12 @@ def headline(status: dict[str, Any]) -> str:
 
 def summary(status: dict[str, Any]) -> str:
     """For a run that has ended: tokens, time, and if it ended early, the reason."""
-    merged, budget, times = status["merged"], status["budget"], status["times"]
+    merged, budget, unit, times = status["merged"], status["budget"], "tokens", status["times"]
+    if status.get("budget_steps"):
+        merged, budget, unit = status["merged_steps"], status["budget_steps"], "steps"
     is_whole = merged >= budget
-    text = (
-        short_count(merged) + ("" if is_whole else f" of {short_count(budget)}") + " tokens merged"
-    )
+    text = short_count(merged) + ("" if is_whole else f" of {short_count(budget)}")
+    text += f" {unit} merged"
     if status["trained"]:
         text += f" ({share_merged(status)} of those trained)"
     if "training" in times:

@@ -43,6 +43,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "merged": state.merged,
         # In tokens. A budget in steps is converted using the average tokens per step so far.
         "budget": run.budget_tokens or run.budget * state.merged // max(1, state.spent),
+        # Both are 0 if the budget is in tokens.
+        "merged_steps": state.spent if run.budget_steps else 0,
+        "budget_steps": run.budget_steps,
         "receipt": state.receipt,
         "leases_held": len(book.leases()),
         "repeated_items": book.repeats,

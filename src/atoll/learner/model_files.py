@@ -1,10 +1,13 @@
-"""Collects the configuration and tokenizer files of a transformers or PEFT model.
+"""Collects what transformers, PEFT or sentence-transformers needs to load a model, except weights.
 
-Neither library is imported unless the model uses it.
+No library is imported unless the model uses it. A model that none of them could load completely
+has no files, so that its export doesn't look like one of theirs.
 """
 
 from __future__ import annotations
 
+import json
+import re
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,8 +15,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from atoll.tensors.describe import local_part
-from atoll.wire.model_files import ModelFiles
+from atoll.tensors.describe import describe, local_part
+from atoll.wire.model_files import ModelFiles, is_hub_name, is_sentence_layer
+
+_IN_HUB_CACHE = re.compile(r"/models--([^/]+)/snapshots/\w+/?\Z")
 
 
 def files_of(
@@ -24,45 +29,109 @@ def files_of(
     `tensors` are the tensors to merge, under the names that the run uses.
     """
     modules = () if model is None else model.modules()
-    inside = next((each for each in modules if _can_save(each)), None)
+    inside: Any = next((each for each in modules if _can_save(each)), None)
     if model is None or inside is None or _num_parameters(inside) < _num_parameters(model):
         return ModelFiles()
-    stored: Mapping[str, Tensor] = dict(inside.state_dict(keep_vars=True))
-    with tempfile.TemporaryDirectory() as made:
-        if hasattr(inside, "peft_config"):
-            from peft import get_peft_model_state_dict
-
-            adapter: Any = inside.active_adapter
-            inside.peft_config[adapter].save_pretrained(made)  # type: ignore[index,union-attr]
-            stored = get_peft_model_state_dict(inside, stored, adapter, save_embedding_layers=False)
-            inside = inside.get_base_model()  # type: ignore[operator]
-        if _has_config(inside):  # adapters too: the base config gives the number of labels
-            config: Any = inside.config
-            config.architectures = [type(inside).__name__.removeprefix("FSDP")]
-            config.save_pretrained(made)
-            if getattr(inside, "generation_config", None) is not None:
-                inside.generation_config.save_pretrained(made)  # type: ignore[operator,union-attr]
+    with tempfile.TemporaryDirectory() as temporary:
+        made = Path(temporary)
+        stored: dict[str, Mapping[str, Tensor]] = {}
+        if _is_sentence_model(inside):
+            stored = _save_sentence_layers(inside, made)
+            inside, tokenizer = inside[0].auto_model, getattr(inside[0], "processor", tokenizer)
+        stored[""] = _save_configs(inside, made)
         if tokenizer is not None:
             tokenizer.save_pretrained(made)
-        found = [
-            each for each in Path(made).iterdir() if each.suffix in (".json", ".txt", ".jinja")
-        ]
-        texts = {each.name: each.read_text(encoding="utf-8") for each in found}
-    names: dict[int, str] = {}
-    for name, tensor in stored.items():
-        names.setdefault(local_part(tensor).data_ptr(), name)
-    called = {name: names.get(local_part(each).data_ptr(), name) for name, each in tensors.items()}
-    return ModelFiles(texts, {name: other for name, other in called.items() if other != name})
+        found = [each for each in made.rglob("*") if each.suffix in (".json", ".txt", ".jinja")]
+        texts = {
+            each.relative_to(made).as_posix(): each.read_text(encoding="utf-8")
+            for each in found
+            if each.parent == made or each.parent.name in stored
+        }
+    places: dict[int, tuple[str, str]] = {}
+    for folder, state in stored.items():
+        for name, tensor in state.items():
+            places.setdefault(local_part(tensor).data_ptr(), (folder, name))
+    frozen = {} if "adapter_config.json" in texts else describe(model).frozen
+    placed = {
+        name: places.get(local_part(each).data_ptr(), ("", name))
+        for name, each in {**frozen, **tensors}.items()
+    }
+    names = {name: theirs for name, (_, theirs) in placed.items() if theirs != name}
+    folders = {name: folder for name, (folder, _) in placed.items() if folder}
+    return ModelFiles(texts, names, folders, _hub_name(getattr(inside, "name_or_path", "")))
+
+
+def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
+    """Save a transformers or PEFT model's settings. Returns the tensors as they would be saved."""
+    stored = dict(model.state_dict(keep_vars=True))
+    if hasattr(model, "peft_config"):
+        from peft import get_peft_model_state_dict
+
+        is_wrapper = hasattr(model, "get_base_model")  # otherwise `add_adapter` was used
+        adapter = model.active_adapter if is_wrapper else model.active_adapters()[0]
+        model.peft_config[adapter].save_pretrained(made)
+        stored = get_peft_model_state_dict(model, stored, adapter, save_embedding_layers=False)
+        if is_wrapper:
+            model = model.get_base_model()
+        else:
+            stored = {f"base_model.model.{name}": each for name, each in stored.items()}
+    if _is_a(model, "PreTrainedModel"):  # adapters too: the base config gives the number of labels
+        model.config.architectures = [type(model).__name__.removeprefix("FSDP")]
+        model.config.save_pretrained(made)
+        if getattr(model, "generation_config", None) is not None:
+            model.generation_config.save_pretrained(made)
+    return stored
+
+
+def _save_sentence_layers(model: Any, made: Path) -> dict[str, Mapping[str, Tensor]]:
+    """Save the settings of a sentence-transformers model, whose own `save` would also write all
+    weights. Returns the tensors of each layer after the transformer, by folder.
+    """
+    layers = []
+    stored: dict[str, Mapping[str, Tensor]] = {}
+    for number, (name, layer) in enumerate(model.named_children()):
+        folder = f"{number}_{type(layer).__name__}" if number else ""
+        (made / folder).mkdir(exist_ok=True)
+        if hasattr(layer, "get_config_dict"):
+            file = "config.json" if number else "sentence_bert_config.json"
+            (made / folder / file).write_text(json.dumps(layer.get_config_dict()))
+        layers.append({"idx": number, "name": name, "path": folder, "type": _class_of(layer)})
+        stored[folder] = dict(layer.state_dict(keep_vars=True))
+    (made / "modules.json").write_text(json.dumps(layers, indent=2))
+    keys = ("prompts", "default_prompt_name", "similarity_fn_name")
+    settings = {key: getattr(model, key) for key in keys if hasattr(model, key)}
+    settings |= getattr(model, "_get_model_config", dict)()  # newer versions have more
+    (made / "config_sentence_transformers.json").write_text(json.dumps(settings, indent=2))
+    return stored
+
+
+def _hub_name(name_or_path: str) -> str:
+    """The model's name on the Hub, or empty. A local path means nothing on other machines."""
+    if cached := _IN_HUB_CACHE.search(name_or_path):
+        return cached[1].replace("--", "/")
+    return name_or_path if is_hub_name(name_or_path) and not Path(name_or_path).exists() else ""
 
 
 def _can_save(module: nn.Module) -> bool:
-    if type(module).__module__.startswith("torch."):
-        return False  # a compiled model forwards attributes to the model that it wraps
-    return _has_config(module) or hasattr(module, "peft_config")
+    # Go by class: wrappers forward attributes such as `config` to the model that they wrap.
+    return (
+        _is_a(module, "PreTrainedModel") or _is_a(module, "PeftModel") or _is_sentence_model(module)
+    )
 
 
-def _has_config(module: nn.Module) -> bool:
-    return hasattr(getattr(module, "config", None), "save_pretrained")
+def _is_sentence_model(module: nn.Module) -> bool:
+    """Whether it is a transformer followed by layers that sentence-transformers itself has."""
+    if not isinstance(module, nn.Sequential) or not hasattr(next(iter(module), None), "auto_model"):
+        return False
+    return all(is_sentence_layer(_class_of(layer)) for layer in module)
+
+
+def _class_of(module: nn.Module) -> str:
+    return f"{type(module).__module__}.{type(module).__name__}"
+
+
+def _is_a(module: nn.Module, name: str) -> bool:
+    return any(each.__name__ == name for each in type(module).__mro__)
 
 
 def _num_parameters(module: nn.Module) -> int:

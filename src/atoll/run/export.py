@@ -1,14 +1,23 @@
-"""Exports the model as a folder: the weights, and what transformers or PEFT need to load them.
+"""Exports the model as a folder: the weights, and what its library needs to load them.
 
 The built-in trainer's model is exported as a Llama or Mixtral model. Other models get the
 configuration and the tokenizer that a learner sent. Without those, the folder contains only the
-weights, and its README says how to load them. If the export fails, no folder is left behind.
+weights, and its README says how to load them.
+
+An export either loads as the trained model, or doesn't load at all. Frozen tensors are copied from
+the base model, and an adapter stays an adapter. Weights that are incomplete get a name that no
+library looks for. If the export fails, no folder is left behind.
+
+Tensors are asked for one at a time, and at most one shard of them is in memory.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -17,65 +26,155 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from atoll.core.settings import SettingsError
+from atoll.run.base_model import frozen_tensors
 from atoll.run.parameters import Parameters
 from atoll.run.run_file import RunFile
 from atoll.run.run_folder import whole_folder
-from atoll.train.model import build_model, to_hf_config, to_hf_state
+from atoll.train.model import to_hf_config, to_hf_name
 from atoll.train.settings import ModelSettings
+from atoll.wire.model_files import BASE, ModelFiles
+
+SHARD_BYTES = 2 * 10**9
+"""The most that one file of weights holds, unless a single tensor is larger."""
+WHOLE, ADAPTER, PARTIAL = "model", "adapter_model", "trained_only"
+"""The names of the weights, without `.safetensors`."""
+Named = Iterable[tuple[str, Tensor]]
 
 
-def write_model(out: Path, parameters: Parameters, run_file: RunFile) -> str:
-    """Write the folder. Returns the `from_pretrained` call that loads it, if there is one."""
-    reference = run_file.train.model if run_file.names_model else None
+@dataclass(frozen=True, slots=True)
+class Exported:
+    """What was written."""
+
+    loader: str
+    """The call that loads the folder; empty if there is none."""
+    is_partial: bool = False
+    """Whether frozen tensors are missing, although it isn't an adapter."""
+
+
+def write_model(
+    out: Path, parameters: Parameters, run_file: RunFile, base: str = "", partial: bool = False
+) -> Exported:
+    """Write the folder. `base` is the user's name or path for the base model, if any.
+
+    With `partial`, frozen tensors are left out.
+    """
     with whole_folder(out, "--out") as folder:
-        if reference is not None:
-            readme, loader = README_REFERENCE, "AutoModelForCausalLM.from_pretrained"
-            _write_reference(folder, parameters, reference)
+        if run_file.names_model:
+            readme, exported = _write_reference(folder, parameters, run_file.train.model)
         else:
-            readme, loader = _write_own(folder, parameters)
+            readme, exported = _write_own(folder, parameters, base, partial)
+        is_whole = not exported.is_partial and not parameters.files.is_adapter
         origin = {
             "run": parameters.run,
             "layout": parameters.layout.fingerprint(),
             "versions": list(parameters.versions),
-            "left_out_because_frozen": sorted(parameters.layout.frozen_digests),
+            "base": base or parameters.files.base,
+            "left_out_because_frozen": [] if is_whole else sorted(parameters.layout.frozen_digests),
         }
         _write_json(folder / "atoll.json", origin)
-        text = readme.replace("{run}", parameters.run).replace("{loader}", loader)
+        text = readme.replace("{run}", parameters.run).replace("{loader}", exported.loader)
         (folder / "README.md").write_text(text, encoding="utf-8")
-    return loader
+    return exported
 
 
-def _write_reference(folder: Path, parameters: Parameters, settings: ModelSettings) -> None:
-    model = build_model(settings, 0)
-    model.load_state_dict(dict(parameters.tensors), strict=not settings.tied_embedding)
-    tensors = {name: tensor.contiguous() for name, tensor in to_hf_state(model).items()}
-    _write_weights(folder / "model.safetensors", tensors)
+def _write_reference(
+    folder: Path, parameters: Parameters, settings: ModelSettings
+) -> tuple[str, Exported]:
+    tensors = ((to_hf_name(name, settings), each) for name, each in parameters.tensors.items())
+    _write_shards(folder, WHOLE, tensors)
     _write_json(folder / "config.json", to_hf_config(settings))
     _write_json(folder / "generation_config.json", {"do_sample": True, "temperature": 0.8})
+    return README_REFERENCE, Exported("AutoModelForCausalLM.from_pretrained")
 
 
-def _write_own(folder: Path, parameters: Parameters) -> tuple[str, str]:
-    """Write a model that isn't the built-in one. Returns the README, and the call that loads it."""
-    files = parameters.files
-    tensors = {files.names.get(name, name): each for name, each in parameters.tensors.items()}
-    weights = "adapter_model.safetensors" if files.is_adapter else "model.safetensors"
-    _write_weights(folder / weights, tensors)
+def _write_own(
+    folder: Path, parameters: Parameters, base: str, partial: bool
+) -> tuple[str, Exported]:
+    """Write a model that isn't the built-in one. Also returns the README."""
+    files, frozen = parameters.files, parameters.layout.frozen_digests
+    has_library = "config.json" in files.texts or files.is_adapter
+    tensors: Named = parameters.tensors.items()
+    stem = ADAPTER if files.is_adapter else WHOLE
+    if frozen and not files.is_adapter:
+        if partial or not (has_library or base):  # nothing is known about an own model's base
+            stem = PARTIAL
+        else:  # the base model first, so that a wrong one is noticed early
+            tensors = chain(frozen_tensors(frozen, files.base, base), tensors)
+    base = base or files.base
     for name, text in files.texts.items():
+        (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text, encoding="utf-8")
-    if "config.json" not in files.texts and not files.is_adapter:
-        return README_OWN, ""
+    if files.is_adapter and "config.json" in files.texts:
+        # With a config.json, transformers would look for the base model's weights in this folder.
+        (folder / "config.json").rename(folder / "base_config.json")
+    if files.is_adapter and base:
+        settings = json.loads(files.texts["adapter_config.json"])
+        _write_json(folder / "adapter_config.json", {**settings, BASE: base})
+
+    layers: dict[str, dict[str, Tensor]] = {}  # of sentence-transformers; they are small
+
+    def outside_layers() -> Iterator[tuple[str, Tensor]]:
+        for name, tensor in tensors:
+            if name in files.folders:
+                layers.setdefault(files.folders[name], {})[files.names.get(name, name)] = tensor
+            else:
+                yield files.names.get(name, name), tensor
+
+    if stem == ADAPTER:  # PEFT can't load shards
+        _write_weights(folder / f"{ADAPTER}.safetensors", dict(outside_layers()))
+    else:
+        _write_shards(folder, stem, outside_layers())
+    for name, layer in layers.items():
+        (folder / name).mkdir(exist_ok=True)
+        _write_weights(
+            folder / name / f"{PARTIAL if stem == PARTIAL else WHOLE}.safetensors", layer
+        )
+    readme, loader = _readme(files, stem, base) if has_library else (README_OWN, "")
+    note = NOTE_PARTIAL if stem == PARTIAL else ""
+    return readme.replace("{partial}", note), Exported(loader, stem == PARTIAL)
+
+
+def _readme(files: ModelFiles, stem: str, base: str) -> tuple[str, str]:
+    """The README for a library's model, and the call that loads it."""
     found = [loads for name, loads in PROCESSORS.items() if name in files.texts]
     processor = f"{found[0]}.from_pretrained(folder)" if found else NO_TOKENIZER
     if "feature_extractor_type" in files.texts.get("preprocessor_config.json", ""):  # for audio
         processor = processor.replace("AutoImageProcessor", "AutoFeatureExtractor")
-    readme, loader = README_LIBRARY, f"{files.architecture}.from_pretrained"
-    if files.is_adapter:
+    if stem == PARTIAL:
+        readme, loader = README_PARTIAL, ""
+    elif files.sentence_class:
+        readme, loader = README_SENTENCES, files.sentence_class
+    elif stem == ADAPTER:
         readme, loader = README_ADAPTER, "PeftModel.from_pretrained"
-    elif parameters.layout.frozen_digests:
-        readme, loader = README_FROZEN, ""
-    readme = readme.replace("{base}", files.base or "ITS BASE MODEL")
+    else:
+        readme, loader = README_LIBRARY, f"{files.architecture}.from_pretrained"
+    readme = readme.replace("{base}", base or "path/of/the/base/model")
     readme = readme.replace("{architecture}", files.architecture)
     return readme.replace("{processor}", processor), loader
+
+
+def _write_shards(folder: Path, stem: str, tensors: Named) -> None:
+    """Write one file, or several and an index, with the names that transformers uses."""
+    shard: dict[str, Tensor] = {}
+    numbers: dict[str, int] = {}
+    number, shard_bytes, total_bytes = 1, 0, 0
+    for name, tensor in tensors:
+        if shard and shard_bytes + tensor.nbytes > SHARD_BYTES:
+            _write_weights(folder / f"{number}.part", shard)
+            shard, number, shard_bytes = {}, number + 1, 0
+        shard[name], numbers[name] = tensor.contiguous(), number
+        shard_bytes += tensor.nbytes
+        total_bytes += tensor.nbytes
+    if number == 1:
+        _write_weights(folder / f"{stem}.safetensors", shard)
+        return
+    _write_weights(folder / f"{number}.part", shard)
+    files = {n: f"{stem}-{n:05}-of-{number:05}.safetensors" for n in range(1, number + 1)}
+    for each, file in files.items():  # only now is their number known
+        (folder / f"{each}.part").rename(folder / file)
+    weight_map = {name: files[each] for name, each in numbers.items()}
+    index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
+    _write_json(folder / f"{stem}.safetensors.index.json", index)
 
 
 def _write_weights(path: Path, tensors: dict[str, Tensor]) -> None:
@@ -141,7 +240,7 @@ import transformers
 from peft import PeftModel
 
 folder = "path/of/this/folder"
-config = transformers.AutoConfig.from_pretrained(folder)
+config = transformers.AutoConfig.from_pretrained(folder + "/base_config.json")
 base = transformers.{architecture}.from_pretrained("{base}", config=config)
 model = {loader}(base, folder)
 {processor}
@@ -150,12 +249,31 @@ model = {loader}(base, folder)
 If `transformers` reports that the base model's head is missing, ignore it: the adapter supplies it.
 `atoll.json` records the run and the version of the model.
 """
-README_FROZEN = """\
+README_SENTENCES = """\
 # {run}
 
-Trained with Atoll. Its frozen parameters aren't here, so load it on top of its base model:
+Trained with Atoll:
 
 ```python
+import sentence_transformers
+
+model = sentence_transformers.{loader}("path/of/this/folder")
+```
+
+`atoll.json` records the run and the version of the model.
+"""
+NOTE_PARTIAL = """
+**This isn't the whole model.** The frozen tensors are missing, so load the base model first. For a
+complete export, use `atoll export --base`.
+"""
+README_PARTIAL = """\
+# {run}
+
+Trained with Atoll.
+{partial}
+```python
+from glob import glob
+
 import transformers
 from safetensors.torch import load_file
 
@@ -164,24 +282,26 @@ config = transformers.AutoConfig.from_pretrained(folder)
 model = transformers.{architecture}.from_pretrained(
     "{base}", config=config, ignore_mismatched_sizes=True
 )
-model.load_state_dict(load_file(folder + "/model.safetensors"), strict=False)
+for file in glob(folder + "/trained_only*.safetensors"):
+    model.load_state_dict(load_file(file), strict=False)
 {processor}
 ```
 
-To save the complete model in this folder, call `model.save_pretrained(folder)`. `atoll.json`
-records the run, the version of the model, and the names of the frozen tensors.
+`atoll.json` records the run, the version of the model, and the names of the frozen tensors.
 """
 README_OWN = """\
 # {run}
 
-Trained with Atoll. `model.safetensors` contains the tensors under your model's own names. Tied
-tensors are stored once, and frozen ones are left out:
-
+Trained with Atoll. The tensors have your model's own names. Tied tensors are stored once.
+{partial}
 ```python
+from glob import glob
+
 from safetensors.torch import load_file
 
-model.load_state_dict(load_file("model.safetensors"), strict=False)
+for file in glob("path/of/this/folder/*.safetensors"):
+    model.load_state_dict(load_file(file), strict=False)
 ```
 
-`atoll.json` records the run, the version of the model, and the names of the frozen tensors.
+`atoll.json` records the run, the version of the model, and the names of any missing tensors.
 """

@@ -7,6 +7,7 @@ recorded digests.
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -51,7 +52,8 @@ class Parameters:
 
     run: str
     layout: Layout
-    tensors: dict[str, Tensor]
+    tensors: Mapping[str, Tensor]
+    """An export asks for each once, in the layout's order, and keeps few of them."""
     versions: tuple[int, ...]
     source: Source
     files: ModelFiles

@@ -271,17 +271,9 @@ def to_hf_config(settings: ModelSettings) -> dict[str, Any]:
     return config
 
 
-def to_hf_state(model: Decoder) -> dict[str, Tensor]:
-    """The weights under the names that transformers expects, on the CPU, without a tied head.
-
-    If the model is on the CPU, the tensors aren't copied, so further training changes them.
-    """
-    state = {name: tensor.detach().cpu() for name, tensor in model.state_dict().items()}
-    if model.settings.tied_embedding:
-        del state["lm_head.weight"]
-    if not model.settings.num_experts:
-        return state
+def to_hf_name(name: str, settings: ModelSettings) -> str:
+    """The name that transformers expects for one of the model's tensors."""
     names = {".mlp.": ".block_sparse_moe.", "gate_proj": "w1", "up_proj": "w3", "down_proj": "w2"}
-    for ours, mixtrals in names.items():
-        state = {name.replace(ours, mixtrals): tensor for name, tensor in state.items()}
-    return state
+    for ours, mixtrals in names.items() if settings.num_experts else ():
+        name = name.replace(ours, mixtrals)
+    return name

@@ -32,13 +32,16 @@ def _text(longest: int) -> Limit:
     return lambda value: len(value) <= longest
 
 
-is_figure: Limit = re.compile(r"[A-Za-z0-9_./-]{1,64}").fullmatch
-"""Whether this is a valid name for a figure."""
+def figure_name(name: str) -> str:
+    """A valid name for a figure: `memory (GiB)` becomes `memory_GiB`."""
+    return "_".join(re.findall(r"[A-Za-z0-9_./-]+", name))[-64:] or "_"
+
+
 _is_finite = _from(-sys.float_info.max, sys.float_info.max)
 
 
 def _are_figures(value: dict[str, float]) -> bool:
-    named = all(map(is_figure, value))
+    named = all(figure_name(name) == name for name in value)
     return len(value) <= MAX_FIGURES and named and all(map(_is_finite, value.values()))
 
 

@@ -1,8 +1,11 @@
 """The files that a model needs in addition to its weights, such as configuration and tokenizer.
 
-A learner with a model from transformers or PEFT uploads them once. The syncer stores them with the
-run, and `atoll export` writes them next to the weights. A configuration can name code that
-transformers would download and run (`auto_map`), so such entries are removed here.
+A learner with a model from transformers, PEFT or sentence-transformers uploads them once. The
+syncer stores them with the run, and `atoll export` writes them next to the weights.
+
+Whoever loads an export must be safe from the learner that sent the files. A configuration can name
+code that transformers would download and run (`auto_map`), so such entries are removed here. A
+tokenizer takes almost any text for a path, so its settings may have text under known keys only.
 """
 
 from __future__ import annotations
@@ -32,11 +35,27 @@ CODE = (
     *[f"{each}_implementation_internal" for each in ("_attn", "_experts")],
 )
 """Keys under which libraries look for code. An `*_implementation` can name a Hub kernel."""
-PATHS = ("_file", "_files")
+PATHS = ("_file", "_files", "_path", "_dir")
 """Suffixes of keys that name a file on the machine that loads the model."""
-_MODEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]*\Z")
-# sentence-transformers imports what modules.json names.
-_NAME = re.compile(r"(?!(?i:modules)\.json)[A-Za-z0-9][A-Za-z0-9_-]{0,63}\.(json|txt|jinja)\Z")
+BASE = "base_model_name_or_path"
+ARGUMENTS = ("tokenizer_config.json", "special_tokens_map.json", "sentence_bert_config.json")
+"""Files whose entries are passed to a constructor, which may open them."""
+_KNOWN_TEXT = re.compile(
+    r"\w+_token|\w+_tokens|\w+_side|\w+_lang|(tokenizer|processor)_class|(chat|response)_template"
+    r"|added_tokens_decoder|backend|errors|id2lang|lang2id|lang_codes|langs|language|language_codes"
+    r"|model_input_names|never_split|replace_word_delimiter_char|response_schema|tags_dict|task"
+    r"|token_type_ids_pattern|truncation_strategy|(sub)?word_tokenizer_type|wordpieces_prefix"
+    r"|transformer_task|modality_config|module_output_name|processing_kwargs|query_expansion"
+)
+"""The keys in ARGUMENTS that may have text. Any key may have numbers."""
+is_hub_name = re.compile(r"(\w[\w.-]{0,95}/)?\w[\w.-]{0,95}", re.ASCII).fullmatch
+is_sentence_layer = re.compile(
+    r"sentence_transformers(\.\w+)+\.(Transformer|Pooling|Normalize|Dense|LayerNorm|Dropout"
+    r"|WeightedLayerPooling|SpladePooling|SparseAutoEncoder|LogitScore|MultiVectorMask)"
+).fullmatch
+"""The classes that modules.json may name: sentence-transformers imports them."""
+_FOLDER = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}")
+_NAME = re.compile(rf"({_FOLDER.pattern}/)?[A-Za-z0-9][A-Za-z0-9_-]{{0,63}}\.(json|txt|jinja)\Z")
 
 
 class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -46,6 +65,10 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The text of each file, by file name."""
     names: dict[str, str] = {}
     """Maps a tensor's name in the run to its name in the library's files, where they differ."""
+    folders: dict[str, str] = {}
+    """Maps a tensor's name in the run to the subfolder that it is saved in, if any."""
+    base: str = ""
+    """The name on the Hugging Face Hub of the model that the learner loaded; empty if unknown."""
 
     @property
     def is_adapter(self) -> bool:
@@ -57,6 +80,14 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The class that loads the model, or `AutoModel` if the configuration names none."""
         names = _read(self.texts.get("config.json", ""), _Config).architectures or ()
         return next((name for name in names if name.isidentifier()), ANY)
+
+    @property
+    def sentence_class(self) -> str:
+        """The class of sentence-transformers that loads the model; empty if it isn't theirs."""
+        if "modules.json" not in self.texts:
+            return ""
+        name = _read(self.texts.get("config_sentence_transformers.json", ""), _Config).model_type
+        return name if name.isidentifier() else "SentenceTransformer"
 
     @property
     def conventions(self) -> dict[str, str]:
@@ -90,26 +121,40 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 )
         return ""
 
-    @property
-    def base(self) -> str:
-        """The name of the adapter's base model on the Hugging Face Hub; empty if it is unknown."""
-        name = _read(self.texts.get("adapter_config.json", ""), _Adapter).base_model_name_or_path
-        return name if name and _MODEL.match(name) else ""
 
-
-def _without_code(name: str, text: str) -> str:
+def _without_code(path: str, text: str) -> str:
     """The text without the entries that name code or paths.
 
     Searching the text for them isn't enough, because JSON can escape any letter of a key.
     """
-    if not name.endswith(".json") or name == "tokenizer.json":  # large; just vocabulary
+    name = path.rpartition("/")[2].lower()  # some file systems ignore case
+    if not name.endswith(".json"):
         return text
     try:
+        if name == "tokenizer.json":  # large, so only check that its vocabulary isn't a path
+            msgspec.json.decode(text, type=_Tokenizer)
+            return text
+        if name == "modules.json":
+            for layer in msgspec.json.decode(text, type=list[_Layer]):
+                if not is_sentence_layer(layer.type) or not _is_folder(layer.path):
+                    raise ValueError(f"the layer {layer.type[:80]!r} isn't allowed")
         plain = json.loads(text)
         cleaned = _cleaned(plain)
+        if name in ARGUMENTS and isinstance(cleaned, dict):
+            cleaned = {
+                key: value
+                for key, value in cleaned.items()
+                if _KNOWN_TEXT.fullmatch(key) or '"' not in json.dumps(value)
+            }
+        if name == "adapter_config.json" and isinstance(cleaned, dict) and BASE in plain:
+            cleaned[BASE] = plain[BASE] if is_hub_name(str(plain[BASE])) else None
         return text if cleaned == plain else json.dumps(cleaned, indent=2) + "\n"
-    except (ValueError, RecursionError) as error:
-        raise WireError("malformed", f"{name[:80]!r} is not JSON: {error}") from error
+    except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+        raise WireError("malformed", f"{path[:80]!r} is invalid: {error}") from error
+
+
+def _is_folder(name: str) -> bool:
+    return not name or _FOLDER.fullmatch(name) is not None
 
 
 def _cleaned(plain: Any) -> Any:
@@ -125,11 +170,13 @@ def _cleaned(plain: Any) -> Any:
 
 class _Config(msgspec.Struct):
     architectures: list[str] | None = None
+    model_type: str = ""
     id2label: dict[str, Any] | None = None
 
 
 class _Words(msgspec.Struct):
     vocab: dict[str, int] | list[tuple[str, float]] = {}
+    merges: list[msgspec.Raw] = []
 
 
 class _Added(msgspec.Struct):
@@ -143,8 +190,12 @@ class _Tokenizer(msgspec.Struct):
 
 
 class _Adapter(msgspec.Struct):
-    base_model_name_or_path: str | None = None
     lora_alpha: float | None = None
+
+
+class _Layer(msgspec.Struct):
+    type: str
+    path: str
 
 
 def _read(text: str, kind: type[T]) -> T:
@@ -162,8 +213,12 @@ def model_files_in(body: bytes) -> ModelFiles:
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
         raise WireError("malformed", f"not the files of a model: {error}") from error
     texts = {name: _without_code(name, text) for name, text in files.texts.items()}
-    files = msgspec.structs.replace(files, texts=texts)
-    if len({*files.names.values()}) < len(files.names):
+    base = files.base if is_hub_name(files.base) else ""
+    files = msgspec.structs.replace(files, texts=texts, base=base)
+    if not all(map(_is_folder, files.folders.values())):
+        raise WireError("malformed", "a tensor of the model is in a folder with an invalid name")
+    places = {(files.folders.get(name), theirs) for name, theirs in files.names.items()}
+    if len(places) < len(files.names):
         raise WireError("malformed", "two tensors of the model would have the same name")
     bad = next((name for name in files.texts if _NAME.match(name) is None), "")
     if bad or len(files.texts) > MAX_FILES:

@@ -1,0 +1,95 @@
+"""Finds a run's frozen tensors in the base model, so that an export can be complete.
+
+A run has only the digests of its frozen tensors. The base model's tensors are read one at a time
+and recognised by those digests, not by name. So it doesn't matter how a library renamed them when
+it loaded them, and a wrong or changed base model is always noticed.
+
+The base model's name comes from a learner. It is only ever used as a name on the Hugging Face Hub,
+never as a path, and only safetensors files are read. A tensor is only used if the learner already
+knew its digest, so a lying learner can't get anything private into an export.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from atoll.core.settings import SettingsError
+from atoll.tensors.describe import digest
+from atoll.tensors.layout import QUANTIZED
+
+FIX = (
+    "Use --base with the folder or Hub name of the model that the learners loaded, or --partial "
+    "to export only the trained tensors"
+)
+
+
+def frozen_tensors(
+    digests: Mapping[str, str], recorded: str, chosen: str
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield each frozen tensor with its name in the run. Raises SettingsError if any is missing.
+
+    `recorded` is the learner's name for the base model. `chosen` is the user's, and may be a path.
+    """
+    if QUANTIZED in digests.values():
+        raise SettingsError(
+            "the frozen tensors are quantized, so they can't be compared with a base model: use "
+            "--partial to export only the trained tensors"
+        )
+    base = chosen or recorded
+    if not base:
+        raise SettingsError(
+            f"the run doesn't contain its {len(digests)} frozen tensors, and its learners didn't "
+            f"load them from the Hub. {FIX}"
+        )
+    missing: dict[str, list[str]] = {}
+    for name, each in digests.items():
+        missing.setdefault(each, []).append(name)
+    # A learner may have rounded the values when it loaded them. Try what matched last first.
+    dtypes = [torch.float32, torch.bfloat16, torch.float16]
+    for stored in _tensors_in(Path(chosen) if chosen and Path(chosen).exists() else _fetch(base)):
+        for dtype in dtypes:
+            as_stored = dtype == torch.float32 or not stored.is_floating_point()
+            tensor = stored if as_stored else stored.to(dtype)
+            if names := missing.pop(digest("", tensor), ()):
+                yield from ((name, tensor.clone()) for name in names)
+                dtypes.sort(key=lambda each: each != dtype)
+                break
+        if not missing:
+            return
+    lacking = sorted(name for names in missing.values() for name in names)
+    raise SettingsError(
+        f"{base} lacks {len(lacking)} of the run's {len(digests)} frozen tensors, or has other "
+        f"values for them, such as {lacking[0]}. {FIX}"
+    )
+
+
+def _fetch(name: str) -> Path:
+    """Download a model's weights into the Hub's cache, unless they are there."""
+    try:
+        from huggingface_hub import snapshot_download
+    except ImportError:
+        raise SettingsError(
+            f"downloading {name} needs `pip install huggingface_hub`. {FIX}"
+        ) from None
+    try:
+        return Path(snapshot_download(name, allow_patterns="model*.safetensors"))
+    except Exception as error:  # its errors depend on which HTTP library it uses
+        why = str(error).strip().partition("\n")[0]
+        raise SettingsError(f"can't download the base model {name} ({why}). {FIX}") from error
+
+
+def _tensors_in(place: Path) -> Iterator[Tensor]:
+    files = [place] if place.is_file() else sorted(place.glob("*.safetensors"))
+    if not files:
+        raise SettingsError(f"{place} has no safetensors files. {FIX}")
+    for file in files:
+        try:
+            with safe_open(file, "pt") as opened:
+                yield from map(opened.get_tensor, opened.keys())
+        except (SafetensorError, OSError) as error:
+            raise SettingsError(f"can't read {file} ({error}). {FIX}") from error
