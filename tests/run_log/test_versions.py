@@ -7,14 +7,16 @@ from pathlib import Path
 import pytest
 import torch
 
+from atoll.blobs import StoreError
 from atoll.blobs.folder import FolderBlobs
 from atoll.core.effects import Merge
 from atoll.run_log import LogDamaged
 from atoll.run_log.entries import LaidOut, NewVersion
 from atoll.run_log.names import ALL, STEP, VersionName, steps_to
 from atoll.run_log.reader import read_run
+from atoll.run_log.retention import remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot
-from atoll.run_log.versions import read_parameters
+from atoll.run_log.versions import Following, read_parameters
 from atoll.run_log.writer import Writer, begin_run
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
@@ -109,6 +111,37 @@ def test_damaged_snapshot_is_replaced_by_the_one_before(tmp_path: Path) -> None:
     run.blobs.delete([name for name in run.blobs.names("f") if "/00000000-" in name])
     with pytest.raises(LogDamaged, match="f/00/"):
         run.resumed()
+
+
+def test_follower_catches_up_after_the_entries_it_missed_were_deleted(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    following = Following(run.blobs)
+    run.merge()
+    first = run.snapshot()
+    run.merge()
+    remove_unneeded(run.blobs, run.snapshot(first.kept))
+    run.merge()
+    following.poll()
+    assert following.parameters.held[0].published.digest == run.state.published.digest
+
+
+def test_follower_does_not_skip_a_version_that_it_once_failed_to_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = Run(tmp_path)
+    following, get = Following(run.blobs), run.blobs.get
+    run.merge()
+
+    def flaky(name: str) -> bytes | None:
+        if name.endswith(STEP):
+            raise StoreError("503 Slow Down")
+        return get(name)
+
+    with monkeypatch.context() as patched, pytest.raises(StoreError):
+        patched.setattr(run.blobs, "get", flaky)
+        following.poll()
+    following.poll()
+    assert following.parameters.held[0].published.digest == run.state.published.digest
 
 
 def test_version_is_rebuilt_from_files_of_the_last_owner() -> None:

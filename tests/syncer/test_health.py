@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import pytest
+
 from atoll.core.settings import ProtocolSettings
 from atoll.syncer.health import Health
 
@@ -83,6 +85,18 @@ def test_rising_loss_is_noticed() -> None:
         "the training loss at a rose from 4.01 to 7.2: check each site's learning rate"
     )
     assert [look(second, 4.0) for second in range(90, 120)][-1] == ""
+
+
+@pytest.mark.parametrize("num_calm", [1, 40])
+@pytest.mark.parametrize("growth", [1.02, 1.2, 3.0])
+def test_loss_that_keeps_growing_is_noticed(growth: float, num_calm: int) -> None:
+    health, dice = Health(PROTOCOL), random.Random(0)
+    learner = {"state": "live", "step": 50, "tokens": 5000, "pace_s": 0.5}
+    for second in range(1200):
+        usual = min(1e9, 2.0 * growth ** min(600, max(0, second - num_calm)))
+        learners = {"a": learner | {"figures": {"loss": usual * dice.lognormvariate(0, 0.3)}}}
+        why = health.look(second, status(second, second, learners=learners))["why"]
+        assert "the training loss at a rose" in why or usual < 1e4 or second < 20
 
 
 def test_noisy_loss_of_small_batches_is_not_a_rise() -> None:

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from atoll.run_log import Fenced
-from atoll.run_log.entries import Stopped
+from atoll.run_log.entries import Stopped, entry_name
 from atoll.run_log.reader import blobs_of, read_run
+from atoll.run_log.snapshots import Snapshot, write_snapshot
 from atoll.run_log.writer import Writer, begin_run, take_over
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.standby import OVER, TRY, WAIT, OwnerWatch
@@ -45,6 +46,22 @@ def test_standby_waits_until_the_owner_is_silent(tmp_path: Path) -> None:
     clock.now_s += 5.0
     turn = watch.look()
     assert turn.do == TRY and "has been silent for 10 s" in turn.why
+
+
+def test_standby_that_fell_behind_takes_over_at_the_real_end(tmp_path: Path) -> None:
+    owner, blobs = owned(tmp_path), blobs_of(tmp_path, RUN)
+    watch, clock = watched(tmp_path)
+    watch.look()
+    owner.append([])
+    at = (owner.number, owner.digest, owner.epoch, owner.owners)
+    write_snapshot(blobs, Snapshot(*at, {}, None, {}, {}, b"", ()))
+    blobs.delete([entry_name(2)])
+    owner.append([])
+    clock.now_s += 3600.0
+    assert watch.look().do == WAIT, "the owner may be alive"
+    clock.now_s += 5.0
+    turn = watch.look()
+    assert (turn.do, turn.entry) == (TRY, owner.number)
 
 
 def test_new_owner_gets_the_full_time_again(tmp_path: Path) -> None:

@@ -125,7 +125,7 @@ def open_letter(pass_: Pass, name: str, body: bytes, kind: type[_Letter]) -> _Le
         return None
     try:
         return msgspec.msgpack.decode(text, type=kind)
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
 
 

@@ -41,6 +41,8 @@ class FollowedRun:
         self._tensors = {**described.tensors, **described.frozen}
         self._watcher = Watcher(invite)
         self._tokens = 0
+        self._newest = 0
+        """The sum of the fragments' versions, according to the status."""
         self._wants_stop = False
         self._has_final = False
         self._follower: Follower | None = None
@@ -115,8 +117,9 @@ class FollowedRun:
         has_ended = self._phase() == "ended"
         if fetches or has_ended:
             with suppress(LinkBrokenError):  # `_phase` raises if the link stays down
-                follower.poll(patience_s)
-                self._has_final = has_ended
+                held = follower.poll(patience_s)
+                # A store may show the last versions later than it shows the status.
+                self._has_final = has_ended and sum(held) >= self._newest
 
     def _phase(self) -> str:
         """The run's phase; the last known one if the syncer doesn't answer."""
@@ -134,6 +137,7 @@ class FollowedRun:
             with suppress(UnreachableError):  # try again next time
                 ask_to_stop(invite)
         self._tokens = int(look.status.get("trained", 0))
+        self._newest = sum(each["version"] for each in look.status.get("fragments", ()))
         return phase
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -32,7 +33,11 @@ class Cursor:
     epoch: int = 0
 
     def read(self) -> Entry | None:
-        """Read the next entry; None if there is none yet. Raises `Trimmed` or `LogDamaged`."""
+        """Read the next entry. Raises `Trimmed` or `LogDamaged`.
+
+        None doesn't mean that the log ends here: the entry may have been deleted long ago. Use
+        `read_to_end` before you rely on that. It also lists the log, which costs more in a bucket.
+        """
         name = entry_name(self.number + 1)
         body = self.blobs.get(name)
         if body is None:
@@ -44,15 +49,16 @@ class Cursor:
         self.number, self.digest, self.epoch = self.number + 1, digest, entry.epoch
         return entry
 
-    def check_end(self) -> bool:
-        """Whether the log really ends here, as opposed to having a gap."""
-        later = self.blobs.names(LOG, after=entry_name(self.number))
-        if not later:
-            return True
-        name = entry_name(self.number + 1)
-        if later[0] != name:
-            self._refuse(name, f"it is missing, but {later[0]} exists")
-        return False
+    def read_to_end(self) -> Iterator[Entry]:
+        """Read all entries up to the real end of the log. Raises `Trimmed` or `LogDamaged`."""
+        while True:
+            yield from iter(self.read, None)
+            later = self.blobs.names(LOG, after=entry_name(self.number))
+            if not later:
+                return
+            name = entry_name(self.number + 1)
+            if later[0] != name:
+                self._refuse(name, f"it is missing, but {later[0]} exists")
 
     def _refuse(self, name: str, reason: str) -> None:
         """Raise `LogDamaged`, or `Trimmed` if a newer snapshot explains it."""
@@ -138,16 +144,12 @@ def _read(blobs: Blobs, before: int = 0) -> Recovered:
 def _read_further(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
     """Read all entries after a position. Returns them, and the updated list of owners."""
     entries: list[Entry] = []
-    while True:
-        epoch = end.epoch
-        entry = end.read()
-        if entry is None:
-            if end.check_end():
-                return entries, owners
-            continue
+    epoch = end.epoch
+    for entry in end.read_to_end():
         entries.append(entry)
         if entry.epoch > epoch:
-            owners = (*owners, end.number)
+            owners, epoch = (*owners, end.number), entry.epoch
+    return entries, owners
 
 
 def _newest_snapshot(blobs: Blobs, before: int) -> tuple[Snapshot | None, LogDamaged | None]:

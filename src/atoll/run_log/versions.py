@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -85,9 +85,11 @@ class Following:
 
     def poll(self) -> None:
         """Read new versions."""
+        end = replace(self._end)  # if a version can't be read, the next call tries it again
         try:
-            while (entry := self._end.read()) is not None:
+            for entry in end.read_to_end():
                 _apply(self._blobs, self.parameters, entry.facts)
+                self._end = replace(end)
         except (Trimmed, LogDamaged):  # probably just deleted; real damage will raise again
             self._begin()
 

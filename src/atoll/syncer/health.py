@@ -44,6 +44,12 @@ amount matters in reinforcement learning, where the loss is always close to 0.""
 NOISE_FACTOR = 3
 """On top of that, the loss has to rise by this many times its noise. With small batches, the best
 median so far may be a fluke, and random variation would look like a rise."""
+NOISE_GROWTH = 3
+"""The noise counts as at most this many times what it was at the best loss. Otherwise a loss that
+keeps growing would excuse itself, because its noise grows with it."""
+EXPLOSION = 100
+"""A loss that diverges at once never has a good median. So also warn at this many times a learner's
+first loss, or this many times 1 if that is more."""
 LOSSES = 20
 """Compare the median of this many consecutive losses, because a single one is mostly noise."""
 
@@ -69,8 +75,10 @@ class Health:
         default_factory=lambda: defaultdict(lambda: deque(maxlen=LOSSES))
     )
     """Each learner's latest losses."""
-    _best: dict[str, float] = field(default_factory=dict)
-    """Each learner's lowest median loss so far."""
+    _first: dict[str, float] = field(default_factory=dict)
+    """Each learner's first loss."""
+    _best: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """Each learner's lowest median loss so far, and the noise at that time."""
 
     def look(self, now_s: float, status: dict[str, Any]) -> dict[str, Any]:
         """Compute the health from the rest of the status."""
@@ -140,12 +148,16 @@ class Health:
             loss, losses = each.get("figures", {}).get("loss"), self._losses[name]
             if loss is not None and loss not in losses:  # it is new
                 losses.append(loss)
+                self._first.setdefault(name, loss)
             if len(losses) == LOSSES:
-                now = median(losses)
-                self._best[name] = best = min(self._best.get(name, now), now)
+                now, first = median(losses), self._first[name]
                 noise = median([abs(each - now) for each in losses])
+                known = self._best[name] = min(self._best.get(name, (now, noise)), (now, noise))
+                best, noise = known[0], min(noise, NOISE_GROWTH * known[1])
                 if now > max(RISE * best, best + MIN_RISE + NOISE_FACTOR * noise):
                     found.append(f"{name} rose from {best:.3g} to {now:.3g}")
+                elif now > EXPLOSION * max(1.0, abs(first)):
+                    found.append(f"{name} rose from {first:.3g} to {now:.3g}")
         if not found:
             return ""
         more = f" (also rising at {len(found) - 1} more)" if len(found) > 1 else ""

@@ -47,28 +47,32 @@ class OwnerWatch:
 
     def look(self) -> Turn:
         """Read any new entries, and decide what to do. May block if the store is slow."""
+        now_s = self.clock()
         try:
-            self._read_further()
+            self._read_further(now_s)
         except RunNotFound:
             return Turn(WAIT, 0, "the run hasn't started yet")
         except StoreError as error:
             self._since_s = self.clock()  # the syncer may be writing even though we can't read
             return Turn(WAIT, 0, f"can't read the run's log: {error}")
-        return self._judge()
+        return self._judge(now_s - self._since_s)
 
-    def _read_further(self) -> None:
+    def _read_further(self, now_s: float) -> None:
         if self._at is None:
             run = read_run(self.blobs)
             self._at, self._since_s = run.end, self.clock()
             self._last = run.entries[-1] if run.entries else None
+        # A standby that was frozen, or was serving, may be waiting for an entry that has been
+        # deleted since. That looks just like silence, so make sure that the log ends here.
+        is_silent = now_s - self._since_s >= self.silence_s
         try:
-            while (entry := self._at.read()) is not None:
+            for entry in self._at.read_to_end() if is_silent else iter(self._at.read, None):
                 self._last, self._since_s = entry, self.clock()
         except Trimmed:
             self._at = None  # these entries are gone: start again at the newest snapshot
-            self._read_further()
+            self._read_further(now_s)
 
-    def _judge(self) -> Turn:
+    def _judge(self, silent_s: float) -> Turn:
         assert self._at is not None, "the log was read"
         entry, last = self._at.number, self._last
         who = "its syncer" if last is None else str(last.owner)
@@ -80,7 +84,6 @@ class OwnerWatch:
                     return Turn(OVER, entry, f"the run has ended, and {who} has stopped")
                 case Stopped():
                     return Turn(TRY, entry, f"{who} has stopped")
-        silent_s = self.clock() - self._since_s
         if last and last.owner.is_rollback and silent_s < ROLLBACK_S:
             return Turn(WAIT, entry, f"{who} is rolling the run back")
         if silent_s >= self.silence_s:
