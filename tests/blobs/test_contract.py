@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.blobs import StoreError
+from atoll.blobs import LateListing, StoreError
 from atoll.blobs.bucket import BucketBlobs
 from atoll.blobs.folder import FolderBlobs
 from atoll.blobs.interface import Blobs, Body
@@ -91,3 +91,12 @@ def test_a_store_that_overwrites_is_refused() -> None:
 
     with pytest.raises(StoreError, match="17 writers create the same file"):
         check_store(Overwrites())
+
+
+def test_a_store_that_lists_late_is_refused() -> None:
+    class Late(MemoryBlobs):
+        def names(self, folder: str, after: str = "") -> list[str]:
+            return []
+
+    with pytest.raises(LateListing):
+        check_store(Late())

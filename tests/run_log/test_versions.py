@@ -137,9 +137,10 @@ def test_follower_does_not_skip_a_version_that_it_once_failed_to_read(
             raise StoreError("503 Slow Down")
         return get(name)
 
-    with monkeypatch.context() as patched, pytest.raises(StoreError):
+    with monkeypatch.context() as patched:
         patched.setattr(run.blobs, "get", flaky)
-        following.poll()
+        with pytest.raises(StoreError):
+            following.poll()
     following.poll()
     assert following.parameters.held[0].published.digest == run.state.published.digest
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from atoll.core.settings import ProtocolSettings
-from atoll.syncer.health import Health
+from atoll.syncer.health import LOSSES, Health
 
 PROTOCOL = ProtocolSettings(M=2, P=2, H=8, K=1)
 
@@ -96,7 +96,8 @@ def test_loss_that_keeps_growing_is_noticed(growth: float, num_calm: int) -> Non
         usual = min(1e9, 2.0 * growth ** min(600, max(0, second - num_calm)))
         learners = {"a": learner | {"figures": {"loss": usual * dice.lognormvariate(0, 0.3)}}}
         why = health.look(second, status(second, second, learners=learners))["why"]
-        assert "the training loss at a rose" in why or usual < 1e4 or second < 20
+        is_due = second >= LOSSES and usual > min(1e8, 1000 * growth ** (LOSSES / 2))
+        assert "the training loss at a rose" in why or not is_due
 
 
 def test_noisy_loss_of_small_batches_is_not_a_rise() -> None:

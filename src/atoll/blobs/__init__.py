@@ -15,6 +15,7 @@ checks it before a run uses a store.
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 
@@ -42,12 +43,26 @@ class DiskFailed(StoreError):
         )
 
 
+class LateListing(StoreError):
+    """The store's listings leave out files that exist."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the store doesn't list new files at once, which a run needs: bypass any cache or "
+            "proxy in front of it (on NFS, mount with lookupcache=positive,acdirmin=0,acdirmax=0), "
+            "or use another store"
+        )
+
+
 DENIED = ("PermissionDeniedError", "UnauthenticatedError")
 """The client's errors for missing permissions. A denied listing shows up only as status 403."""
 
 
 class BucketFailed(StoreError):
-    """A bucket refused a request, or can't be reached."""
+    """A bucket refused a request, or can't be reached.
+
+    The message names no file and no duration, so that a log can tell a repeat from news.
+    """
 
     def __init__(self, address: str, error: Exception) -> None:
         said = " ".join(str(error).split())
@@ -63,8 +78,17 @@ class BucketFailed(StoreError):
             )
             if "Skewed" in said:
                 why = "this machine's clock is wrong, so its requests are rejected: set the clock"
+        elif "404 Not Found" in said:
+            why = "there is no such bucket: create it, or check its name and the endpoint"
+        elif status := re.search(r"status code: (\d+[A-Za-z ]*)(?:.*?<Code>(\w+)<)?", said):
+            why = f"the store answered {status[1].strip()}" + (
+                f" ({status[2]})" if status[2] else ""
+            )
+            if status[1].startswith(("5", "429")):
+                why += ": it is down or overloaded. Check your provider's status page"
+        elif "HTTP error" in said:
+            cause = re.findall(r'(?:message|error): "(.*?)"', said) or ["no answer"]
+            why = f"the store can't be reached ({cause[-1]}): check the network and the endpoint"
         else:
-            # Leave out the server's HTML page and the client's debug output.
-            short = said.partition(" - Server returned")[0].partition(" Debug source")[0][:300]
-            why = f"{short}; does the bucket exist?"
+            why = said.partition(" Debug source")[0][:300]
         super().__init__(f"{address}: {why}")

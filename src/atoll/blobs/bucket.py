@@ -4,10 +4,16 @@
 
 Keys, region and endpoint come from the usual places, such as environment variables. The keys need
 permission to create, read, list and delete files in the run's folder.
+
+**A slow transfer never fails, but a stalled one does.** A download fails once no byte has arrived
+for `STALL_S`. The client doesn't show an upload's progress, so an upload gets a time limit that
+fits the speed of the earlier ones. If the time runs out while the store still answers other
+requests, the link is slower than we thought, and the upload starts again with four times as long.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -20,6 +26,12 @@ if TYPE_CHECKING:
     from obstore.store import ObjectStore
 
 RETRY_S = 20.0
+STALL_S = 30.0
+FIRST_BYTES_PER_S = 250_000
+"""The upload speed to expect of one connection until we know better."""
+LEAST_BYTES_PER_S = 1000
+"""An upload that is even slower than this counts as stalled."""
+MARGIN = 4
 SCHEMES = ("s3", "gs", "az")
 
 
@@ -30,18 +42,42 @@ class BucketBlobs:
 
     def __init__(self, address: str, store: ObjectStore | None = None) -> None:
         self.address = address
-        self._store = _open(address) if store is None else store
+        self._store = _open(address, STALL_S) if store is None else store
+        self._clients = {STALL_S: self._store}
+        """By time limit, which can only be set for a whole client."""
+        self._bytes_per_s: float = FIRST_BYTES_PER_S
 
     def create(self, name: str, body: Body) -> bool:
         """See `Blobs`."""
         from obstore.exceptions import AlreadyExistsError
 
-        with self._errors():
+        data, limit_s = bytes(body), STALL_S
+        while limit_s * self._bytes_per_s < len(data):
+            limit_s *= MARGIN
+        while True:
+            began_s = time.monotonic()
             try:
-                self._store.put(name, bytes(body), mode="create", use_multipart=False)
-            except AlreadyExistsError:
-                return False
-        return True
+                with self._errors():
+                    try:
+                        self._client(limit_s).put(name, data, mode="create", use_multipart=False)
+                    except AlreadyExistsError:
+                        return False
+            except BucketFailed:
+                if time.monotonic() < began_s + limit_s or len(data) < limit_s * LEAST_BYTES_PER_S:
+                    raise
+            else:
+                speed = len(data) / (time.monotonic() - began_s)
+                self._bytes_per_s = max(self._bytes_per_s, speed / MARGIN)
+                return True
+            if (found := self.get(name, len(data))) is not None:  # raises if the store is down
+                return found == data
+            limit_s *= MARGIN
+            self._bytes_per_s = len(data) / limit_s
+
+    def _client(self, limit_s: float) -> ObjectStore:
+        if limit_s not in self._clients:
+            self._clients[limit_s] = _open(self.address, limit_s)
+        return self._clients[limit_s]
 
     def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
         """See `Blobs`."""
@@ -71,11 +107,11 @@ class BucketBlobs:
 
         try:
             yield
-        except BaseError as error:
+        except (BaseError, FileNotFoundError) as error:  # the latter if there is no such bucket
             raise BucketFailed(self.address, error) from error
 
 
-def _open(address: str) -> Any:
+def _open(address: str, stall_s: float) -> Any:
     try:
         from obstore.exceptions import BaseError
         from obstore.store import from_url
@@ -84,7 +120,11 @@ def _open(address: str) -> Any:
     try:
         return from_url(
             address,
-            client_options={"allow_http": True},  # for your own server with an http:// address
+            client_options={
+                "allow_http": True,  # for your own server with an http:// address
+                "timeout": timedelta(days=7),  # for a whole request, and it can't be turned off
+                "read_timeout": timedelta(seconds=stall_s),
+            },
             retry_config={"max_retries": 5, "retry_timeout": timedelta(seconds=RETRY_S)},
         )
     except (BaseError, ValueError) as error:

@@ -7,7 +7,7 @@ import secrets
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from atoll.blobs import StoreError
+from atoll.blobs import LateListing, StoreError
 from atoll.blobs.bucket import SCHEMES, BucketBlobs
 from atoll.blobs.disk import Disk
 from atoll.blobs.folder import FolderBlobs
@@ -56,7 +56,7 @@ NUM_WRITERS = 16
 
 
 def check_store(blobs: Blobs) -> None:
-    """Raise StoreError if several writers can create the same file.
+    """Raise StoreError if several writers can create the same file, or a new file isn't listed.
 
     Some servers ignore the condition "only if it doesn't exist". Most of these accept even a second
     write from the same client; others only fail if many clients write at the same time.
@@ -66,9 +66,12 @@ def check_store(blobs: Blobs) -> None:
         bodies = [str(number).encode() for number in range(NUM_WRITERS)]
         wins = list(pool.map(lambda body: blobs.create(name, body), bodies))
     wins.append(blobs.create(name, b"once more"))
+    is_listed = name in blobs.names("probe")
     blobs.delete([name])
     if sum(wins) != 1:
         raise StoreError(
             f"this store let {sum(wins)} writers create the same file, so two syncers could damage "
             "a run: use another store, or a newer version of its server"
         )
+    if not is_listed:
+        raise LateListing

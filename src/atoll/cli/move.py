@@ -11,6 +11,7 @@ from atoll.access.invite import INVITE, invite_to, text_of
 from atoll.blobs.places import checked_place, store_at
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run_log.identity import reserve
 from atoll.run_log.moving import move_run
 
 
@@ -34,8 +35,9 @@ def move(
         if sys.stderr.isatty() or done == total:
             print(f"\r{done} of {total} files", end="" if done < total else "\n", file=sys.stderr)
 
-    move_run(source, target, address, show_progress)
     invite = invite_to(name, (), "", secret, address)
+    reserve(target, invite.run_id, address)
+    move_run(source, target, address, show_progress)
     target.create(INVITE, text_of(invite))
     folder.replace_invite(invite)
     if as_json:

@@ -11,6 +11,7 @@ from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.core.settings import SettingsError
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status
+from atoll.run_log.identity import RUN_ID
 
 
 def rm(
@@ -25,14 +26,15 @@ def rm(
     folder = RunFolder(run)
     folder.own_secret()  # only the run's owner may delete it
     invite = invite_at(run)
+    blobs, where = folder.blobs(), f"{folder.place}/{invite.run}"
     if fetch_status(invite):
         raise SettingsError(f"run {invite.run!r} is still running: stop its syncer first")
-    blobs, where = folder.blobs(), f"{folder.place}/{invite.run}"
     names = blobs.names("") if folder.is_shared else []
     if not yes:
         also = f" and {len(names)} files in {where}" if names else ""
         typer.confirm(f"Delete {run}{also}?", abort=True)
-    blobs.delete(names)
+    blobs.delete(name for name in names if name != RUN_ID)
+    blobs.delete(name for name in names if name == RUN_ID)  # last, since it keeps the name taken
     shutil.rmtree(run)
     if as_json:
         print_json({"removed": str(run), "names": len(names)})

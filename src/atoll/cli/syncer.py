@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -10,6 +11,7 @@ from typing import Annotated
 import typer
 
 from atoll.access.addresses import parse_address, refuse_plain_listener
+from atoll.blobs import StoreError
 from atoll.cli.headline import headline, next_step
 from atoll.cli.output import log_to_stderr
 from atoll.core.settings import SettingsError
@@ -87,7 +89,9 @@ def syncer(
     options = folder.syncer_options(run, new=not standby and folder.is_new)
     process_options = ProcessOptions(as_json, takeover_after if standby else 0.0, watch_stdin)
     code = serve_run(replace(run.syncer, service=service), options, process_options)
-    kept = load_status(folder.blobs())
+    kept = {}
+    with suppress(StoreError):  # the exit code matters more than the last line
+        kept = load_status(folder.blobs())
     if kept.get("phase") == "ended" and not as_json:
         print(f"run {run.name!r} {headline(kept)}; {next_step(folder.root)}", file=sys.stderr)
     elif code == STOPPED and not (as_json or standby):

@@ -177,6 +177,8 @@ def first_line(look: Look, run: str) -> str:
     """The headline, or an explanation if the syncer doesn't answer."""
     if look.answers or is_over(look):
         return f"run '{run}' {headline(look.status)}"
+    if look.is_store_at_fault:
+        return f"run '{run}' unknown: {look.why}"
     if not look.silent_s:  # this is the first poll that went unanswered
         return (
             f"run '{run}' unknown: no syncer is responding ({look.why}); start one if none is "

@@ -20,6 +20,8 @@ from atoll.learner.run_terms import FirstContact, RunTerms
 from atoll.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.links.over_network import NetworkTransport
+from atoll.run_log import OtherRun
+from atoll.run_log.identity import check_run
 from atoll.run_log.versions import Following
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
@@ -113,13 +115,18 @@ class _SyncerFollower(Follower):
 class _LogFollower(Follower):
     """Reads the run's log in a bucket. A read-only key is enough."""
 
-    def __init__(self, store: str):
-        self._log = Following(store_at(store))
+    def __init__(self, invite: Invite):
+        self._blobs, self._run_id = store_at(invite.store), invite.run_id
+        check_run(self._blobs, self._run_id)
+        self._log = Following(self._blobs)
         super().__init__(self._log.parameters.layout)
 
     def _fetch(self) -> None:
         try:
+            check_run(self._blobs, self._run_id)
             self._log.poll()
+        except OtherRun as error:
+            raise LinkError(str(error)) from error
         except StoreError as error:
             raise LinkBrokenError(str(error)) from error
         held = self._log.parameters.held
@@ -133,7 +140,7 @@ def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Foll
     """A follower for the run in this invite. Raises LinkError with the address and reason."""
     if invite.store:
         try:
-            return _LogFollower(invite.store)
+            return _LogFollower(invite)
         except StoreError as error:
             raise LinkError(f"run {invite.run!r} in {invite.store}: {error}") from error
     endpoint = endpoint_of(invite.watch_only(), proxy)

@@ -124,14 +124,15 @@ class FollowedRun:
     def _phase(self) -> str:
         """The run's phase; the last known one if the syncer doesn't answer."""
         look, invite = self._watcher.look(), self._watcher.invite
+        who = "the store" if look.is_store_at_fault else "the syncer"
         if look.silent_s > LONGEST_SILENCE_S:
             raise LinkError(
-                f"the syncer for run {invite.run!r} hasn't answered for {look.silent_s:.0f} s "
-                f"({look.why}): restart the syncer, then this script"
+                f"{who} for run {invite.run!r} hasn't answered for {look.silent_s:.0f} s "
+                f"({look.why}): get {who} running again, then restart this script"
             )
         if look.why and not look.silent_s:
-            text = "the syncer isn't responding; waiting up to %.0f s for run %r: %s"
-            log.warning(text, LONGEST_SILENCE_S, invite.run, look.why)
+            text = "%s isn't responding; waiting up to %.0f s for run %r: %s"
+            log.warning(text, who, LONGEST_SILENCE_S, invite.run, look.why)
         phase = str(look.status.get("phase", ""))
         if self._wants_stop and phase == "training":
             with suppress(UnreachableError):  # try again next time

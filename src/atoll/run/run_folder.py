@@ -33,7 +33,7 @@ from atoll.access.invite import (
     text_of,
     write_invite,
 )
-from atoll.access.passes import ANYBODY, Role, Secret, new_secret
+from atoll.access.passes import ANYBODY, Role, Secret, new_secret, presented
 from atoll.access.private import write_private
 from atoll.access.tls import make_certificate, server_context, write_credentials
 from atoll.blobs.disk import Disk
@@ -50,6 +50,7 @@ from atoll.run.run_file import (
     tokens_of,
     write_resolved,
 )
+from atoll.run_log.identity import check_run, reserve
 from atoll.run_log.reader import blobs_of, has_begun
 from atoll.tensors import Layout
 
@@ -124,11 +125,20 @@ class RunFolder:
                 f"{address_of(self.root)} doesn't contain the run's secret: use the run's "
                 "own folder, the one that `atoll init` created"
             )
-        return read_secret(self.secret)
+        secret, invite = read_secret(self.secret), read_invite(self.invite)
+        if presented(invite.pass_.authorization, secret) is None:
+            raise SettingsError(
+                f"{self.secret} doesn't match {self.invite}: one of them is damaged, or from "
+                "another run. Restore it from a copy of the run's folder"
+            )
+        return secret
 
     def blobs(self) -> Blobs:
-        """The store that holds the run's log."""
-        return blobs_of(self.place, read_invite(self.invite).run)
+        """The store that holds the run's log. Raises OtherRun if another run has replaced it."""
+        invite = read_invite(self.invite)
+        blobs = blobs_of(self.place, invite.run)
+        check_run(blobs, invite.run_id)
+        return blobs
 
     @property
     def tapes(self) -> Path:
@@ -203,8 +213,8 @@ class RunFolder:
         """Create the secret, certificates and invite for a new run.
 
         `addresses` are where learners reach the syncer and, if there is one, the standby. The
-        certificate is valid for all of them. A run in a `store` has no addresses. Its invite is
-        also written to the store, which reserves the run's name. Nothing is overwritten.
+        certificate is valid for all of them. A run in a `store` has no addresses. It reserves
+        that store, and its invite is also written there. Nothing is overwritten.
         """
         self.secret.parent.mkdir(parents=True, exist_ok=True)
         ca_pem = ""
@@ -215,10 +225,9 @@ class RunFolder:
         secret = new_secret()
         invite = invite_to(run, addresses, ca_pem, secret, store)
         if store:
-            blobs, text = store_at(store), text_of(invite)
-            # An identical invite is our own: the write succeeded, but its response was lost.
-            if not blobs.create(INVITE, text) and blobs.get(INVITE) != text:
-                raise SettingsError(f"{store} belongs to another run: use another name")
+            blobs = store_at(store)
+            reserve(blobs, invite.run_id, store)
+            blobs.create(INVITE, text_of(invite))
         write_private(self.secret, secret.reveal().encode())
         write_invite(self.invite, invite)
         return invite
@@ -289,7 +298,7 @@ class RunFolder:
         has_tls = self.certificate.exists()
         return SyncerOptions(
             self.place,
-            read_secret(self.secret),
+            self.own_secret(),
             new,
             tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
             tapes=self.tapes,

@@ -19,6 +19,7 @@ from urllib.parse import quote
 import msgspec
 
 from atoll.access.invite import Invite
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import store_at
 from atoll.dashboard.history import SAVE_EVERY_S, Past, load_history
@@ -27,12 +28,18 @@ from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run_log import OtherRun
+from atoll.run_log.identity import check_run
+from atoll.run_log.reader import is_being_written
 from atoll.syncer.status import load_status
 from atoll.wire.protocol import EVALUATION, HISTORY, RETIRE, REVOKE, ROOT, STATUS, STOP
 
 STATUS_S = 2.0
 LETTER_S = 5.0
 """Extra time for a request and its response to pass through a store."""
+FRESH_S = 3 * SAVE_EVERY_S
+ENTRY_S = 2.0
+"""A syncer that is running writes a log entry within this time."""
 CLOSE_S = 1.0
 STOP_S = 30.0
 """How long to wait for the response to a command. The syncer's machine may be busy."""
@@ -55,6 +62,8 @@ class Look:
     status: dict[str, Any]
     why: str = ""
     silent_s: float = 0.0
+    is_store_at_fault: bool = False
+    """The store is down or lists late, so nothing is known about the syncer."""
 
     @property
     def answers(self) -> bool:
@@ -81,7 +90,10 @@ class Watcher:
             self.blobs = store_at(self.invite.store)
 
     def ask(self, path: str) -> tuple[dict[str, Any], str]:
-        """Get a JSON document from the syncer. On failure, returns an empty one and the reason."""
+        """Get a JSON document from the syncer. On failure, returns an empty one and the reason.
+
+        Raises StoreError.
+        """
         if self.invite.store and path == STATUS:
             return self._status_in_store()
         try:
@@ -94,12 +106,17 @@ class Watcher:
     def _status_in_store(self) -> tuple[dict[str, Any], str]:
         """Read the status that the syncer saves in the store every few seconds, if it is recent."""
         assert self.blobs is not None, "a run in a store can be read"
+        check_run(self.blobs, self.invite.run_id)
         past, now_s = load_history(self.blobs), time.monotonic()
         if self._written_at and past.at != self._written_at:
             self._changed_s = now_s
         self._written_at = past.at
-        age_s = min(abs(time.time() - past.at), now_s - self._changed_s)
-        if past.status and age_s < 3 * SAVE_EVERY_S:
+        if past.status and min(abs(time.time() - past.at), now_s - self._changed_s) < FRESH_S:
+            return past.status, ""
+        # The syncer may be running even so, with another clock or behind a store that lists late.
+        is_first = self._silent_since_s < 0 and past.status.get("phase") != "ended"
+        if is_being_written(self.blobs, ENTRY_S if is_first else 0.0) and past.status:
+            self._changed_s = now_s
             return past.status, ""
         return {}, "its syncer hasn't written anything for a while"
 
@@ -110,28 +127,39 @@ class Watcher:
 
     def look(self) -> Look:
         """Ask for the status. Blocks for a few seconds at most."""
-        status, why = self.ask(STATUS)
-        if status:
-            self._last, self._silent_since_s = status, -1.0
-            return Look(status)
-        self._last = self._final_status() or self._last
+        is_store_at_fault = False
+        try:
+            status, why = self.ask(STATUS)
+            if status:
+                self._last, self._silent_since_s = status, -1.0
+                return Look(status)
+            self._last = self._final_status() or self._last
+        except OtherRun:
+            raise
+        except StoreError as error:
+            why, is_store_at_fault = str(error), True
         now_s = time.monotonic()
         if self._silent_since_s < 0:
             self._silent_since_s = now_s
-        return Look(self._last, why, now_s - self._silent_since_s)
+        return Look(self._last, why, now_s - self._silent_since_s, is_store_at_fault)
 
 
 def watcher_at(run: Path) -> Watcher:
     """A watcher for the run with this invite or folder."""
-    return Watcher(invite_at(run), store_of(run))
+    invite = invite_at(run)
+    return Watcher(invite, None if invite.store else store_of(run))  # a store may be down for now
 
 
 def store_of(run: Path) -> Blobs | None:
     """The store with the run's log, if this machine can read it."""
     if run.is_dir():
         return RunFolder(run).blobs()
-    store = invite_at(run).store
-    return store_at(store) if store else None
+    invite = invite_at(run)
+    if not invite.store:
+        return None
+    blobs = store_at(invite.store)
+    check_run(blobs, invite.run_id)
+    return blobs
 
 
 def page_address(invite: Invite) -> str:

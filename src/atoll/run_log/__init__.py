@@ -5,6 +5,7 @@
     run_log/writer.py      takes over a run, and adds entries
     run_log/snapshots.py   the state after an entry, so that reading can start there
     run_log/retention.py   deletes what is no longer needed
+    run_log/identity.py    tells runs of the same name apart
 
 The files in the store (`atoll.blobs`):
 
@@ -73,3 +74,14 @@ class RunNotFound(StoreError):
 
 class RunExists(StoreError):
     """There is already a run at this location."""
+
+
+class OtherRun(StoreError):
+    """The store holds another run of the same name."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "this folder or invite is from an earlier run, and a new run of the same name has "
+            "taken its place. The new run wasn't touched: use its folder or invite, and delete "
+            "this old copy by hand"
+        )

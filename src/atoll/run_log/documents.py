@@ -7,7 +7,9 @@ deleted.
 
 from __future__ import annotations
 
-from atoll.blobs import StoreError
+from contextlib import suppress
+
+from atoll.blobs import DiskFailed
 from atoll.blobs.interface import Blobs, Body
 from atoll.run_log.entries import number_in
 
@@ -23,13 +25,14 @@ def save(blobs: Blobs, name: str, body: Body) -> None:
 
 
 def load(blobs: Blobs, name: str) -> bytes:
-    """The newest version of a document. Empty if there is none, or it can't be read."""
-    try:
+    """The newest version of a document. Empty if there is none, or its file can't be read.
+
+    Raises StoreError if the store can't be reached: that doesn't mean that there is no document.
+    """
+    with suppress(DiskFailed):
         for _ in range(2):  # retry once: the file may have just been replaced and deleted
             names = blobs.names(f"doc/{name}")
             body = blobs.get(names[-1]) if names else None
             if body is not None:
                 return body
-    except StoreError:
-        pass
     return b""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from atoll.blobs import LateListing
 from atoll.blobs.disk import Disk
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import is_bucket, store_at
@@ -184,6 +186,21 @@ def blobs_of(root: Path | str, run: str, disk: Disk | None = None) -> Blobs:
 def has_begun(blobs: Blobs) -> bool:
     """Whether the run has started."""
     return bool(blobs.names(LOG) or blobs.names(SNAPSHOTS))
+
+
+def is_being_written(blobs: Blobs, within_s: float) -> bool:
+    """Whether the log gets a new entry within this time. This needs no clock that agrees with the
+    syncer's. Raises LateListing if the store hides entries that exist.
+    """
+    last = max(map(number_in, blobs.names(LOG)), default=0)
+    until_s = time.monotonic() + within_s
+    while blobs.get(entry_name(last + 1)) is None:
+        if not last or time.monotonic() > until_s:
+            return False
+        time.sleep(blobs.look_s)
+    if not blobs.names(LOG, after=entry_name(last)):
+        raise LateListing
+    return True
 
 
 def read_run_in(root: Path | str, run: str, disk: Disk | None = None) -> tuple[Blobs, Recovered]:

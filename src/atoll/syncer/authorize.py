@@ -16,6 +16,7 @@ from aiohttp import web
 from atoll.access import AccessError
 from atoll.access.addresses import is_loopback, parse_address
 from atoll.access.passes import Pass, Role, Secret, presented
+from atoll.blobs import StoreError
 from atoll.syncer import Refusal
 from atoll.syncer.accept import HEAD_BYTES, Connections, MeteredHandler
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S, Allowance
@@ -92,6 +93,8 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
         except Refusal as error:
             context.counts.refuse(error.code)
             return refusal(error)
+        except StoreError as error:
+            return refusal(Refusal(503, "store", str(error), 5))
         except web.HTTPException as error:
             if error.status < 400:
                 raise

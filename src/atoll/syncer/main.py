@@ -22,12 +22,15 @@ import resource
 import signal
 import sys
 import threading
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from atoll.access.addresses import refuse_plain_listener
-from atoll.blobs import DiskFailed, DiskFull, StoreError
+from atoll.access.passes import run_id
+from atoll.blobs import BucketFailed, DiskFailed, DiskFull, StoreError
 from atoll.core.settings import SettingsError
-from atoll.run_log import Fenced, LogDamaged, OtherVersion, RunExists, RunNotFound
+from atoll.run_log import Fenced, LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound
+from atoll.run_log.identity import check_run
 from atoll.run_log.reader import blobs_of
 from atoll.syncer import SyncerError
 from atoll.syncer.accept import listen
@@ -36,6 +39,7 @@ from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import LOOK_S, OVER, TRY, WAIT, OwnerWatch, Turn
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
+_MISTAKES = (LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound, SettingsError, SyncerError)
 
 log = logging.getLogger("atoll.syncer")
 
@@ -55,7 +59,7 @@ def serve_run(
             if process_options.takeover_after_s
             else process.serve_when_possible()
         )
-    except (LogDamaged, OtherVersion, RunExists, RunNotFound, SettingsError, SyncerError):
+    except _MISTAKES:
         raise  # a restart wouldn't help
     except Fenced as error:
         print(error, file=sys.stderr)
@@ -145,7 +149,7 @@ class _Process:
                 return FENCED
             del service  # free this reference too: the next service loads its own model
             return self._resume_after_rollback()
-        if isinstance(service.error, SyncerError):
+        if isinstance(service.error, OtherRun | SyncerError):
             return MISTAKE
         return STOPPED if service.error is None else FAILED
 
@@ -179,6 +183,8 @@ class _Process:
         """Take over when the other syncer is gone. Go back to waiting if another one takes over."""
         self._check_address()
         blobs = blobs_of(self._options.root, self._settings.run.run)
+        with suppress(BucketFailed, DiskFailed):  # a takeover checks it again
+            check_run(blobs, run_id(self._options.secret))
         watch = OwnerWatch(blobs, self._process_options.takeover_after_s)
         while not self._stopping.is_set():
             turn = watch.look()
@@ -194,7 +200,7 @@ class _Process:
         """Take over and serve. Returns FENCED if that fails, or another syncer takes over later."""
         try:
             code = self.serve(replace(self._options, after_entry=turn.entry))
-        except (Fenced, DiskFull, DiskFailed) as error:
+        except (Fenced, DiskFull, DiskFailed, BucketFailed) as error:
             log.warning("%s", error)
             code = FENCED
         if code == FENCED:

@@ -23,7 +23,7 @@ from typing import Any
 from aiohttp import web
 
 from atoll.access.addresses import Address, refuse_plain_listener
-from atoll.access.passes import Secret
+from atoll.access.passes import Secret, run_id
 from atoll.blobs.disk import Disk
 from atoll.blobs.folder import FolderBlobs
 from atoll.blobs.interface import Blobs
@@ -31,7 +31,8 @@ from atoll.blobs.places import check_store
 from atoll.core.syncer_state import TRAINING
 from atoll.dashboard.history import History
 from atoll.links.relay import Relay
-from atoll.run_log import Fenced, documents
+from atoll.run_log import Fenced, OtherRun, documents
+from atoll.run_log.identity import check_run
 from atoll.run_log.moving import moved_to
 from atoll.run_log.reader import Recovered, blobs_of, read_run_in
 from atoll.run_log.writer import Writer, begin_run, take_over
@@ -170,7 +171,7 @@ class SyncerService:
             self.error = error
             if isinstance(error, Fenced) and error.by_rollback:
                 log.info("the run is being rolled back; merges will resume afterwards")
-            elif isinstance(error, Fenced | SyncerError):
+            elif isinstance(error, Fenced | OtherRun | SyncerError):
                 log.error("%s", error)
             else:
                 log.error("the syncer can't continue", exc_info=error)
@@ -185,7 +186,9 @@ class SyncerService:
         control, workers = ControlThread(self._fail), Workers(service.merge_threads, self._fail)
         context = Context(
             settings=self.settings,
-            log=LogThread(writer, blobs, control.ask, workers.stopping, self._fail),
+            log=LogThread(
+                writer, blobs, run_id(options.secret), control.ask, workers.stopping, self._fail
+            ),
             memory=UploadMemory(service.memory_bytes),
             workers=workers,
             counts=self.counts,
@@ -227,8 +230,9 @@ class SyncerService:
     def _own_run(self) -> tuple[Blobs, Recovered | None, Writer]:
         """Start the run or take it over. A former owner notices when it next writes to the log."""
         options, run = self.options, self.settings.run.run
+        blobs = blobs_of(options.root, run, options.disk)
+        check_run(blobs, run_id(options.secret))
         if options.new:
-            blobs = blobs_of(options.root, run, options.disk)
             check_store(blobs)
             writer = begin_run(blobs, run, self.settings.numbers())
             return blobs, None, writer

@@ -29,8 +29,9 @@ from typing import TypeVar
 from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs, Body
 from atoll.core.events import NEVER
-from atoll.run_log import Fenced
+from atoll.run_log import Fenced, OtherRun
 from atoll.run_log.entries import Fact, Stopped
+from atoll.run_log.identity import check_run
 from atoll.run_log.names import VersionName
 from atoll.run_log.writer import Writer
 from atoll.syncer import Refusal, starting
@@ -40,6 +41,8 @@ BULK_THREADS = 4
 IDLE_S = 1.0
 RETRY_S = 1.0
 """How long to wait before retrying a failed write, e.g. on a full disk."""
+FROZEN_S = 5.0
+"""After a pause this long between two entries, the run may have been deleted and created again."""
 PATIENCE_S = 20.0
 """How long a request waits for the disk. After that, the client has to retry."""
 
@@ -218,6 +221,7 @@ class LogThread:
         self,
         writer: Writer,
         blobs: Blobs,
+        run_id: str,
         ask: Callable[..., object],
         stopping: threading.Event,
         on_fatal: Callable[[Exception], None],
@@ -230,6 +234,8 @@ class LogThread:
         self.on_entry: Callable[[EntryId], None] = lambda _: None
         """Called on the control thread once all the facts in an entry have been applied."""
         self._writer = writer
+        self._run_id = run_id
+        self._wrote_at = time.time()  # the monotonic clock stops while a laptop sleeps
         self._ask = ask
         self._stopping = stopping
         self._on_fatal = on_fatal
@@ -313,9 +319,13 @@ class LogThread:
         waiting, more_to_come = self._take()
         while waiting or more_to_come:
             try:
+                if time.time() > self._wrote_at + FROZEN_S:
+                    check_run(self.blobs, self._run_id)
+                began_at = time.time()
                 self._writer.append([fact for each in waiting for fact in each.facts])
+                self._wrote_at = began_at
                 break
-            except Fenced:
+            except (Fenced, OtherRun):
                 raise
             except StoreError as error:
                 if self.trouble != str(error):
