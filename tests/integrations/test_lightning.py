@@ -11,6 +11,7 @@ from torch import Tensor
 import words
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import SOON, syncer, tiny
+from learner.test_spot_checks import publish
 
 pytestmark = pytest.mark.heavy
 lightning = pytest.importorskip("lightning.pytorch")
@@ -57,3 +58,38 @@ def test_manual_optimization_counts_one_step_per_turn(
     assert (told["step"], told["tokens"]) == (3, 12)
     reports = [each for each in syncer.heard if isinstance(each, words.Report)]
     assert reports[-1].figures == {"accuracy": 0.5}, "what the module logs"
+
+
+class Gan(ByHand):
+    """The discriminator is listed last but steps first, while the generator's graph is waiting."""
+
+    def __init__(self, syncer: ScriptedSyncer) -> None:
+        super().__init__()
+        self.syncer = syncer
+
+    def training_step(self, batch: Tensor) -> None:
+        publish(self.syncer, self.trainer.callbacks[0].learner)
+        generator, discriminator = self.body
+        fake = generator(batch.requires_grad_())
+        for optimizer, seen in zip(reversed(self.optimizers()), (fake.detach(), fake), strict=True):
+            optimizer.zero_grad()
+            self.manual_backward(discriminator(seen).square().mean())
+            optimizer.step()
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_gan_gets_no_new_weights_between_its_two_optimizers(
+    syncer: ScriptedSyncer, tmp_path: Path
+) -> None:
+    from atoll.integrations.lightning import AtollCallback
+
+    callback = AtollCallback(syncer.invite, name="ann", options=SOON)
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        default_root_dir=tmp_path,
+        max_epochs=1,
+        callbacks=[callback],
+        logger=False,
+    )
+    trainer.fit(Gan(syncer), torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4))
+    assert (callback.learner.state_dict()["step"], callback.learner.version) == (3, 3)

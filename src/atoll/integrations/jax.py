@@ -1,8 +1,8 @@
 """`join` for JAX training loops, where each step returns the parameters as a new pytree.
 
 The learner works on a copy in host memory. When a step copies or installs a fragment, the
-fragment's tensors move between the device and that copy, so the step waits for the device. Other
-steps don't wait.
+fragment's tensors move between the device and that copy, so the step waits for the device. So do
+the two steps after an install that is checked (`learner/spot_checks.py`). Other steps don't wait.
 
 JAX and PyTorch learners can train the same model if `to_run` returns the names and shapes of the
 PyTorch model.

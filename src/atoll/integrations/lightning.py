@@ -35,7 +35,7 @@ class AtollCallback(Callback):
         self._name, self._options = name, options or IslandOptions()
         self._pause = ExitStack()
         self._tokens = 0
-        self._loss: Any = None
+        self._has_stepped = False
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and load the run's current parameters into the model."""
@@ -45,11 +45,9 @@ class AtollCallback(Callback):
         os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)
 
         def stepped(*_: object) -> None:
-            tokens, self._tokens = self._tokens, 0
-            if not self.learner.step(tokens=tokens, loss=self._loss):
-                trainer.should_stop = True
+            self._has_stepped = True
 
-        self.learner.hooks.append(trainer.optimizers[-1].register_step_post_hook(stepped))
+        self.learner.hooks += [each.register_step_post_hook(stepped) for each in trainer.optimizers]
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and shuffle the data with our own seed."""
@@ -70,9 +68,17 @@ class AtollCallback(Callback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: object
     ) -> None:
-        """Show the loss and the module's logged metrics on the run's page."""
-        self._loss = (outputs or {}).get("loss")  # manual optimization may return no loss
+        """Report the module's logged metrics, and the step if any optimizer has taken one.
+
+        A step may install new weights. That is only safe now: between two optimizers' steps, as in
+        a GAN, a graph may still be waiting for its backward pass.
+        """
         self.learner.show(**trainer.callback_metrics)
+        if self._has_stepped:
+            tokens, self._tokens, self._has_stepped = self._tokens, 0, False
+            loss = (outputs or {}).get("loss")  # manual optimization may return no loss
+            if not self.learner.step(tokens=tokens, loss=loss):
+                trainer.should_stop = True
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Swap in the merged model for Lightning to evaluate and save. The run doesn't wait."""

@@ -17,10 +17,12 @@ from __future__ import annotations
 import json
 import logging
 import os
+import queue
 import shutil
 import struct
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -45,6 +47,8 @@ WRITTEN_PER_S = 32 << 20
 """Limit on the average write rate, in bytes per second. A large state is saved less often."""
 LEFT_FREE_BYTES = 256 << 20
 """Leave this much disk space free, because the syncer's log may be on the same disk."""
+COPIED_PER_STEP_BYTES = 64 << 20
+"""How much state the training thread copies after a step, if the other thread mustn't."""
 DTYPES = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -164,6 +168,8 @@ class Checkpoint:
         ]
         """The initial numbers in each optimizer's `param_groups`."""
         self._stopping = threading.Event()
+        self._asked = deque[Tensor](), queue.SimpleQueue[Tensor | None]()
+        """Tensors for the training thread to copy to the host, and where to put the copies."""
         self._thread = threading.Thread(target=self._run, name="atoll-checkpoint", daemon=True)
 
     def start(self, tell: Callable[[ev.Trouble], None] = lambda _: None) -> None:
@@ -171,9 +177,18 @@ class Checkpoint:
         self._tell = tell
         self._thread.start()
 
+    def stepped(self) -> None:
+        """Call this in the training thread after each step. It copies what `_write` asks for."""
+        wanted, copies = self._asked
+        left_bytes = COPIED_PER_STEP_BYTES if copies.empty() else 0  # don't run ahead of the disk
+        while wanted and left_bytes > 0:
+            left_bytes -= wanted[0].nbytes
+            copies.put(wanted.popleft().cpu())
+
     def stop(self, limit_s: float) -> None:
         """Stop writing. The last complete file remains on disk."""
         self._stopping.set()
+        self._asked[1].put(None)
         if self._thread.is_alive():
             self._thread.join(limit_s)
 
@@ -194,8 +209,10 @@ class Checkpoint:
                     value = file.get_tensor(name)
                     if not bool(torch.isfinite(value).all()):
                         raise _Unusable(f"{self.path} is damaged: {name} is not finite")
-                    number, index, key = name.split("/", 2)
+                    number, index, *path, key = name.split("/")
                     state = states[int(number)].parameters.setdefault(int(index), {})
+                    for outer in path:
+                        state = state.setdefault(outer, {})
                     state[key] = value.item() if name in plain else value
         except FileNotFoundError as error:
             raise _Unusable(f"{self.path} doesn't exist yet") from error
@@ -266,11 +283,25 @@ class Checkpoint:
         # Use a separate stream, so that training doesn't wait for the copies.
         stream = None if device is None else torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         with nullcontext() if stream is None else on_stream(stream):
-            for tensor in state.values():
-                if self._stopping.is_set():
+            for tensor in self._readable(list(state.values())):
+                if tensor is None or self._stopping.is_set():
                     return False
                 file.write(byte_view(tensor.cpu().contiguous()))
         return True
+
+    def _readable(self, tensors: Sequence[Tensor]) -> Iterator[Tensor | None]:
+        """The tensors, or copies that this thread may read. None if the learner has left.
+
+        MPS can abort the process if two threads use it, so the training thread makes those copies.
+        """
+        if all(each.is_cpu or each.is_cuda for each in tensors):
+            yield from tensors
+            return
+        # Use a new queue, in case an earlier save failed and left some copies behind.
+        copies = queue.SimpleQueue[Tensor | None]()
+        self._asked = deque(tensors), copies
+        for _ in tensors:
+            yield None if self._stopping.is_set() else copies.get()
 
     def _state(self) -> tuple[dict[str, Tensor], list[str], list[list[dict[str, float]]]]:
         """All tensors by name, the names of those that were scalars, and each group's changes."""
@@ -285,7 +316,7 @@ class Checkpoint:
             for index, state in kept.items():
                 if not isinstance(state, dict):
                     raise _Unusable(f"{type(optimizer).__name__} has no parameter for {index!r}")
-                for key, value in state.items():
+                for key, value in _flattened(state):
                     name = f"{number}/{index}/{key}"
                     if isinstance(value, int | float):
                         plain.append(name)
@@ -302,6 +333,15 @@ class Checkpoint:
             for o, given in zip(self._optimizers, self._initial_numbers, strict=True)
         ]
         return found, plain, numbers
+
+
+def _flattened(state: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """A state's entries. Nested ones, as in bitsandbytes, are named `outer/inner`."""
+    for key, value in state.items():
+        if isinstance(value, dict):
+            yield from ((f"{key}/{inner}", each) for inner, each in _flattened(value))
+        else:
+            yield key, value
 
 
 def _numbers(group: Mapping[str, Any]) -> dict[str, float]:

@@ -44,6 +44,7 @@ from atoll.learner.model_files import files_of
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.ranks import Alone, Ranks
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
+from atoll.learner.spot_checks import SpotChecks, refuse_deepspeed
 from atoll.learner.together import GatheredModel, Together, reshard
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
@@ -137,6 +138,9 @@ def join(
     claims.discard(0)  # the address of every empty shard
     _close_earlier_learners(claims)
     processes, access = _make_processes(ranks, local, run, name, options)
+    described = model if params is None else None
+    checks = ranks.agreed(lambda: SpotChecks(access, described, local.optimizers))
+    access.installing = checks.installing
     data_group = _data_group(ranks, options.same_data)
     who = Membership(name, run.name, run.terms, options.leave_s, data_group)
     checkpoint = None
@@ -152,10 +156,11 @@ def join(
         if ranks.size > 1:
             path = path.with_name(f"{path.name}.{ranks.rank}")
         checkpoint = Checkpoint(path, local.optimizers, about)
-    learner = Learner(access, processes, who, copies, checkpoint)
+    learner = Learner(access, processes, who, (copies, checks), checkpoint)
+    learner.hooks += [o.register_step_post_hook(checks.optimizer_stepped) for o in local.optimizers]
     _joined[learner] = claims
-    if model is not None and params is None:
-        learner.frozen = describe(model).frozen
+    if described is not None:
+        learner.frozen = describe(described).frozen
     own_norms = _trained_norms(access)
     why = learner.enter_run(options.join_s)
     if why:
@@ -262,6 +267,7 @@ def unwrap_optimizers(
 def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processes: int) -> str:
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
     merged = local.merged()
+    refuse_deepspeed(merged.values())
     modules = () if local.model is None else local.model.modules()
     if any(type(each).__name__ == "FullyShardedDataParallel" for each in modules):
         raise JoinError(

@@ -1,0 +1,260 @@
+"""Checks that the model which Atoll merges is the model that the loop trains.
+
+A learner can follow the protocol perfectly and still be disconnected from its model. Its loss
+falls, its cuts are merged, and the run's model learns nothing. Two things must hold, and a learner
+stops if it finds that one doesn't:
+
+**What the loop trains is what Atoll cuts.** Every trained parameter must be in the memory that
+Atoll reads. This compares addresses, when the learner joins and every `LOOK_EVERY` steps. And the
+values that Atoll reads must change, or the site sends only zeros.
+
+**What Atoll installs survives the next step.** Now and then we follow a few values through an
+install and the two steps after it. Suppose that an install moves a value from 1.00 to 1.50, and
+that the second step, an ordinary one, moves it by 0.01:
+
+    after the first step    1.49    it survived
+                            1.01    it was overwritten, from a copy that the install didn't reach
+                            1.00    if it also stays there, it is clipped or pruned: no vote
+
+A value only votes if the install moved it much further than a step does. Otherwise honest training
+could have taken it back. None of this waits for a GPU: the votes are read at a later step.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from random import Random
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from atoll.learner.device_scalars import DeviceScalars
+from atoll.learner.errors import JoinError, LearnerOverError
+from atoll.learner.model_access import ModelAccess
+from atoll.learner.optimizers import addresses_of
+from atoll.tensors.describe import is_sharded, local_part
+from atoll.tensors.pieces import Piece
+
+LOOK_EVERY = 64
+"""Steps between two comparisons of addresses. A large model has a thousand to compare."""
+REST_STEPS = 16
+"""Steps between two installs that are followed, unless the last one was overwritten."""
+NUM_PIECES, VALUES_PER_PIECE = 4, 1024
+FAR = 3.0
+"""A value votes if the install moved it this many times as far as a step does."""
+MIN_VOTES, OVERWRITTEN_SHARE = 8, 0.8
+"""A tensor counts as overwritten if this share of its votes say so."""
+STRIKES = 3
+"""The learner stops when a tensor was overwritten this many times in a row."""
+IDLE_CHECKS = 8
+"""The model counts as untrained if no value changed in this many checks in a row."""
+log = logging.getLogger("atoll.learner")
+
+
+def refuse_deepspeed(parameters: Iterable[Tensor]) -> None:
+    """Raise JoinError if DeepSpeed trains any of these parameters."""
+    engine = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
+    if engine is None:
+        return
+    # We may be given the engine, the model inside it or bare tensors, with or without an optimizer.
+    # Those needn't refer to their engine, so look for it among all objects.
+    engines = [each for each in gc.get_objects() if issubclass(type(each), engine)]
+    theirs = [parameter for each in engines for parameter in each.parameters()]
+    if not _places(theirs).isdisjoint(_places(parameters)):
+        raise JoinError(
+            "DeepSpeed isn't supported yet: it trains its own copy of the weights, which would "
+            "overwrite every merge. Turn DeepSpeed off, and shard the model with FSDP2 "
+            "(torch.distributed.fsdp.fully_shard) or use DistributedDataParallel"
+        )
+
+
+def _places(tensors: Iterable[Tensor]) -> set[int]:
+    """Like `addresses_of`, but it also tells apart the empty tensors that ZeRO-3 leaves."""
+    return {local_part(each).data_ptr() or id(each) for each in tensors}
+
+
+@dataclass(slots=True)
+class _Followed:
+    """Samples from the pieces of a fragment, around one install."""
+
+    fragment: int
+    pieces: Sequence[Piece]
+    before: list[Tensor]
+    installed: list[Tensor]
+    stepped: list[Tensor]
+    """After the first step. Empty until then."""
+    start: list[Tensor]
+    """Where the second step started: `stepped`, unless there was another install."""
+
+
+class SpotChecks:
+    """The checks for one process. Raises ValueError if the first one fails.
+
+    `model` is None if the script has chosen the tensors to merge itself.
+    """
+
+    def __init__(
+        self, access: ModelAccess, model: nn.Module | None, optimizers: Sequence[Optimizer]
+    ):
+        self._access, self._model = access, model
+        named = {} if model is None else dict(model.named_parameters())
+        self._left_out = {  # on purpose: see `tensors/describe.py`
+            name
+            for name, each in named.items()
+            if not each.requires_grad or "original_module." in name
+        }
+        self._sharded = {name for name, each in named.items() if is_sharded(each)}
+        merged = addresses_of(access.tensors.values())
+        self._optimized = {
+            f"parameter {number} of {type(optimizer).__name__}": each
+            for optimizer in optimizers
+            for number, each in enumerate(p for g in optimizer.param_groups for p in g["params"])
+            if local_part(each).data_ptr() in merged
+        }
+        self._step = self._follow_from_step = self._num_followed = self._num_idle = 0
+        self._is_optimizer_idle = self._has_optimizer = bool(optimizers)
+        self._followed: _Followed | None = None
+        self._votes = DeviceScalars()
+        self._strikes = Counter[str]()
+        if name := self._find_unmerged():
+            raise ValueError(f"{name} is trained, but isn't among the tensors that would be merged")
+
+    def optimizer_stepped(self, *_: object) -> None:
+        """A hook for the optimizers that were passed to `join`."""
+        self._is_optimizer_idle = False
+
+    def stepped(self) -> None:
+        """Call this after each step, before the boundary. Raises LearnerOverError."""
+        self._step += 1
+        if self._step == 1:  # the engine may have been made after joining
+            refuse_deepspeed(self._access.tensors.values())
+        if self._step % LOOK_EVERY == 1 and (name := self._find_unmerged()):
+            raise LearnerOverError(
+                f"{name} is trained, but it isn't in the memory that Atoll merges, so its training "
+                "would be lost. It was added or replaced after joining: finish loading, sharding "
+                "and changing the model before you join. With params=, pass the parameters "
+                "themselves, not their .data or a state_dict()"
+            )
+        if (followed := self._followed) is not None:
+            if self._access.refresh is not None:
+                pieces = self._access.layout.fragments[followed.fragment].pieces
+                self._access.refresh(sorted({piece.name for piece in pieces}))
+            now = self._sample(followed.pieces)
+            if followed.stepped:
+                self._votes.give(_count_votes(followed, now))
+                self._followed, self._follow_from_step = None, self._step + REST_STEPS
+            else:
+                followed.stepped = followed.start = now
+        for votes in self._votes.take():
+            self._judge(votes)
+
+    @contextmanager
+    def installing(self, fragment: int) -> Iterator[None]:
+        """Follow the install inside this block, if it is time to check one."""
+        followed = self._followed
+        if followed is None and self._step >= self._follow_from_step:
+            pieces = self._choose_pieces(fragment)
+            if pieces:
+                followed = _Followed(fragment, pieces, self._sample(pieces), [], [], [])
+        yield
+        if followed is not None and followed.fragment == fragment:
+            self._followed, followed.start = followed, self._sample(followed.pieces)
+            if not followed.stepped:
+                followed.installed = followed.start
+
+    def _find_unmerged(self) -> str:
+        """The name of a trained parameter whose memory Atoll doesn't read, if there is one."""
+        trained = {
+            name: each
+            for name, each in (() if self._model is None else self._model.named_parameters())
+            if each.requires_grad and name not in self._left_out
+            # While FSDP has gathered a parameter, the model shows that temporary copy.
+            if is_sharded(each) or name not in self._sharded
+        }
+        merged = addresses_of(self._access.tensors.values())
+        for name, each in (trained | self._optimized).items():
+            part = local_part(each)
+            if part.numel() and part.data_ptr() not in merged:
+                return name
+        return ""
+
+    def _choose_pieces(self, fragment: int) -> list[Piece]:
+        """A few pieces of parameters. Each fragment's pieces all get their turn."""
+        whole = self._access.layout.fragments[fragment]
+        pieces = [each for each in whole.pieces if each.numel and not each.is_buffer]
+        # Stay with a suspect until it is cleared.
+        suspects = [each for each in pieces if self._strikes[each.name]]
+        self._num_followed += 1
+        return suspects[:NUM_PIECES] or Random(self._num_followed).sample(
+            pieces, min(NUM_PIECES, len(pieces))
+        )
+
+    @torch.no_grad()
+    def _sample(self, pieces: Sequence[Piece]) -> list[Tensor]:
+        samples = []
+        for piece in pieces:
+            tensor = self._access.tensors[piece.name]
+            values = (
+                tensor[piece.row_start : piece.row_stop] if tensor.dim() else tensor
+            ).flatten()
+            stride = len(values) // VALUES_PER_PIECE | 1  # odd, so that it visits every column
+            samples.append(values[::stride].to(self._access.device, torch.float32, copy=True))
+        return samples
+
+    def _judge(self, votes: Mapping[str, float]) -> None:
+        for name in [key.removesuffix(" votes") for key in votes if key.endswith(" votes")]:
+            num_votes = votes[f"{name} votes"]
+            if num_votes < MIN_VOTES:
+                continue
+            if votes[f"{name} overwritten"] < OVERWRITTEN_SHARE * num_votes:
+                del self._strikes[name]
+                continue
+            self._strikes[name] += 1
+            self._follow_from_step = 0
+            if self._strikes[name] >= STRIKES:
+                raise LearnerOverError(
+                    f"{name} returned to its old values right after each of {STRIKES} merges, so "
+                    "this learner undoes the other sites' training. Something writes its own copy "
+                    "of the weights into the model, such as an optimizer with fp32 master weights. "
+                    "Train the model's own parameters, or pass the copies as params=. "
+                    "With JAX, continue with the parameters that step() returns"
+                )
+        if any(count for key, count in votes.items() if key.endswith(" changed")):
+            self._num_idle, self._is_optimizer_idle = 0, self._has_optimizer
+            return
+        self._num_idle += 1
+        if self._num_idle == IDLE_CHECKS:
+            what = "the steps don't seem to change the model, so this learner sends no training"
+            if self._is_optimizer_idle:
+                raise LearnerOverError(
+                    f"{what}. The optimizer that it joined with isn't taking steps: join with the "
+                    "model and the optimizer that the loop trains"
+                )
+            # This may be harmless: a rate of 0, no rewards yet, or only a few rows being trained.
+            log.warning("%s. Is the learning rate 0, or does the loop train a copy?", what)
+
+
+def _count_votes(followed: _Followed, now: Sequence[Tensor]) -> dict[str, Tensor]:
+    """For each tensor: how many values vote, how many of those were overwritten, and how many
+    values the two steps changed. See the top of this file.
+    """
+    counts = {}
+    samples = (followed.before, followed.installed, followed.stepped, followed.start, now)
+    for piece, before, installed, stepped, start, end in zip(
+        followed.pieces, *samples, strict=True
+    ):
+        step = (end - start).abs()
+        from_old, from_new = (stepped - before).abs(), (stepped - installed).abs()
+        usual = step.maximum(step.square().mean().sqrt()).maximum(from_old.minimum(from_new))
+        votes = ((installed - before).abs() > FAR * usual) & (from_old + step > 0)
+        counts[f"{piece.name} votes"] = votes.sum()
+        counts[f"{piece.name} overwritten"] = (votes & (from_old < from_new)).sum()
+        counts[f"{piece.name} changed"] = (from_new + step).count_nonzero()
+    return counts
