@@ -205,7 +205,7 @@ def test_notebook_cell_can_be_run_again(syncer: ScriptedSyncer, is_new_model: bo
     loop(model, optimizer, 3)
     told = second.state_dict()
     assert (told["step"], told["tokens"]) == (3, 3 * 2 * BATCH * CONTEXT)
-    assert len(optimizer._optimizer_step_post_hooks) == len(model._forward_hooks) == 1
+    assert (len(optimizer._optimizer_step_post_hooks), len(model._forward_hooks)) == (2, 1)
     assert atoll_threads() == num_threads
     syncer.wait(lambda: len(syncer.controls) == 1)
     second.close()
@@ -275,6 +275,31 @@ def test_a_compiled_model_is_compiled_once(syncer: ScriptedSyncer) -> None:
             compiled(*batch())[1].backward()
             optimizer.step()
         assert learner.state_dict()["tokens"] == 3 * BATCH * CONTEXT
+
+
+def test_a_compiled_optimizer_does_not_compile_atoll(syncer: ScriptedSyncer) -> None:
+    model, optimizer, learner = attached(syncer)
+    with learner, pytest.MonkeyPatch.context() as patch:
+        is_traced = []
+        patch.setattr(
+            learner, "step", lambda **_: [is_traced.append(torch.compiler.is_compiling())]
+        )
+        model(*batch())[1].backward()
+        torch.compile(lambda: optimizer.step(), backend="eager")()
+    assert is_traced == [False]
+
+
+def test_a_step_in_a_cuda_graph_is_refused(
+    syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, optimizer, learner = attached(syncer)
+    for question in ("is_initialized", "is_current_stream_capturing"):
+        monkeypatch.setattr(torch.cuda, question, lambda: True)
+    with (
+        pytest.raises(LearnerOverError, match=r"call learner\.step\(\) after each replay"),
+        learner,
+    ):
+        loop(model, optimizer, 1)
 
 
 def test_schedule_follows_the_progress_of_the_run(

@@ -35,6 +35,18 @@ class Counting(SGD):
         return super().step(closure)
 
 
+class Nesting(SGD):
+    """Saves its state one level deeper, like the optimizers of bitsandbytes."""
+
+    def state_dict(self) -> dict[str, Any]:
+        plain = super().state_dict()
+        return {**plain, "state": {at: {"inner": each} for at, each in plain["state"].items()}}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        state = {at: each["inner"] for at, each in saved["state"].items()}
+        super().load_state_dict({**saved, "state": state})
+
+
 ABOUT = {"run": "reef", "learner": "ann"}
 Make = Callable[[Iterable[Tensor]], Optimizer]
 
@@ -82,8 +94,9 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
         lambda p: RMSprop(p, centered=True, momentum=0.9),
         Adagrad,
         lambda p: Growing(p, momentum=0.9),
+        lambda p: Nesting(p, momentum=0.9),
     ],
-    ids=["adamw", "amsgrad", "fused", "sgd", "nadam", "rmsprop", "adagrad", "growing"],
+    ids=["adamw", "amsgrad", "fused", "sgd", "nadam", "rmsprop", "adagrad", "growing", "nested"],
 )
 def test_step_with_restored_state_equals_the_original_step(make: Make, tmp_path: Path) -> None:
     model, optimizer = trained(make, 3)

@@ -36,11 +36,11 @@ class Islands(World):
         """The last record of each process."""
         return [each for each in self.records(name) if isinstance(each, dict)]
 
-    def wait_for_all(self, names: list[str]) -> None:
+    def wait_for_all(self, names: list[str], limit_s: float = 60.0) -> None:
         self.stop_file.touch()
         for name in [each for each in self.processes if each.rpartition("-")[0] in names]:
             with self.processes.pop(name) as process:
-                assert process.wait(60.0) == 0, self.logs()
+                assert process.wait(limit_s) == 0, self.logs()
 
 
 @pytest.fixture

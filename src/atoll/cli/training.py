@@ -85,9 +85,8 @@ def take_part(
     if has_group:
         run = replace(run, train=replace(run.train, device=_join_group(run.train.device)))
     torch.set_num_threads(run.local.threads)
-    model: nn.Module = build_model(run.train.model, run.train.seed).to(run.train.device)
-    if has_group:
-        model = distribute(model, run.train, shard=shard)
+    model: nn.Module = build_model(run.train.model, run.train.seed)
+    model = distribute(model, run.train, shard=shard) if has_group else model.to(run.train.device)
     optimizer = build_optimizer(model, run.train.optimizer)
     sources = load_sources(run.train.data, run.train.model.context)
     if is_first():
@@ -191,14 +190,14 @@ def _join_group(device: str) -> str:
 
 
 def distribute(model: nn.Module, settings: TrainSettings, *, shard: bool) -> nn.Module:
-    """Wrap the model in DDP, or in FSDP2 if `shard`."""
+    """Move the model to its device, and wrap it in DDP, or in FSDP2 if `shard`."""
     if not shard:
-        return nn.parallel.DistributedDataParallel(model)
+        return nn.parallel.DistributedDataParallel(model.to(settings.device))
     if settings.optimizer.kind == "muon":
         raise SettingsError("muon needs whole matrices: remove --shard, or use adamw")
     from torch.distributed.fsdp import fully_shard
 
     for module in model.modules():
         if isinstance(module, Layer):
-            fully_shard(module)
-    return cast(nn.Module, fully_shard(model))
+            fully_shard(module.to(settings.device))  # one by one: the whole model may not fit
+    return cast(nn.Module, fully_shard(model.to(settings.device)))

@@ -18,13 +18,17 @@ import torch
 from torch import Tensor, nn
 
 from atoll.access.invite import Invite
-from atoll.learner.errors import TrainingOver, short_traceback
+from atoll.learner.errors import LearnerOverError, TrainingOver, short_traceback
 from atoll.learner.join import IslandOptions, join, unwrap_optimizers
 from atoll.learner.learner import Learner
 
 LAST_LINE = (
     "the run is over, so the script exits here. To run the code after the loop too, use "
     "`with atoll.attach(...):`"
+)
+IN_A_GRAPH = (
+    "optimizer.step() is being captured in a CUDA graph, whose replays atoll.attach can't see: use "
+    "atoll.join, and call learner.step() after each replay"
 )
 log = logging.getLogger("atoll.learner")
 
@@ -60,7 +64,12 @@ def attach(
     for each in model.children() if isinstance(model, containers) else [model]:
         forwards.watch(each)
 
+    # Otherwise a compiled `optimizer.step` would compile Atoll too.
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def stepped(*_: object) -> None:
+        uses_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+        if uses_cuda and torch.cuda.is_current_stream_capturing():
+            raise LearnerOverError(IN_A_GRAPH)
         if not learner.step(tokens=forwards.tokens, loss=forwards.loss):
             if not learner.is_in_block:
                 log.warning(LAST_LINE)

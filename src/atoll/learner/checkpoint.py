@@ -283,10 +283,10 @@ class Checkpoint:
         # Use a separate stream, so that training doesn't wait for the copies.
         stream = None if device is None else torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         with nullcontext() if stream is None else on_stream(stream):
-            for tensor in self._readable(list(state.values())):
-                if tensor is None or self._stopping.is_set():
+            for readable in self._readable(list(state.values())):
+                if readable is None or self._stopping.is_set():
                     return False
-                file.write(byte_view(tensor.cpu().contiguous()))
+                file.write(byte_view(readable.cpu().contiguous()))
         return True
 
     def _readable(self, tensors: Sequence[Tensor]) -> Iterator[Tensor | None]:

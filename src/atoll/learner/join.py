@@ -157,7 +157,9 @@ def join(
             path = path.with_name(f"{path.name}.{ranks.rank}")
         checkpoint = Checkpoint(path, local.optimizers, about)
     learner = Learner(access, processes, who, (copies, checks), checkpoint)
-    learner.hooks += [o.register_step_post_hook(checks.optimizer_stepped) for o in local.optimizers]
+    for each in local.optimizers:
+        with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
+            learner.hooks.append(each.register_step_post_hook(checks.optimizer_stepped))
     _joined[learner] = claims
     if described is not None:
         learner.frozen = describe(described).frozen

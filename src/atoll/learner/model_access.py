@@ -349,6 +349,8 @@ class Staging:
         On a GPU this only queues the copy on the current stream.
         """
         self._numel = layout.fragments[fragment].numel
+        if self._done is not None:  # if nobody read the last copy, it may still be on its way
+            torch.cuda.current_stream(self._there.device).wait_event(self._done)
         copied = gather(layout, fragment, tensors, out=self._there[: self._numel])
         if buffers is not None:
             copied[-len(buffers) :] = buffers

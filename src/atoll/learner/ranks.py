@@ -119,7 +119,8 @@ class Ranks:
             raise JoinError(
                 f"this learner's processes couldn't reach each other: {why}. "
                 f"{self._who_is_late()}. If torchrun restarted them, set {OWN_STORE}=1 in its "
-                "environment"
+                "environment. If they are on several machines, set GLOO_SOCKET_IFNAME to the "
+                "network interface that connects them"
             ) from error
         finally:
             warning.cancel()

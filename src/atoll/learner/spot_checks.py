@@ -171,7 +171,7 @@ class SpotChecks:
 
     def _find_unmerged(self) -> str:
         """The name of a trained parameter whose memory Atoll doesn't read, if there is one."""
-        trained = {
+        trained: dict[str, Tensor] = {
             name: each
             for name, each in (() if self._model is None else self._model.named_parameters())
             if each.requires_grad and name not in self._left_out
@@ -182,7 +182,7 @@ class SpotChecks:
         for name, each in (trained | self._optimized).items():
             part = local_part(each)
             if part.numel() and part.data_ptr() not in merged:
-                return name
+                return str(name)
         return ""
 
     def _choose_pieces(self, fragment: int) -> list[Piece]:

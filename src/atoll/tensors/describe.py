@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import torch
@@ -26,7 +27,8 @@ from atoll.tensors.layout import QUANTIZED
 from atoll.tensors.pieces import Kind, TensorSpec
 from atoll.tensors.raw_bytes import byte_view
 
-DIGEST_SLICE_NUMEL = 1 << 22
+DIGEST_SLICE_NUMEL = 1 << 20
+DIGEST_THREADS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,8 +123,9 @@ def specs_of_tensors(
 
 
 def digest(name: str, tensor: Tensor) -> str:
-    """sha256 over shape and values. Floating-point values are hashed as fp32, so the same values
-    have the same digest in bf16 and in fp32.
+    """sha256 over shape and values. The same values have the same digest in bf16 and in fp32.
+
+    A base model may have 70 billion frozen values, so several threads hash slices of the tensor.
     """
     if tensor.is_meta:
         raise ValueError(f"{name} is frozen and has no values yet: load the model first")
@@ -131,11 +134,19 @@ def digest(name: str, tensor: Tensor) -> str:
     hasher = hashlib.sha256(repr(tuple(tensor.shape)).encode())
     if is_sharded(tensor):
         tensor = tensor.full_tensor()  # type: ignore[attr-defined]  # all processes call this
-    flat = tensor.detach().reshape(-1)
-    for part in torch.split(flat, DIGEST_SLICE_NUMEL):
-        values = part.float() if part.is_floating_point() else part
-        hasher.update(byte_view(values.cpu().contiguous()))
+    slices = torch.split(tensor.detach().cpu().reshape(-1), DIGEST_SLICE_NUMEL)
+    with ThreadPoolExecutor(DIGEST_THREADS) as threads:
+        hasher.update(b"".join(threads.map(_digest_of_slice, slices)))
     return hasher.hexdigest()
+
+
+def _digest_of_slice(values: Tensor) -> bytes:
+    """Floating-point values are hashed as bf16 if that loses nothing, and otherwise as fp32."""
+    if values.is_floating_point() and values.dtype != torch.bfloat16:
+        values, halved = values.float(), values.bfloat16()
+        if torch.equal(halved.float(), values):
+            values = halved
+    return hashlib.sha256(byte_view(values.contiguous())).digest()
 
 
 def _without_data_parallel(model: nn.Module, names: list[str]) -> list[str]:

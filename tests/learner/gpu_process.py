@@ -1,0 +1,96 @@
+"""One process of a learner on the pretend GPU: trains to the end, and writes what it saw.
+
+Arguments: invite, record file, device, and any of the options that `main` looks for.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
+
+import atoll
+import pretend_gpu
+from atoll.learner import checkpoint
+
+WIDTH = 16
+WAITS = {
+    "wait_stream": (pretend_gpu.Stream, lambda *_: None),
+    "synchronize": (pretend_gpu.Event, lambda *_: None),
+    "record": (pretend_gpu.Event, lambda *_: None),
+    "query": (pretend_gpu.Event, lambda *_: True),
+    "record_stream": (Tensor, lambda *_: None),
+}
+"""For each way to wait, a stand-in with which Atoll behaves as if it had left that wait out."""
+
+
+def new_model() -> nn.Sequential:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH))
+
+
+def loss_of(model: nn.Module, device: str = "cpu") -> Tensor:
+    """The task is to reverse a vector. An untrained model has a loss of about 1.2."""
+    inputs = torch.randn(64, WIDTH).to(device, next(model.parameters()).dtype)
+    return (model(inputs) - inputs.flip(1)).float().square().mean()
+
+
+def main() -> None:
+    invite, record, device, *options = sys.argv[1:]
+    pretend_gpu.install()
+    removed = WAITS.keys() & options
+    for name in removed:
+        setattr(WAITS[name][0], name, WAITS[name][1])
+    if "WORLD_SIZE" in os.environ:
+        device = f"cuda:{os.environ['RANK']}"
+        torch.cuda.set_device(device)
+        dist.init_process_group("gloo")
+    if "bf16" in options:
+        torch.set_default_dtype(torch.bfloat16)
+    model: nn.Module = new_model().to(device)
+    if "ddp" in options:
+        model = nn.parallel.DistributedDataParallel(model)
+    if "fsdp" in options:
+        fully_shard(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
+    checkpoint.EVERY_S = 0.05
+    island = atoll.IslandOptions(checkpoint=Path(record).with_suffix(".optimizer"))
+    waits: list[str] = []
+    try:
+        with atoll.join(model, optimizer, invite=invite, name="ann", options=island) as learner:
+            for step in range(10**6):
+                loss = loss_of(model, device)
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                pretend_gpu.waits.clear()
+                if not learner.step(tokens=torch.ones((), device=device), loss=loss):
+                    break  # this step may wait, to install the final model
+                waits += pretend_gpu.waits
+                if removed and pretend_gpu.faults:
+                    sys.exit()
+                if step == 2 and "moved" in options:  # as some trainers do, to make room
+                    model.to("cpu")
+                    model.to(device)
+        whole = [getattr(each, "full_tensor", each.detach)() for each in model.parameters()]
+        seen = {"model": [each.cpu().tolist() for each in whole], "loss": learner.loss}
+    except (Exception, SystemExit) as error:
+        if not removed:
+            raise
+        seen = {"error": str(error)}
+    seen |= {"faults": sorted(pretend_gpu.faults), "waits": sorted(set(waits))}
+    seen |= {"device": device, "contexts": [f"cuda:{each}" for each in pretend_gpu.contexts]}
+    with Path(record).open("a") as out:
+        print(json.dumps(seen), file=out)
+    if dist.is_initialized():
+        dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,340 @@
+"""A pretend GPU, on which Atoll's code for CUDA and MPS runs unchanged.
+
+Tensors stay on the CPU, so autograd, DDP and FSDP2 work. A label on each storage says on which
+device it pretends to be. Only Atoll and the script see the labels; torch's own code doesn't.
+
+The pretend GPU is as unhelpful as a real one may be:
+
+* An operation on tensors from two devices raises.
+* Work never finishes by itself. An event is incomplete the first time it is asked, and a copy to
+  pinned memory arrives only when the host has seen a later event complete.
+* Each stream counts its operations, and knows how far it has waited for the other streams (a vector
+  clock). Using memory without having waited for its last user is a fault, whatever the timing.
+* Each thread has its own current GPU, at first GPU 0. Selecting a GPU opens a context on it.
+* Only the main thread may use MPS.
+
+It says nothing about kernels, NCCL, CUDA graphs or speed. `install` can't be undone, so call it in
+a process of its own.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+import torch._dynamo  # it inspects torch.cuda, so import it before that is patched
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+HOST = torch.device("cpu")
+SEES_LABELS = ("atoll.", "__main__")
+COPIES = (torch.ops.aten.copy_.default, torch.ops.aten._to_copy.default)
+Clock = Counter["Stream"]
+"""For each stream, a number of its operations. `a |= b` takes the maximum of each."""
+
+faults: set[str] = set()
+waits: list[str] = []
+"""Where Atoll made the main thread wait for a GPU."""
+contexts: set[int] = set()
+"""The GPUs on which this process has a context."""
+_finished = Clock()
+"""What the host knows to be complete."""
+_default_streams: dict[torch.device, Stream] = {}
+_lock = threading.RLock()
+
+
+class _PerThread(threading.local):
+    def __init__(self) -> None:
+        self.gpu = 0
+        self.streams: dict[torch.device, Stream] = {}
+        self.is_seen = False
+        """Whether the current call came from code that sees the labels."""
+        self.destination: torch.device | None = None
+        """The device that the current call has asked for."""
+
+
+_thread = _PerThread()
+
+
+def _where() -> str:
+    """The innermost function of the learner on the stack; empty if there is none."""
+    frame: Any = sys._getframe()
+    while frame and not frame.f_globals.get("__name__", "").startswith("atoll.learner"):
+        frame = frame.f_back
+    return frame.f_code.co_qualname if frame else ""
+
+
+def _fault(what: str) -> None:
+    faults.add(f"{what} ({_where() or 'the script'}, thread {threading.current_thread().name})")
+
+
+# ---------------------------------------------------------------- streams and events
+
+
+def _named(device: Any) -> torch.device:
+    device = torch.device("cuda", device) if isinstance(device, int) else device
+    device = torch.device("cuda" if device is None else device)
+    if device == HOST or device.index is not None:
+        return device
+    return torch.device(device.type, _thread.gpu)
+
+
+def _finish(clock: Clock) -> None:
+    """The host learns that this work is complete, so the copies in it arrive."""
+    with _lock, torch._C._DisableTorchDispatch(), torch._C.DisableTorchFunction():
+        _finished.__ior__(clock)
+        for stream, count in clock.items():
+            while stream.copies and stream.copies[0][0] <= count:
+                _, pinned, values = stream.copies.pop(0)
+                pinned.copy_(values)
+
+
+def _block(clock: Clock) -> None:
+    if threading.current_thread() is threading.main_thread() and _where():
+        waits.append(_where())
+    _finish(clock)
+
+
+class Stream:
+    def __init__(self, device: Any = None):
+        self.device = _named(device)
+        self.clock = Clock()
+        self.copies: list[tuple[int, Tensor, Tensor]] = []
+
+    def wait_stream(self, other: Stream | Event) -> None:
+        with _lock:
+            self.clock = self.clock | other.clock
+
+    wait_event = wait_stream
+
+
+class Event:
+    def __init__(self) -> None:
+        self.clock, self._was_asked = Clock(), False
+
+    def record(self, stream: Stream | None = None) -> None:
+        self.clock, self._was_asked = (stream or _current_stream()).clock, False
+
+    def query(self) -> bool:
+        is_complete, self._was_asked = self._was_asked, True
+        if is_complete:
+            _finish(self.clock)
+        return is_complete
+
+    def synchronize(self) -> None:
+        self._was_asked = True
+        _block(self.clock)
+
+
+def _current_stream(device: Any = None) -> Stream:
+    device = _named(device)
+    return _thread.streams.get(device) or _default_streams.setdefault(device, Stream(device))
+
+
+def _select(gpu: int, opens_context: bool = True) -> int:
+    if opens_context:
+        contexts.add(gpu)
+    earlier, _thread.gpu = _thread.gpu, gpu
+    return earlier
+
+
+def _set_stream(stream: Stream) -> None:
+    if stream.device.index != _thread.gpu:  # torch selects the stream's GPU too
+        _select(stream.device.index)
+    _thread.streams[stream.device] = stream
+
+
+# ---------------------------------------------------------------- memory
+
+
+class Label:
+    """Where a storage is, and who has used it. A label that says `HOST` means pinned memory."""
+
+    def __init__(self, device: torch.device):
+        self.device = device
+        self.home = None if device == HOST else _current_stream(device)
+        self.written, self.read = Clock(), Clock()
+        self.recorded: set[Stream] = set()
+        self.is_atolls = bool(_where())
+        if device.type == "cuda":
+            contexts.add(device.index)
+
+    def use(self, stream: Stream | None, writes: bool) -> None:
+        if threading.current_thread().name == "atoll-checkpoint":
+            return  # it reads the optimizer's state during training, on purpose
+        known = _finished if stream is None else stream.clock
+        if self.written - known:
+            _fault("memory was used before it was written")
+        if writes and self.read - known:
+            _fault("memory was overwritten before it was read")
+        now = Clock() if stream is None else Clock({stream: known[stream]})
+        self.written, self.read = (now, Clock()) if writes else (self.written, self.read | now)
+
+    def __del__(self) -> None:
+        # torch hands freed memory straight to the next operation on the stream that allocated it.
+        if self.home is not None and self.is_atolls and not sys.is_finalizing():
+            with _lock:
+                unfinished = (self.written | self.read) - (self.home.clock | _finished)
+            if unfinished.keys() - self.recorded:
+                _fault("memory was freed while another stream was using it")
+
+
+def _label(tensor: Tensor) -> Label | None:
+    tensor = getattr(tensor, "_local_tensor", tensor)
+    is_plain = type(tensor) in (Tensor, torch.nn.Parameter)
+    return getattr(tensor.untyped_storage(), "label", None) if is_plain else None
+
+
+def _device(tensor: Tensor) -> torch.device:
+    label = _label(tensor)
+    return HOST if label is None else label.device
+
+
+def _place(tensor: Any, device: torch.device, written: Clock | None = None) -> Any:
+    """Label a new tensor."""
+    if type(tensor) is Tensor and _label(tensor) is None:
+        label = tensor.untyped_storage().label = Label(device)
+        label.written = written or Clock()
+    return tensor
+
+
+def _tensors(tree: object) -> list[Tensor]:
+    return [each for each in tree_leaves(tree) if isinstance(each, Tensor)]
+
+
+# ---------------------------------------------------------------- torch
+
+
+class _Devices(TorchFunctionMode):
+    """Answers questions about devices from the labels, and takes devices out of arguments."""
+
+    def __torch_function__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, name = dict(kwargs or {}), getattr(func, "__name__", "")
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        is_move = name in ("to", "cpu")
+        if not (
+            caller.startswith(SEES_LABELS) or (is_move and caller == "torch.nn.modules.module")
+        ):
+            return func(*args, **kwargs)
+        if name == "__get__":
+            asked = func.__self__.__name__
+            if asked == "device":
+                return _device(args[0])
+            if asked in ("is_cpu", "is_cuda"):
+                return asked == f"is_{_device(args[0]).type}"
+        if name == "pin_memory":
+            return _place(args[0].clone(), HOST)
+        if kwargs.pop("pin_memory", False):
+            return _place(func(*args, **kwargs).zero_(), HOST)
+        destination = None
+        if is_move:
+            copy = kwargs.pop("copy", False)
+            how = args[1:] if name == "to" else (HOST,)
+            device, dtype, non_blocking, _ = torch._C._nn._parse_to(*how, **kwargs)
+            if device is not None and _named(device) != _device(args[0]):
+                destination, copy = _named(device), True
+            func, kwargs = Tensor.to, {}
+            args = (args[0], HOST, dtype or args[0].dtype, non_blocking, copy)
+        elif kwargs.get("device") is not None:
+            destination, kwargs["device"] = _named(kwargs["device"]), HOST
+        outer = _thread.is_seen, _thread.destination
+        _thread.is_seen, _thread.destination = True, destination
+        try:
+            result = func(*args, **kwargs)
+            return result if destination in (None, HOST) else _place(result, destination)
+        finally:
+            _thread.is_seen, _thread.destination = outer
+
+
+class _Operations(TorchDispatchMode):
+    """Computes each operation at once, but accounts for it as if a stream ran it later."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(kind.__module__.startswith("torch.distributed") for kind in types):
+            return NotImplemented  # we get the operations on its local tensors instead
+        kwargs = kwargs or {}
+        inputs, destination = _tensors((args, kwargs)), _thread.destination
+        devices = [
+            each for each in (destination, *map(_device, inputs)) if each not in (None, HOST)
+        ]
+        if func.is_view or not (devices or any(map(_label, inputs))):
+            return func(*args, **kwargs)
+        if "empty" in func.__name__:  # it only allocates
+            result = func(*args, **kwargs)
+            return _place(result, devices[0]) if devices and destination != HOST else result
+        if _thread.is_seen and func not in COPIES:
+            _refuse_mixed(each for each in inputs if each.dim() or _device(each) != HOST)
+        schema = func._schema.arguments
+        given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
+        changed = _tensors([given.get(each.name) for each in schema if each.is_write])
+        stream = _current_stream(devices[0]) if devices else None
+        with _lock:
+            if stream is not None:
+                stream.clock = (stream.clock | _finished) + Clock([stream])
+            for tensor in inputs:
+                if label := _label(tensor):
+                    label.use(stream, writes=any(tensor is each for each in changed))
+        if stream is None:
+            return func(*args, **kwargs)
+        if (
+            stream.device.type == "mps"
+            and threading.current_thread() is not threading.main_thread()
+        ):
+            _fault("a second thread used MPS")
+        ends = [*map(_device, inputs), destination] if func in COPIES and _thread.is_seen else []
+        to_host = bool(ends) and (destination or ends[0]) == HOST
+        is_later = given.get("non_blocking", False)
+        if to_host and is_later and changed and _label(changed[0]):
+            stream.copies.append((stream.clock[stream], changed[0], args[1].clone()))
+            return changed[0]
+        result = func(*args, **kwargs)
+        if isinstance(result, bool | int | float) or (HOST in ends and not is_later):
+            _block(stream.clock)
+        for tensor in () if to_host else _tensors((result, changed)):
+            _place(tensor, stream.device, Clock({stream: stream.clock[stream]}))
+        return result
+
+
+def _refuse_mixed(tensors: Iterable[Tensor]) -> None:
+    devices = {str(_device(each)) for each in tensors}
+    if len(devices) > 1:
+        raise RuntimeError(f"Expected all tensors to be on the same device: {sorted(devices)}")
+
+
+def install() -> None:
+    """Plug in the pretend GPU, for this thread and all that start later."""
+    cuda = torch.cuda
+    for name, module in list(sys.modules.items()):
+        if name.startswith("atoll.") and getattr(module, "Event", None) is cuda.Event:
+            module.Event = Event
+    cuda.Stream, cuda.Event = Stream, Event
+    cuda.current_stream, cuda.set_stream = _current_stream, _set_stream
+    cuda.current_device = lambda: _thread.gpu
+    cuda.set_device = lambda device: _select(_named(device).index)
+    cuda.get_device_name = lambda _: "pretend GPU"
+    # These three are what `with torch.cuda.device(...)` calls.
+    cuda._get_device_index = lambda device, *_, **__: _named(device).index
+    cuda._exchange_device = _select
+    cuda._maybe_exchange_device = lambda gpu: _select(gpu, opens_context=False)
+    Tensor.record_stream = lambda tensor, stream: _label(tensor).recorded.add(stream)
+    start = threading.Thread.start
+
+    def start_with_gpu(thread: threading.Thread) -> None:
+        work = thread.run
+
+        def run() -> None:
+            with _Devices(), _Operations():
+                work()
+
+        thread.run = run
+        start(thread)
+
+    threading.Thread.start = start_with_gpu
+    _Devices().__enter__()
+    _Operations().__enter__()
