@@ -29,10 +29,10 @@ from transformers import (
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge import Displacement, FragmentMerger
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import MergeSettings
 from common import parser_of, write_results
+from in_memory import Displacement, FragmentMerger
 
 CONTEXT, BATCH = 32, 32
 BASE_STEPS, H, ROUNDS = 400, 15, 6

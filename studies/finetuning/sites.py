@@ -26,10 +26,10 @@ from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge import Displacement, FragmentState, mergers_of
 from finetuning.orders import Order, site_name
 from finetuning.runs import Look, Run
 from finetuning.texts import KINDS, Texts
+from in_memory import Displacement, FragmentState, mergers_of
 
 WARMUP_SHARE = 0.05
 CLIP_NORM = 1.0

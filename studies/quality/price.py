@@ -22,13 +22,14 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from atoll.core.order import EpochOrder
 from atoll.tensors.flat import gather
+from atoll.tensors.isotropic import isotropic
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge import isotropic, mergers_of
 from atoll.train.data import TokenSource, load_batch, load_sources
 from atoll.train.model import build_model
 from atoll.train.settings import ModelSettings
 from atoll.train.step import learning_rate_at
 from configuration import BATCH_SIZE, NUM_STEPS, decoupled
+from in_memory import mergers_of
 from judging import part_of
 from tables import TUNING_SEEDS
 
@@ -171,7 +172,7 @@ class Lockstep:
                 mean = self.rule(mean.view(piece.row_stop - piece.row_start, -1))
             parts.append(mean.flatten())
         merger = self.mergers[number]
-        self.states[number], _ = merger.apply(self.states[number], torch.cat(parts))
+        self.states[number] = merger.apply(self.states[number], torch.cat(parts))
 
     def _install(self, number: int) -> None:
         self.bases[number] = self.states[number].published.values

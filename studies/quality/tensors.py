@@ -29,13 +29,14 @@ from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge import Displacement, FragmentState, MergeError, mergers_of
+from atoll.tensors.merge import MergeError
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import Codec, MergeSettings
 from atoll.train.data import Batch, Sources, load_batch
 from atoll.train.model import Decoder, build_model
 from atoll.train.settings import TrainSettings
 from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
+from in_memory import Displacement, FragmentState, mergers_of
 from judging import Diverged
 from simulator.payload import Payload
 

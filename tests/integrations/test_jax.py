@@ -9,7 +9,6 @@ import torch
 
 import words
 from atoll.learner import JoinError
-from atoll.tensors.codecs import decode
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import LIMIT_S, SOON, call, flats, syncer, tiny
 
@@ -54,7 +53,7 @@ def test_jax_learner_joins_sends_its_work_and_gets_the_final_model(
             params, on = learner.step(params, tokens=10, loss=jax.numpy.ones(()))
             assert on
         ((place, said),) = syncer.commits.items()
-        sent = decode("fp32", bytearray(syncer.body_of(place)), published[0].numel())
+        sent = syncer.values_at(place)
         trained = 0.5 * said["cut"]["steps"]
         assert torch.allclose(sent, torch.full_like(sent, trained), atol=1e-4)
         syncer.say(words.Ended(1, "the budget is trained"))

@@ -13,7 +13,6 @@ import atoll
 import words
 from atoll.learner import JoinError
 from atoll.run.watcher import fetch_status
-from atoll.tensors.codecs import decode
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import SOON, flats, syncer, tiny
 from syncer.client import operators_invite, serving, settings_of
@@ -141,5 +140,5 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
     assert len(syncer.commits) == len(syncer.chains)
     for place, said in syncer.commits.items():
         base = syncer.chains[said["cut"]["fragment"]].published.values
-        handed_in = base + decode("fp32", syncer.body_of(place), base.numel())
+        handed_in = base + syncer.values_at(place)
         assert torch.allclose(handed_in, remembers.states[-1][said["cut"]["fragment"]])

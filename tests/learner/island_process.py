@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.tensors.published import digest_of
+from tiled import digest_of
 
 
 def main() -> None:

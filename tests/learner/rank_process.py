@@ -31,7 +31,7 @@ import atoll
 from atoll.learner import IslandOptions, Learner, checkpoint
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
-from atoll.tensors.published import digest_of
+from tiled import digest_of
 
 
 def spread(model: nn.Module, how: str) -> tuple[nn.Module, dist.ProcessGroup | None, int]:

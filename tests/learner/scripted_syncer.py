@@ -5,18 +5,18 @@ Transfers and control messages use one port. Each rule in `rules` lets one reque
 
 from __future__ import annotations
 
-import hashlib
 import json
+import re
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
-from zlib import crc32
 
 import msgspec
+from torch import Tensor
 from websockets.exceptions import InvalidState
 from websockets.frames import Frame, Opcode
 from websockets.http11 import Request
@@ -27,12 +27,13 @@ from atoll.access.invite import Invite, invite_to
 from atoll.access.passes import new_secret, presented
 from atoll.core.messages import News, Standing
 from atoll.core.settings import ProtocolSettings
-from atoll.tensors.published import Chain
+from atoll.run_log.chain import place_of, tile_digest
+from atoll.tensors import Layout
+from atoll.tensors.flat import gather
 from atoll.tensors.settings import Codec
 from atoll.wire.frames import decode, encode
+from tiled import Versions, values_in
 from words import Hello, Published, Teller, Welcome, overheard
-
-PART = 4 << 20
 
 
 @dataclass
@@ -111,10 +112,10 @@ class ScriptedSyncer:
     protocol: ProtocolSettings
     uplink: Codec = "fp32"
     downlink: Codec = "fp32"
-    chains: dict[int, Chain] = field(default_factory=dict)
+    chains: dict[int, Versions] = field(default_factory=dict)
     rules: list[Rule] = field(default_factory=list)
     layout: dict[str, Any] | None = None
-    parts: dict[str, dict[int, bytes]] = field(default_factory=dict)
+    tiles: dict[str, dict[int, bytes]] = field(default_factory=dict)
     commits: dict[str, dict[str, Any]] = field(default_factory=dict)
     asked: list[tuple[str, str]] = field(default_factory=list)
     heard: list[object] = field(default_factory=list)
@@ -231,13 +232,15 @@ class ScriptedSyncer:
             "seed": 7,
         }
 
-    def update_from(self, fragment: int, base: int | None) -> tuple[int, str, str, bytes]:
-        update = self.chains[fragment].update_from(base)
-        return update.version, update.digest, update.form, b"".join(update.body)
+    def begin_with(self, layout: Layout, tensors: Mapping[str, Tensor]) -> None:
+        """Make these tensors version 0."""
+        for fragment, tiles in enumerate(layout.tiles):
+            self.chains[fragment] = Versions(fragment, tiles, gather(layout, fragment, tensors))
 
-    def body_of(self, place: str) -> bytes:
-        parts = self.parts[place]
-        return b"".join(parts[index] for index in sorted(parts))
+    def values_at(self, place: str) -> Tensor:
+        """What was uploaded there, as a flat fragment."""
+        tiles = Layout.from_dict(self.layout).tiles[int(place.rpartition("/")[2])]
+        return values_in(tiles, [self.tiles[place][tile.number] for tile in tiles])
 
 
 def greet(syncer: ScriptedSyncer, message: object) -> None:
@@ -269,7 +272,7 @@ def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:
         def _do(self, method: str) -> None:
             syncer.open.wait()
             url = urlsplit(self.path)
-            path = url.path.removeprefix("/atoll/v6/reef/")
+            path = re.sub(r"^(/atoll-tiles-.)?/atoll/v7/reef/", "", url.path)
             rule = syncer.rule_for(method, path)
             length = int(self.headers.get("Content-Length", 0))
             if rule is not None and rule.cut_after_bytes >= 0 and method == "PUT":
@@ -302,14 +305,16 @@ def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:
             elif path == "layout":
                 self._layout(method, body)
             elif method == "PUT":
-                self._part(place.removesuffix("/parts"), int(last), body)
-            elif last == "parts":
-                self._json(200, {"parts": sorted(syncer.parts.get(place, {}))})
+                with syncer.lock:
+                    syncer.tiles.setdefault(place, {})[int(last)] = body
+                self._json(204, None)
             elif last == "commit":
                 self._commit(place, json.loads(body))
+            elif place == "fragments":
+                chain = syncer.chains[int(last)].chain.for_reader(int(query["base"][0]))
+                self._json(200, msgspec.to_builtins(chain))
             else:
-                base = int(query["base"][0]) if "base" in query else None
-                self._version(int(last), base, cut)
+                self._file(syncer.chains[place_of(path)[0]].get(path), cut)
 
         def _layout(self, method: str, body: bytes) -> None:
             if method == "PUT":
@@ -320,46 +325,25 @@ def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:
             else:
                 self._json(200, syncer.layout)
 
-        def _part(self, place: str, index: int, body: bytes) -> None:
-            if f"{crc32(body):08x}" != self.headers["Atoll-Crc32"]:
-                self._json(422, {"code": "checksum", "sentence": "not the bytes"})
-                return
-            with syncer.lock:
-                syncer.parts.setdefault(place, {})[index] = body
-            self._json(204, None)
-
         def _commit(self, place: str, said: dict[str, Any]) -> None:
-            body = syncer.body_of(place)
-            good = said["sha256"] == hashlib.sha256(body).hexdigest() and len(body) == said["bytes"]
-            syncer.commits[place] = said
-            self._json(202 if good else 422, None if good else {"code": "malformed"})
-            if good:
+            arrived = {n: tile_digest(body) for n, body in syncer.tiles.get(place, {}).items()}
+            missing = [n for n, digest in enumerate(said["tiles"]) if arrived.get(n) != digest]
+            if not missing:
+                syncer.commits[place] = said
+            self._json(200, {"missing": missing})
+            if not missing:
                 syncer.on_commit(syncer, place)
 
-        def _version(self, fragment: int, base: int | None, cut: int) -> None:
-            version, digest, form, body = syncer.update_from(fragment, base)
-            match = self.headers.get("If-Match")
-            if match is not None and match != f'"{digest}"':
-                self._json(412, {"code": "changed", "sentence": "a newer one is there"})
+        def _file(self, body: bytes | None, cut: int) -> None:
+            if body is None:
+                self._json(410, {"code": "gone", "sentence": "a newer one is there"})
                 return
-            asked, status, part = self.headers.get("Range"), 200, body
-            if asked and body:
-                first, last = (int(x) for x in asked.removeprefix("bytes=").split("-"))
-                part, status = body[first : last + 1], 206
-            self.send_response(status)
-            if status == 206:
-                stop = first + len(part) - 1
-                self.send_header("Content-Range", f"bytes {first}-{stop}/{len(body)}")
-            self.send_header("ETag", f'"{digest}"')
-            self.send_header("Atoll-Version", str(version))
-            self.send_header("Atoll-Form", form)
-            self.send_header("Content-Length", str(len(part)))
+            self.send_response(200)
+            self.send_header("Content-Length", str(len(body)))
             self.end_headers()
-            if 0 <= cut < len(part):
-                self.wfile.write(part[:cut])
+            self.wfile.write(body[:cut] if cut >= 0 else body)
+            if 0 <= cut < len(body):
                 self._cut()
-            else:
-                self.wfile.write(part)
 
         def _cut(self) -> None:
             self.close_connection = True

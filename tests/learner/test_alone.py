@@ -18,8 +18,6 @@ from atoll.learner.driver import LearnerDriver
 from atoll.learner.join import IslandOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
-from atoll.tensors.flat import gather
-from atoll.tensors.published import Chain, first_version
 from learner.scripted_syncer import ScriptedSyncer, greet
 
 SETTINGS = ProtocolSettings(
@@ -40,7 +38,7 @@ def syncer() -> Iterator[ScriptedSyncer]:
     made.on_message = greet
     model = tiny()
     layout, tensors = Layout.from_module(model, SETTINGS.P), tensors_of(model)
-    made.chains = {f: Chain(first_version(gather(layout, f, tensors).clone())) for f in range(2)}
+    made.begin_with(layout, tensors)
     yield made
     made.close()
 

@@ -28,8 +28,6 @@ from atoll.learner.join import IslandOptions
 from atoll.learner.run_terms import DataTerms
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
-from atoll.tensors.flat import gather
-from atoll.tensors.published import Chain, first_version
 from learner.scripted_syncer import ScriptedSyncer, greet
 from learner.test_end_to_end import World
 
@@ -113,7 +111,7 @@ def syncer() -> Iterator[LendingSyncer]:
     made.on_message = made.answer
     model = tiny(1)
     layout, tensors = Layout.from_module(model, SETTINGS.P), tensors_of(model)
-    made.chains = {f: Chain(first_version(gather(layout, f, tensors).clone())) for f in range(2)}
+    made.begin_with(layout, tensors)
     yield made
     made.close()
 

@@ -16,8 +16,9 @@ from atoll.tensors import Layout
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
-from atoll.tensors.published import Published, first_version
+from atoll.tensors.published import Published
 from atoll.tensors.settings import Codec
+from tiled import first_version
 
 SHAPES = {"first.weight": (33, 7), "first.bias": (33,), "second.weight": (5, 33)}
 

@@ -14,8 +14,8 @@ from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.device_scalars import DeviceScalars
 from atoll.learner.model_access import CutJob, InstallJob, ModelAccess, Received
 from atoll.tensors import Layout
-from atoll.tensors.published import first_version
 from learner.test_checkpoint import ABOUT, train, trained, write
+from tiled import first_version
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 

@@ -32,12 +32,11 @@ from atoll.learner.transfers import FetchedVersion
 from atoll.links.bulk_connection import Uplink
 from atoll.links.packets import Counted
 from atoll.tensors import Layout
-from atoll.tensors.codecs import decode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
-from atoll.tensors.published import Chain, first_version, next_version
 from atoll.wire.limits import MAX_FIGURES
 from learner.scripted_syncer import Rule, ScriptedSyncer, greet
+from tiled import Versions
 
 SETTINGS = ProtocolSettings(
     M=1, P=2, H=4, tau=1, receipt="keep", beat_s=0.2, silence_s=1.0, retry_s=0.05
@@ -51,6 +50,10 @@ def tiny(seed: int = 0) -> nn.Sequential:
     return nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 4))
 
 
+def begin_with(syncer: ScriptedSyncer, model: nn.Module) -> None:
+    syncer.begin_with(Layout.from_module(model, SETTINGS.P), tensors_of(model))
+
+
 def flats(model: nn.Module) -> list[torch.Tensor]:
     layout = Layout.from_module(model, SETTINGS.P)
     tensors = tensors_of(model)
@@ -61,7 +64,7 @@ def flats(model: nn.Module) -> list[torch.Tensor]:
 def syncer() -> Iterator[ScriptedSyncer]:
     made = ScriptedSyncer(SETTINGS)
     made.on_message = greet
-    made.chains = {f: Chain(first_version(flat)) for f, flat in enumerate(flats(tiny(1)))}
+    begin_with(made, tiny(1))
     yield made
     made.close()
 
@@ -103,10 +106,7 @@ def merge(syncer: ScriptedSyncer, place: str) -> None:
     said = syncer.commits[place]["cut"]
     fragment = said["fragment"]
     chain = syncer.chains[fragment]
-    body = bytearray(syncer.body_of(place))
-    theta = chain.published.values + decode("fp32", body, chain.published.values.numel())
-    published, increment = next_version(chain.published, theta, syncer.downlink)
-    chain.append(published, increment)
+    published = chain.move_to(chain.published.values + syncer.values_at(place), syncer.downlink)
     mark = Mark("ann", 1, said["id"]["number"], published.version)
     syncer.say(words.Published(1, fragment, published.version, published.digest, mark))
 
@@ -293,9 +293,8 @@ def test_first_learner_sends_version_0_unchanged(syncer: ScriptedSyncer, is_know
 
     def keep(_: ScriptedSyncer, place: str) -> None:
         fragment = int(place.removeprefix("initial/"))
-        body = bytearray(syncer.body_of(place))
-        version = first_version(torch.frombuffer(body, dtype=torch.float32))
-        syncer.chains[fragment] = Chain(version)
+        tiles = Layout.from_dict(syncer.layout).tiles[fragment]
+        syncer.chains[fragment] = Versions(fragment, tiles, syncer.values_at(place))
         if len(syncer.chains) == SETTINGS.P:
             for number, chain in syncer.chains.items():
                 syncer.say(words.Published(1, number, 0, chain.published.digest))
@@ -456,7 +455,7 @@ def test_late_download_of_an_older_version_is_ignored(
     old = FetchedVersion(0, syncer.chains[0].published)
     for fragment in (1, 0, 0):  # one install is ordered at a time, so that the second one waits
         chain = syncer.chains[fragment]
-        chain.append(*next_version(chain.published, chain.published.values + 1, "fp32"))
+        chain.move_to(chain.published.values + 1, "fp32")
         newest = chain.published
         teller = syncer.controls[0].teller
         assert teller is not None
@@ -482,7 +481,7 @@ def test_normal_exit_sends_the_last_work(
         (place,) = [p for p in syncer.commits if p.endswith(f"/{fragment}")]
         assert syncer.commits[place]["cut"]["end_token"] == 30
         base = syncer.chains[fragment].published.values
-        sent = decode("fp32", bytearray(syncer.body_of(place)), base.numel())
+        sent = syncer.values_at(place)
         assert torch.equal(sent, last[fragment] - base)
     assert isinstance(syncer.heard[-1], words.Leave)
     assert "can't send its remaining work" not in caplog.text
@@ -584,7 +583,7 @@ def test_last_step_returns_false_and_leaves_the_final_model(
 ) -> None:
     syncer, model, learner = joined
     chain = syncer.chains[1]
-    chain.append(*next_version(chain.published, chain.published.values + 1, syncer.downlink))
+    chain.move_to(chain.published.values + 1, syncer.downlink)
     last = chain.published
     syncer.say(words.Published(1, 1, last.version, last.digest))
     syncer.say(words.Ended(1, "the budget is trained"))
@@ -606,9 +605,7 @@ def test_joining_in_the_last_rounds_gives_the_final_model(
     def finishes(_: ScriptedSyncer, message: object) -> None:
         if isinstance(message, words.Hello):
             chain = syncer.chains[1]
-            chain.append(
-                *next_version(chain.published, chain.published.values + 1, syncer.downlink)
-            )
+            chain.move_to(chain.published.values + 1, syncer.downlink)
             syncer.say(words.Rejected(1, "ann", "finishing", "last rounds", False, message.process))
             syncer.on_message = has_ended
 
@@ -755,10 +752,7 @@ def test_optimizer_is_not_blamed_for_steps_that_repeat_after_installs(
     chain = syncer.chains[0]
     with atoll.join(model, optimizer, invite=syncer.invite, name="ann", options=SOON) as learner:
         for version in range(1, 6):
-            published, increment = next_version(
-                chain.published, chain.published.values - 1e-3, syncer.downlink
-            )
-            chain.append(published, increment)
+            published = chain.move_to(chain.published.values - 1e-3, syncer.downlink)
             syncer.say(words.Published(1, 0, version, published.digest))
             syncer.wait(lambda: bool(learner._mailbox.jobs))
             optimizer.step()
@@ -849,7 +843,7 @@ def test_heartbeats_continue_while_an_install_is_prepared(
 
     monkeypatch.setattr(learner._model, "rounded", slowly)
     chain = syncer.chains[0]
-    chain.append(*next_version(chain.published, chain.published.values + 1, "fp32"))
+    chain.move_to(chain.published.values + 1, "fp32")
     syncer.say(words.Published(1, 0, 1, chain.published.digest))
     try:
         steps_until(learner, is_preparing.is_set, model)
@@ -863,11 +857,11 @@ def test_heartbeats_continue_while_an_install_is_prepared(
 
 def test_buffers_are_still_merged_after_the_model_was_moved(syncer: ScriptedSyncer) -> None:
     model = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8))
-    syncer.chains = {f: Chain(first_version(flat)) for f, flat in enumerate(flats(model))}
+    begin_with(syncer, model)
     with atoll.join(model, invite=syncer.invite, name="ann", options=SOON) as learner:
         model.double().float()  # like a move to another device, this replaces the buffers
         for fragment, chain in syncer.chains.items():
-            chain.append(*next_version(chain.published, chain.published.values + 1, "fp32"))
+            chain.move_to(chain.published.values + 1, "fp32")
             syncer.say(words.Published(1, fragment, 1, chain.published.digest))
         steps_until(learner, lambda: learner.version == SETTINGS.P)
         assert torch.equal(model.get_buffer("1.running_mean"), torch.ones(8))

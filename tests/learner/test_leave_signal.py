@@ -18,9 +18,8 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.learner import JoinError, Learner
 from atoll.tape.read import read_tapes
-from atoll.tensors.published import Chain, first_version
 from learner.scripted_syncer import ScriptedSyncer, greet
-from learner.test_learner import LIMIT_S, SETTINGS, SOON, flats, tiny, train
+from learner.test_learner import LIMIT_S, SETTINGS, SOON, begin_with, tiny, train
 
 HEARS = replace(SOON, leave_on=(signal.SIGUSR1,))
 
@@ -29,7 +28,7 @@ HEARS = replace(SOON, leave_on=(signal.SIGUSR1,))
 def syncer() -> Iterator[ScriptedSyncer]:
     made = ScriptedSyncer(SETTINGS)
     made.on_message = greet
-    made.chains = {f: Chain(first_version(flat)) for f, flat in enumerate(flats(tiny(1)))}
+    begin_with(made, tiny(1))
     yield made
     made.close()
 

@@ -19,8 +19,6 @@ from atoll.learner import DataError, Learner, shards
 from atoll.learner.join import IslandOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
-from atoll.tensors.flat import gather
-from atoll.tensors.published import Chain, first_version
 from learner.scripted_syncer import ScriptedSyncer, greet
 
 SETTINGS = ProtocolSettings(
@@ -93,7 +91,7 @@ def syncer() -> Iterator[StreamingSyncer]:
     made.on_message = made.answer
     model = tiny()
     layout, tensors = Layout.from_module(model, SETTINGS.P), tensors_of(model)
-    made.chains = {f: Chain(first_version(gather(layout, f, tensors).clone())) for f in range(2)}
+    made.begin_with(layout, tensors)
     yield made
     made.close()
 

@@ -17,7 +17,6 @@ import atoll
 import words
 from atoll.learner import JoinError, Learner, LearnerOverError, spot_checks
 from atoll.tensors import describe
-from atoll.tensors.published import next_version
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import LIMIT_S, SOON, syncer, tiny
 
@@ -28,7 +27,7 @@ def publish(syncer: ScriptedSyncer, learner: Learner, size: float = 0.1) -> None
     """Publish other sites' work in a fragment, and wait until the next step can install it."""
     fragment, chain = min(syncer.chains.items(), key=lambda each: each[1].published.version)
     values = chain.published.values
-    chain.append(*next_version(chain.published, values + size * torch.randn_like(values), "fp32"))
+    chain.move_to(values + size * torch.randn_like(values), "fp32")
     syncer.say(words.Published(1, fragment, chain.published.version, chain.published.digest))
     deadline_s = time.monotonic() + LIMIT_S
     while not learner._mailbox.jobs:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from atoll.run_log.names import ALL, VersionName
 
 from atoll.blobs import DiskFailed, DiskFull, StoreError
 from atoll.blobs.folder import FolderBlobs
 from atoll.run_log import Fenced, LogDamaged, RunNotFound
 from atoll.run_log.entries import Decided
-from atoll.run_log.names import ALL, VersionName
 from atoll.run_log.reader import read_run
 from atoll.run_log.retention import Retention, remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from atoll.run_log.names import ALL, STEP, VersionName, steps_to
 
 from atoll.blobs import StoreError
 from atoll.blobs.folder import FolderBlobs
 from atoll.core.effects import Merge
 from atoll.run_log import LogDamaged
 from atoll.run_log.entries import LaidOut, NewVersion
-from atoll.run_log.names import ALL, STEP, VersionName, steps_to
 from atoll.run_log.reader import read_run
 from atoll.run_log.retention import remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot

@@ -14,7 +14,7 @@ from pathlib import Path
 
 RANKS = """
 cli > chaos > run > train, integrations > learner, syncer > links
-> dashboard > tape > run_log > blobs > tensors, access > wire > core
+> merger > dashboard > tape > run_log > blobs > tensors, access > wire > core
 """
 """Packages only import from lines below their own, not from their own line."""
 

@@ -5,18 +5,16 @@ The client doesn't use the learner's driver. It follows the documentation of the
 
 from __future__ import annotations
 
-import hashlib
 import http.client
 import json
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
-from zlib import crc32
 
 import msgspec
 import torch
@@ -29,15 +27,15 @@ from atoll.access.passes import Pass, Role, Secret, issue
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.run_log.chain import Chain, tile_digest
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSettings
-from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.codecs import encode
-from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors import Layout, TensorSpec, published
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.wire.frames import decode
 from atoll.wire.frames import encode as frame_of
 from atoll.wire.protocol import PROTOCOL, PROTOCOL_HEADER
+from tiled import copy_of, files_of
 from words import (
     Announce,
     Begin,
@@ -62,8 +60,8 @@ def authorization(role: Role = Role.LEARNER, name: str = "*", tokens: int = 0) -
     return issue(SECRET, name, role, tokens=tokens).authorization
 
 
-ROOT = f"/atoll/v6/{RUN}"
-PART = 4 << 20
+ROOT = f"/atoll/v7/{RUN}"
+LANE = "/atoll-tiles-0"
 DEADLINE_S = 20.0
 
 
@@ -132,6 +130,10 @@ class Reply:
     def code(self) -> str:
         return str(self.plain["code"])
 
+    @property
+    def is_committed(self) -> bool:
+        return self.status == 200 and self.plain == {"missing": [], "is_reading": False}
+
 
 @dataclass
 class Http:
@@ -143,7 +145,8 @@ class Http:
     tls: ssl.SSLContext | None = None
     name: str = "*"
     tokens: int = 0
-    _connection: http.client.HTTPConnection | None = None
+    _connections: dict[bool, http.client.HTTPConnection] = field(default_factory=dict)
+    """The one for tiles, and the one for everything else."""
 
     def ask(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
@@ -153,16 +156,18 @@ class Http:
             PROTOCOL_HEADER: str(PROTOCOL),
         }
         said.update(headers or {})
-        if self._connection is None:
+        is_tile = path.startswith("/atoll-tiles-")
+        if (connection := self._connections.get(is_tile)) is None:
+            connection = http.client.HTTPConnection(self.host, self.port, timeout=20)
             if self.tls:
-                self._connection = http.client.HTTPSConnection(
+                self.tls.set_alpn_protocols(["atoll-tiles-0" if is_tile else "http/1.1"])
+                connection = http.client.HTTPSConnection(
                     self.host, self.port, timeout=20, context=self.tls
                 )
-            else:
-                self._connection = http.client.HTTPConnection(self.host, self.port, timeout=20)
+            self._connections[is_tile] = connection
         try:
-            self._connection.request(method, path, body, {k: v for k, v in said.items() if v})
-            reply = self._connection.getresponse()
+            connection.request(method, path, body, {k: v for k, v in said.items() if v})
+            reply = connection.getresponse()
             data = reply.read()
         except (OSError, http.client.HTTPException):
             self.close()
@@ -174,34 +179,26 @@ class Http:
     def status(self) -> Any:
         return self.ask("GET", "/api/status").plain
 
-    def put_parts(self, path: str, body: bytes) -> None:
-        for index in range(max(1, -(-len(body) // PART))):
-            part = body[index * PART : (index + 1) * PART]
-            reply = self.ask("PUT", f"{path}/parts/{index}", part, crc_of(part))
+    def put_tile(self, path: str, tile: int, body: bytes) -> Reply:
+        return self.ask("PUT", f"{LANE}{path}/{tile}", body)
+
+    def put_tiles(self, path: str, files: Sequence[bytes]) -> None:
+        for tile, body in enumerate(files):
+            reply = self.put_tile(path, tile, body)
             assert reply.status == 204, (reply.status, reply.body)
 
-    def commit(self, path: str, codec: str, body: bytes, cut: Cut | None = None) -> Reply:
-        said: dict[str, Any] = {"codec": codec, "bytes": len(body), "sha256": sha(body)}
-        if cut is not None:
-            said["cut"] = asdict(cut)
+    def commit(self, path: str, files: Sequence[bytes], cut: Cut | None = None) -> Reply:
+        said = {"tiles": [tile_digest(each) for each in files], "cut": cut and asdict(cut)}
         return self.ask("POST", f"{path}/commit", json.dumps(said).encode())
 
+    def get(self, name: str, max_bytes: int = 0) -> bytes | None:
+        """One of the run's files, from its merger."""
+        reply = self.ask("GET", f"{LANE}{ROOT}/{name}")
+        return reply.body if reply.status == 200 else None
+
     def close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-            self._connection = None
-
-
-def crc_of(body: bytes) -> dict[str, str]:
-    return {"Atoll-Crc32": f"{crc32(body):08x}"}
-
-
-def sha(body: bytes) -> str:
-    return hashlib.sha256(body).hexdigest()
-
-
-def bytes_of(tensor: Tensor) -> bytes:
-    return bytes(byte_view(tensor.contiguous()))
+        while self._connections:
+            self._connections.popitem()[1].close()
 
 
 @contextmanager
@@ -317,10 +314,10 @@ class Client:
 
     def initial(self, theta: dict[int, Tensor]) -> None:
         for fragment, values in theta.items():
-            body, path = bytes_of(values), f"{ROOT}/initial/{fragment}"
-            self.http.put_parts(path, body)
-            reply = self.http.commit(path, "fp32", body)
-            assert reply.status == 202, reply.body
+            files = files_of(self.layout.tiles[fragment], "fp32", values)
+            self.http.put_tiles(path := f"{ROOT}/initial/{fragment}", files)
+            reply = self.http.commit(path, files)
+            assert reply.is_committed, reply.body
 
     def cut(self, call: Call | None, fragment: int, base: int, first_token: int) -> Cut:
         self.cuts += 1
@@ -331,9 +328,18 @@ class Client:
 
     def contribute(self, cut: Cut, values: Tensor) -> Reply:
         self.say(Announce(cut))
-        body, path = bytes_of(encode("bf16", values)), place(cut)
-        self.http.put_parts(path, body)
-        return self.http.commit(path, "bf16", body, cut)
+        files = self.files(cut, values)
+        self.http.put_tiles(place(cut), files)
+        return self.http.commit(place(cut), files, cut)
+
+    def files(self, cut: Cut, values: Tensor) -> list[bytes]:
+        return files_of(self.layout.tiles[cut.fragment], "bf16", values)
+
+    def download(
+        self, fragment: int, base: published.Published | None = None
+    ) -> published.Published:
+        chain = msgspec.json.decode(self.fetch(fragment, base and base.version).body, type=Chain)
+        return copy_of(self.http.get, self.layout.tiles[fragment], chain, base)
 
     def fetch(self, fragment: int, base: int | None = None) -> Reply:
         query = "" if base is None else f"?base={base}"
@@ -385,7 +391,7 @@ class Merger:
         cut = client.cut(call, p, base, self.through.get(p, 0))
         numel = client.layout.fragments[p].numel
         reply = client.contribute(cut, torch.full((numel,), value) + torch.arange(numel) / 1e4)
-        assert reply.status == 202, reply.body
-        published: Published = client.expect(Published, fragment=p, version=base + 1)
-        self.through[p], self.versions[p] = cut.end_token, published.version
-        return published
+        assert reply.is_committed, reply.body
+        announced: Published = client.expect(Published, fragment=p, version=base + 1)
+        self.through[p], self.versions[p] = cut.end_token, announced.version
+        return announced

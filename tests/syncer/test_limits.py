@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from atoll.syncer.upload_memory import UploadMemory
 
 import words
 from atoll.access.passes import Role, issue
@@ -24,7 +25,6 @@ from atoll.syncer import Refusal, allowance
 from atoll.syncer.driver import LONGEST_LINE, MAX_LINES
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.pages import LARGE_BODIES
-from atoll.syncer.upload_memory import UploadMemory
 from atoll.tensors.codecs import encode
 from atoll.wire import frames
 from atoll.wire.protocol import (

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from atoll.syncer.upload_memory import UploadBuffer
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection
 
@@ -21,7 +22,6 @@ from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.transfers import CommitBody, check_sha
-from atoll.syncer.upload_memory import UploadBuffer
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import encode
 from atoll.wire import WireError
@@ -122,7 +122,7 @@ def test_another_protocol_is_refused_with_both_named(http: Http, said: str) -> N
 
 
 def test_other_runs_and_unknown_paths_are_not_found(http: Http) -> None:
-    other = http.ask("GET", "/atoll/v6/other/settings")
+    other = http.ask("GET", "/atoll/v7/other/settings")
     assert (other.status, other.code) == (404, "run")
     unknown = http.ask("GET", f"{ROOT}/nothing")
     assert (unknown.status, unknown.code) == (404, "unknown_path")

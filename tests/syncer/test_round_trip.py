@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import torch
+
 import words
-from atoll.tensors.published import Update, apply_update, first_version
-from syncer.client import Merger, begun, bytes_of, layout_of, serving, settings_of, sha, thetas
+from syncer.client import Merger, begun, layout_of, serving, settings_of, thetas
 
 
 def test_whole_round_from_hello_to_the_new_version(tmp_path: Path) -> None:
@@ -15,24 +16,15 @@ def test_whole_round_from_hello_to_the_new_version(tmp_path: Path) -> None:
         merger = Merger(client)
         theta = thetas(layout_of())
 
-        full = client.fetch(0)
-        assert full.status == 200
-        assert full.headers["atoll-form"] == "full"
-        assert full.headers["atoll-version"] == "0"
-        assert full.body == bytes_of(theta[0])
-        assert full.headers["etag"] == f'"{sha(full.body)}"'
-
-        held = {p: first_version(values) for p, values in theta.items()}
+        held = {p: client.download(p) for p in theta}
+        assert all(held[p].version == 0 and torch.equal(held[p].values, theta[p]) for p in theta)
         for _ in range(6):
             published = merger.round()
-            p = published.fragment
-            update = client.fetch(p, base=held[p].version)
-            assert update.headers["atoll-form"] == "increments"
-            assert update.headers["etag"] == f'"{published.digest}"'
-            body = (memoryview(update.body),)
-            found = Update(published.version, published.digest, "increments", body)
-            held[p] = apply_update(held[p], found, "bf16", held[p].values.numel())
-            assert client.fetch(p).body == bytes_of(held[p].values)
+            p, before = published.fragment, held[published.fragment]
+            held[p] = client.download(p, before)
+            assert (held[p].version, held[p].digest) == (published.version, published.digest)
+            assert (held[p].values > before.values).all()
+            assert torch.equal(client.download(p).values, held[p].values)
             mark = published.mine
             assert (mark.learner, mark.version) == ("a", published.version)
         status = client.http.status()

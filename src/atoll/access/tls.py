@@ -72,9 +72,16 @@ def write_credentials(credentials: Credentials, certificate: Path, key: Path) ->
     write_private(certificate, credentials.certificate_pem.encode())
 
 
-def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
+class ServerContext(ssl.SSLContext):
+    """A context that knows its certificate and key, so that another process can make the same."""
+
+    files: tuple[str, str]
+
+
+def server_context(certificate: Path, key: Path) -> ServerContext:
     """The syncer's TLS context. Raises AccessError if others can read the key file."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context = ServerContext(ssl.PROTOCOL_TLS_SERVER)
+    context.files = (str(certificate.absolute()), str(key.absolute()))
     # Clients never resume sessions. A ticket would arrive just while a WebSocket client sends its
     # request from another thread, and that race hung about one in 200 connections of a busy client.
     context.num_tickets = 0
@@ -91,9 +98,13 @@ def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
-def client_context(ca_pem: str) -> ssl.SSLContext:
-    """A TLS context for a client that trusts only this certificate."""
+def client_context(ca_pem: str, word: str = "") -> ssl.SSLContext:
+    """A TLS context for a client that trusts only this certificate. The server can read `word`
+    before the handshake.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if word:
+        context.set_alpn_protocols(["http/1.1", word])
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ecdh_curve(CURVE)  # offering another curve first would cost a round trip
     context.verify_flags |= ssl.VERIFY_X509_STRICT

@@ -78,6 +78,11 @@ class FolderBlobs:
             with disk_errors(self._disk, path), suppress(FileNotFoundError):
                 self._disk.unlink(path)
 
+    def free_bytes(self) -> int:
+        """The free space on this folder's disk."""
+        with read_errors(self.root):
+            return self._disk.free_bytes(self.root)
+
     def remove_leftovers(self) -> None:
         """Delete temporary files left by killed processes. Only the run's owner may do this."""
         self.delete(self.names(TEMPORARY))

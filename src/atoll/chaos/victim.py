@@ -23,7 +23,7 @@ from atoll.chaos.orders import DiskOnOrders, jump_on_orders, lie_order
 from atoll.learner.learner import Learner
 from atoll.learner.model_access import TakenCut
 from atoll.learner.transfers import Transfers
-from atoll.tensors.codecs import decode, encode
+from atoll.tensors.tile_files import TileFile
 
 CLAIMS = 60
 """With `boast`, a learner multiplies its token count by this. Just below the syncer's limit."""
@@ -53,13 +53,11 @@ def lie_on_orders(orders: Path, name: str) -> None:
         except OSError:
             return ""  # no order
 
-    def encoded(self: Transfers, taken: TakenCut) -> Tensor:
+    def encoded(self: Transfers, taken: TakenCut) -> list[TileFile]:
         payload, kind = honest(self, taken), lie()
         if kind not in LIES:
             return payload
-        codec, whole = self.terms.codecs.uplink, self.model.layout.fragments[taken.job.fragment]
-        work = decode(codec, payload, whole.numel, num_exact=whole.num_exact)
-        return encode(codec, LIES[kind](work), whole.num_exact)
+        return [TileFile.of(each.codec, LIES[kind](each.values())) for each in payload]
 
     def boasting_step(self: Learner, *, tokens: Any, **more: Any) -> bool:
         return step(self, tokens=CLAIMS * tokens if lie() == "boast" else tokens, **more)

@@ -7,36 +7,45 @@ the newest versions, or times out. Every version is checked against its digest.
 from __future__ import annotations
 
 import time
-from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, closing
+from functools import partial
+from typing import TypeVar
 
 from torch import Tensor
 
 from atoll.access.invite import Invite
 from atoll.blobs import StoreError
-from atoll.blobs.places import store_at
-from atoll.learner.run_terms import FirstContact, RunTerms
+from atoll.blobs.interface import Blobs
+from atoll.learner.run_terms import FirstContact
 from atoll.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
-from atoll.links.endpoint import Endpoint, endpoint_of
+from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
+from atoll.links.over_store import StoreTransport
+from atoll.links.transfer_threads import Connection
+from atoll.links.transport import NEWEST, Transport
 from atoll.run_log import OtherRun
+from atoll.run_log.chain import Chain
 from atoll.run_log.identity import check_run
-from atoll.run_log.versions import Following
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
 from atoll.tensors.published import Published
+from atoll.tensors.tiles import Tile
 
 NUM_CONNECTIONS = 3
 PAUSE_S = 0.2
 CLOSE_S = 2.0
 
+T = TypeVar("T")
+Take = Callable[[Tile, Tensor], None]
+
 
 class Follower(AbstractContextManager["Follower"]):
     """The newest downloaded version of each fragment. Created by `follow_run`."""
 
-    def __init__(self, layout: Layout):
+    def __init__(self, transport: Transport, layout: Layout):
         self.layout = layout
+        self._transport, self._own = transport, transport.connect()
         self._held: dict[int, Published] = {}
 
     def poll(self, timeout_s: float = 60.0) -> tuple[int, ...]:
@@ -44,23 +53,55 @@ class Follower(AbstractContextManager["Follower"]):
 
         Raises LinkBrokenError or RefusedError on a permanent error or a timeout.
         """
-        until_s = time.monotonic() + timeout_s
-        while True:
-            try:
-                self._fetch()
-                return self.versions
-            except (LinkBrokenError, RefusedError) as error:
-                if not error.retryable or time.monotonic() > until_s:
-                    raise
-            time.sleep(PAUSE_S)
+        _retried(self._fetch, timeout_s)
+        return self.versions
 
-    @abstractmethod
     def _fetch(self) -> None:
-        """Update `_held`, without retrying on failure."""
+        self._check_run()
+        for fragment in range(self.layout.num_fragments):
+            at_least = 0 if fragment else NEWEST  # reading a log to its end once is enough
+            download = partial(self._transport.download, self._own, self.layout, fragment)
+            try:
+                self._held[fragment] = download(self._held.get(fragment), at_least)
+            except BadCopyError:
+                if fragment not in self._held:
+                    raise
+                self._held[fragment] = download(None, at_least)
 
-    @abstractmethod
+    def _check_run(self) -> None:
+        """A syncer checks our pass. In a store, another run may have taken this one's place."""
+        try:
+            if isinstance(self._transport, StoreTransport):
+                check_run(self._transport.store(), self._transport.endpoint.run_id)
+        except OtherRun as error:
+            raise LinkError(str(error)) from error
+        except StoreError as error:
+            raise LinkBrokenError(str(error)) from error
+
+    def chain(self, fragment: int, timeout_s: float) -> Chain:
+        """The files of a fragment's newest version."""
+        return _retried(partial(self._transport.chain, self._own, fragment, -1, NEWEST), timeout_s)
+
+    def tiles(
+        self, chain: Chain, fragment: int, numbers: Sequence[int], take: Take, timeout_s: float
+    ) -> None:
+        """Download some tiles without keeping them. `take` gets each one's values, in any thread.
+        Raises LinkError or TileDamaged.
+        """
+        transport, tiles = self._transport, self.layout.tiles[fragment]
+
+        def read(connection: Connection, number: int) -> None:
+            reader = transport.reader(connection, self.layout, fragment, number)
+            latest = partial(reader.latest, chain, tiles[number], transport.is_served)
+            take(tiles[number], _retried(latest, timeout_s))
+
+        transport.workers.carry(self._own, numbers, read)
+
     def close(self) -> None:
         """Close the connections."""
+        self._transport.workers.stop(CLOSE_S)
+        self._own.close()
+        self._transport.close()
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -81,73 +122,38 @@ class Follower(AbstractContextManager["Follower"]):
         self.close()
 
 
-class _SyncerFollower(Follower):
-    """Downloads from the syncer."""
-
-    def __init__(self, endpoint: Endpoint, terms: RunTerms, layout: Layout):
-        super().__init__(layout)
-        self._crashes: list[BaseException] = []
-        self._transport = NetworkTransport(
-            endpoint, self._crashes.append, num_connections=NUM_CONNECTIONS
-        )
-        self._own = self._transport.connect()
-        self._codec = terms.codecs.downlink
-
-    def _fetch(self) -> None:
-        for fragment, whole in enumerate(self.layout.fragments):
-            if self._crashes:
-                raise LinkError("a transfer failed unexpectedly") from self._crashes[0]
-            base = self._held.get(fragment)
-            try:
-                newest = self._transport.download(self._own, fragment, whole, self._codec, base)
-            except BadCopyError:
-                if base is None:
-                    raise
-                newest = self._transport.download(self._own, fragment, whole, self._codec, None)
-            self._held[fragment] = newest
-
-    def close(self) -> None:
-        """See `Follower`."""
-        self._transport.workers.stop(CLOSE_S)
-        self._own.close()
-
-
-class _LogFollower(Follower):
-    """Reads the run's log in a bucket. A read-only key is enough."""
-
-    def __init__(self, invite: Invite):
-        self._blobs, self._run_id = store_at(invite.store), invite.run_id
-        check_run(self._blobs, self._run_id)
-        self._log = Following(self._blobs)
-        super().__init__(self._log.parameters.layout)
-
-    def _fetch(self) -> None:
+def _retried(work: Callable[[], T], timeout_s: float) -> T:
+    until_s = time.monotonic() + timeout_s
+    while True:
         try:
-            check_run(self._blobs, self._run_id)
-            self._log.poll()
-        except OtherRun as error:
-            raise LinkError(str(error)) from error
-        except StoreError as error:
-            raise LinkBrokenError(str(error)) from error
-        held = self._log.parameters.held
-        self._held = {fragment: each.published for fragment, each in held.items()}
-
-    def close(self) -> None:
-        """See `Follower`. There is nothing to close."""
+            return work()
+        except (LinkBrokenError, RefusedError) as error:
+            if not error.retryable or time.monotonic() > until_s:
+                raise
+        time.sleep(PAUSE_S)
 
 
-def follow_run(invite: Invite, timeout_s: float = 60.0, proxy: str = "") -> Follower:
-    """A follower for the run in this invite. Raises LinkError with the address and reason."""
-    if invite.store:
-        try:
-            return _LogFollower(invite)
-        except StoreError as error:
-            raise LinkError(f"run {invite.run!r} in {invite.store}: {error}") from error
+def follow_run(
+    invite: Invite, timeout_s: float = 60.0, proxy: str = "", files: Blobs | None = None
+) -> Follower:
+    """A follower for the run in this invite. Raises LinkError with the address and reason.
+
+    It reads the run's store if the invite names one, or if its `files` are given. That needs no
+    syncer, and a read-only key is enough.
+    """
     endpoint = endpoint_of(invite.watch_only(), proxy)
+    if invite.store or files is not None:
+        transport = StoreTransport(endpoint, num_connections=NUM_CONNECTIONS, files=files)
+        try:
+            check_run(transport.store(), invite.run_id)
+            return Follower(transport, transport.layout())
+        except StoreError as error:
+            place = f" in {invite.store}" if invite.store else ""
+            raise LinkError(f"run {invite.run!r}{place}: {error}") from error
     with closing(FirstContact(endpoint, time.monotonic() + timeout_s)) as syncer:
-        terms, layout = syncer.terms(), syncer.layout()
+        layout = syncer.layout()
     if layout is None:
         raise LinkError(
             f"run {endpoint.run!r} at {endpoint} has no model yet: a learner has to join first"
         )
-    return _SyncerFollower(endpoint, terms, layout)
+    return Follower(NetworkTransport(endpoint, num_connections=NUM_CONNECTIONS), layout)

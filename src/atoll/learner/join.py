@@ -350,7 +350,7 @@ def _agree_on_run(
                     f"{name} is on the meta device and has no values: call "
                     "model.to_empty(device=...) and initialise or load the weights first"
                 )
-        return local.layout(terms, embeddings)
+        return replace(local.layout(terms, embeddings), tile_numel=terms.tile_numel)
 
     def send_layout() -> dict[str, str]:
         if endpoint is None:

@@ -41,6 +41,8 @@ from atoll.core.ids import CutId
 from atoll.tensors import Layout
 from atoll.tensors.flat import gather, rows_of, scatter_
 from atoll.tensors.published import Published
+from atoll.tensors.tile_files import TileFile, packed
+from atoll.tensors.tiles import Tile
 
 CUTS_AT_ONCE = 2
 BLOCK_NUMEL = 1 << 19
@@ -100,11 +102,11 @@ class TakenCut:
     """The copied values. None once they are encoded or no longer needed."""
     base: Published
     """The version that was installed when the copy was made."""
-    payload: Tensor | None = None
-    """The encoded bytes."""
+    payload: list[TileFile] | None = None
+    """The encoded tiles."""
     wanted: bool = True
     tried: bool = False
-    """Whether an upload was already attempted, in which case the syncer may have some parts."""
+    """Whether an upload was already attempted, in which case the syncer may have some tiles."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -139,18 +141,21 @@ class DriversModel(ABC):
         return held
 
     @torch.no_grad()
-    def to_upload(self, fragment: int, copied: Tensor, base: Tensor) -> Tensor:
-        """Turn a copy into an upload: parameters as differences from `base`, buffers as values.
+    def to_upload(self, tile: Tile, copied: Tensor, base: Tensor) -> Tensor:
+        """Turn a tile of a copy into an upload, in place: parameters as differences from `base`,
+        buffers as values.
 
         If a buffer didn't change, the published value is sent, because a bf16 model only holds a
         rounded copy of it.
         """
-        first_buffer = self.layout.fragments[fragment].first_buffer
-        held, buffers = self.rounded(fragment, base), copied[first_buffer:]
-        same = buffers == held[first_buffer:]
-        copied[:first_buffer].sub_(held[:first_buffer])
-        buffers.copy_(torch.where(same, base[first_buffer:], buffers))
-        return copied
+        for span in tile.spans:
+            now, published = copied[span.in_fragment], base[span.in_fragment]
+            held = published.to(self.dtypes[span.piece.name])
+            if tile.is_buffer:
+                now.copy_(torch.where(now == held, published, now))
+            else:
+                now.sub_(held)
+        return packed(tile, copied)
 
     @abstractmethod
     def give_back(self, staging: Staging) -> None:

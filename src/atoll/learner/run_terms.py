@@ -22,6 +22,7 @@ from atoll.links.choice import transport_for
 from atoll.links.endpoint import Endpoint
 from atoll.tensors import Layout, Strategy, first_difference
 from atoll.tensors.settings import Codec
+from atoll.tensors.tiles import TILE_NUMEL
 from atoll.wire import WireError
 from atoll.wire.model_files import ModelFiles, model_files_in
 from atoll.wire.protocol import LAYOUT, MODEL_FILES, RUN_FILE, SETTINGS
@@ -165,6 +166,7 @@ class RunTerms:
     protocol: ProtocolSettings
     codecs: Codecs = Codecs()
     strategy: Strategy = "balanced"
+    tile_numel: int = TILE_NUMEL
     seed: Count = 0
     data: DataTerms = DataTerms()
     conventions: dict[str, str] | None = None

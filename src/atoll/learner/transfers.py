@@ -7,10 +7,13 @@ model's tensors only for version 0, while `join` is still waiting and training h
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import count
 
 import torch
 from torch import Tensor
@@ -24,10 +27,10 @@ from atoll.learner.run_terms import RunTerms
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.links.bulk_connection import Uplink
 from atoll.links.transfer_threads import Connection
-from atoll.links.transport import Transport, parcel_of
-from atoll.tensors.codecs import decode, encode
-from atoll.tensors.published import Published, digest_of
-from atoll.tensors.sizes import encoded_bytes
+from atoll.links.transport import Parcel, Transport
+from atoll.tensors.published import Published
+from atoll.tensors.tile_files import TileFile, packed, unpack_
+from atoll.tensors.tiles import Tile, bytes_of
 
 INITIAL_PAUSE_S = 1.0
 
@@ -57,6 +60,8 @@ class Transfers:
         self._tell = tell
         self._stopped = threading.Event()
         self._uplink = Uplink()
+        self._initial: dict[int, Tensor] = {}
+        """The values that this learner has sent as version 0. They become its copy of that."""
         self.transport = transport
         self.workers = transport.workers
 
@@ -81,10 +86,10 @@ class Transfers:
                 except ValueError as error:
                     return ev.UploadFailed(cut.id, f"not sent: {error}", True, NON_FINITE)
                 again, taken.tried = taken.tried, True
-            parcel = parcel_of(cut.fragment, self.terms.codecs.uplink, payload, cut)
+            parcel = Parcel(self.model.layout, cut.fragment, cut, lambda tile: payload[tile].body)
             began_s = time.monotonic()
             self.transport.upload(own, parcel, lambda: taken.wanted, again)
-            self._uplink.sent(parcel.body.nbytes, began_s, time.monotonic())
+            self._uplink.sent(sum(len(each.raw) for each in payload), began_s, time.monotonic())
         except ValueError as error:  # a garbled answer, not a broken model
             return ev.UploadFailed(cut.id, f"not sent: {error}", False)
         except RefusedError as error:
@@ -94,15 +99,20 @@ class Transfers:
         return ev.Uploaded(cut.id)
 
     @torch.no_grad()
-    def encoded(self, taken: TakenCut) -> Tensor:
-        """A cut's bytes, encoded on first use. Call this with the lock held."""
+    def encoded(self, taken: TakenCut) -> list[TileFile]:
+        """A cut's tiles, encoded on first use. Call this with the lock held."""
         if taken.payload is None:
             assert taken.staging is not None, "a cut keeps its copy until it is encoded"
-            fragment = taken.job.fragment
-            work = self.model.to_upload(fragment, taken.staging.values(), taken.base.values)
+            copied, base, codec = (
+                taken.staging.values(),
+                taken.base.values,
+                self.terms.codecs.uplink,
+            )
             try:
-                num_exact = self.model.layout.fragments[fragment].num_exact
-                taken.payload = encode(self.terms.codecs.uplink, work, num_exact)
+                taken.payload = [
+                    TileFile.of(tile.codec(codec), self.model.to_upload(tile, copied, base))
+                    for tile in self.model.layout.tiles[taken.job.fragment]
+                ]
             finally:
                 self._free(taken)
         return taken.payload
@@ -110,12 +120,14 @@ class Transfers:
     def decoded(self, taken: TakenCut, scale: float) -> Tensor:
         """A merged cut's work as the syncer decoded it, times the `InstallOrder`'s scale."""
         assert taken.payload is not None, "a merged cut was encoded"
-        codec, whole = self.terms.codecs.uplink, self.model.layout.fragments[taken.job.fragment]
-        work = decode(codec, taken.payload, whole.numel, num_exact=whole.num_exact)
+        work = torch.empty_like(taken.base.values)
+        tiles = self.model.layout.tiles[taken.job.fragment]
+        for tile, file in zip(tiles, taken.payload, strict=True):
+            unpack_(tile, file.values(), work)
         return work if scale == 1.0 else work.mul_(scale)
 
     def forget(self, taken: TakenCut) -> None:
-        """Free a cut's memory. If it is being sent, the upload stops at the next part."""
+        """Free a cut's memory. If it is being sent, the upload stops at the next tile."""
         taken.wanted = False
         if taken.lock.acquire(blocking=False):  # otherwise it is being encoded, which frees it
             self._free(taken)
@@ -128,8 +140,8 @@ class Transfers:
 
     def why_late(self, pace_s: float) -> str:
         """A hint if the link is too slow to upload every fragment once every H steps."""
-        codec, fragments = self.terms.codecs.uplink, self.model.layout.fragments
-        num_bytes = sum(encoded_bytes(codec, each.numel, each.num_exact) for each in fragments)
+        codec = self.terms.codecs.uplink
+        num_bytes = sum(bytes_of(tiles, codec) for tiles in self.model.layout.tiles)
         return self._uplink.why_too_slow(num_bytes, self.terms.protocol.H * pace_s)
 
     # ------------------------------------------------------------ versions
@@ -142,16 +154,12 @@ class Transfers:
         self, own: Connection, order: fx.Fetch, base: Published | None
     ) -> FetchedVersion | ev.FetchFailed:
         fragment, version = order.fragment, order.version
-        if version == 0 and base is None and not order.full:
-            # Sites that start from the same pretrained model already have the initial weights.
-            values = self.model.snapshot(fragment)
-            if digest_of(values) == order.digest:
-                return FetchedVersion(fragment, Published(0, values, order.digest))
+        # Before the first download, training hasn't started, and the model may hold version 0.
+        own_values = None if order.full else partial(self._own_values, fragment)
         try:
-            whole, codec = self.model.layout.fragments[fragment], self.terms.codecs.downlink
-            found = self.transport.download(
-                own, fragment, whole, codec, base, (version, order.digest)
-            )
+            layout = self.model.layout
+            found = self.transport.download(own, layout, fragment, base, version, own_values)
+            self._initial.pop(fragment, None)
         except LinkError as error:
             is_bad = isinstance(error, BadCopyError)
             full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
@@ -163,6 +171,10 @@ class Transfers:
             return ev.FetchFailed(fragment, version, "its digest is wrong", True)
         return FetchedVersion(fragment, found)
 
+    def _own_values(self, fragment: int) -> Tensor:
+        sent = self._initial.pop(fragment, None)
+        return self.model.snapshot(fragment) if sent is None else sent
+
     # ------------------------------------------------------------ version 0
 
     def upload_initial(self) -> None:
@@ -172,19 +184,20 @@ class Transfers:
     def _upload_initial(self, own: Connection) -> str:
         """Send version 0 of every fragment. Returns why the syncer refused one, if it did."""
         for fragment in range(self.terms.protocol.P):
-            values = self.model.snapshot(fragment)
+            values = self._initial[fragment] = self.model.snapshot(fragment)
             for piece in self.model.layout.fragments[fragment].pieces:
-                if not values[piece.offset : piece.stop].isfinite().all():
+                if not all(map(math.isfinite, values[piece.offset : piece.stop].aminmax())):
                     raise ValueError(
                         f"{piece.name} has infinite or NaN values, so the run can't start with "
                         "this model: initialise it. After model.to_empty(...), call "
                         "reset_parameters() on each layer"
                     )
-            parcel = parcel_of(fragment, "fp32", encode("fp32", values))
-            while True:
+            layout = self.model.layout
+            parcel = Parcel(layout, fragment, None, partial(_exact, layout.tiles[fragment], values))
+            for attempt in count():
                 try:
                     self.transport.upload(
-                        own, parcel, lambda: not self._stopped.is_set(), again=True
+                        own, parcel, lambda: not self._stopped.is_set(), again=attempt > 0
                     )
                     break
                 except LinkError as error:
@@ -195,3 +208,7 @@ class Transfers:
                     )
                     self._stopped.wait(INITIAL_PAUSE_S)
         return ""
+
+
+def _exact(tiles: Sequence[Tile], values: Tensor, number: int) -> memoryview:
+    return TileFile.exact(packed(tiles[number], values)).body

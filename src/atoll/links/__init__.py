@@ -80,15 +80,11 @@ class GivenUpError(LinkError):
 
 
 class BadCopyError(LinkError):
-    """The download has the wrong size or digest, or no longer exists. A full copy is needed."""
-
-
-RESEND = ("checksum", "missing")
-"""After a refusal with one of these codes, resending the damaged or missing parts will help."""
+    """Our copy isn't the run's, or the steps from it are damaged. A full copy is needed."""
 
 
 def is_final(error: LinkError) -> bool:
     """Whether an upload has failed permanently, so that resending the same bytes is pointless."""
     if isinstance(error, RefusedError):
-        return error.status in (409, 410, 413, 422) and error.code not in RESEND
+        return error.status in (409, 410, 413, 422)
     return isinstance(error, GivenUpError)

@@ -1,7 +1,7 @@
 """An HTTP connection for large transfers, such as fragments.
 
-Calls are blocking, and only one thread may use a connection. Bodies are never copied: they are sent
-from the caller's memory and received into it. A failure raises LinkBrokenError, and the next
+Calls are blocking, and only one thread may use a connection. Bodies are sent from the
+caller's memory, without a copy. A failure raises LinkBrokenError, and the next
 request reconnects. If the syncer refuses a request, RefusedError carries the reason.
 
 `RateLimit` caps the combined upload rate of a learner's connections. Without a cap, uploads can
@@ -53,25 +53,25 @@ class Request:
     path: str
     body: memoryview | bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
+    lane: int | None = None
+    """For a tile: the lane that it travels in. Other requests are for the syncer itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The syncer's answer. If the caller supplied a buffer, the body is in its first `num_bytes`
-    bytes, and `body` is empty.
-    """
+    """The syncer's answer."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
-    num_bytes: int = 0
 
 
 class BulkConnection:
     """Connects on the first request, and reconnects on the next one after a failure."""
 
-    def __init__(self, endpoint: Endpoint, pace: RateLimit):
+    def __init__(self, endpoint: Endpoint, pace: RateLimit, lane: int | None = None):
         self.endpoint = endpoint
+        self._lane = lane
         self.pace = pace
         self._http: http.client.HTTPConnection | None = None
         self._place = 0
@@ -79,7 +79,7 @@ class BulkConnection:
         self.sock: socket.socket | None = None
         self._aborted = False
 
-    def ask(self, request: Request, into: memoryview | None = None) -> Answer:
+    def ask(self, request: Request) -> Answer:
         """Send a request and read its answer.
 
         If a request fails on a reused connection, retry it once on a new one, because the syncer
@@ -89,11 +89,11 @@ class BulkConnection:
             self.close()
         is_new = self._http is None
         try:
-            return self._ask(request, into)
+            return self._ask(request)
         except LinkBrokenError:
             if is_new:
                 raise
-        return self._ask(request, into)
+        return self._ask(request)
 
     def close(self) -> None:
         """Close the connection. The next request opens a new one."""
@@ -120,14 +120,14 @@ class BulkConnection:
         self.endpoint.where.failed(self._place, len(self.endpoint.addresses))
         return LinkBrokenError(f"{self.endpoint}: {describe_failure(error)}")
 
-    def _ask(self, request: Request, into: memoryview | None) -> Answer:
+    def _ask(self, request: Request) -> Answer:
         if self._aborted:
             raise GivenUpError("this learner has left")
         connection = self._http or self._open()
         try:
             broke = self._send(connection, request)
             response = connection.getresponse()
-            answer = _read(response, into)
+            answer = _read(response)
         except _BROKEN as error:
             raise self._broken(error) from error
         if broke or response.will_close or not response.isclosed():
@@ -162,7 +162,7 @@ class BulkConnection:
         trouble, first, num_wrong_servers = "", where.place, 0
         for turn in range(len(addresses)):
             place = (first + turn) % len(addresses)
-            connection = _connection(self.endpoint, addresses[place])
+            connection = _connection(self.endpoint, addresses[place], self._lane)
             try:
                 connection.connect()
             except _BROKEN as error:
@@ -187,14 +187,17 @@ class BulkConnection:
         raise LinkBrokenError(trouble)
 
 
-def _connection(endpoint: Endpoint, address: Address) -> http.client.HTTPConnection:
+def _connection(
+    endpoint: Endpoint, address: Address, lane: int | None
+) -> http.client.HTTPConnection:
     at = endpoint.proxy or address
     connection: http.client.HTTPConnection
     if endpoint.tls is None:
         connection = http.client.HTTPConnection(at.host, at.port, timeout=endpoint.connect_s)
     else:
+        tls = endpoint.tls if lane is None else endpoint.lane_tls(lane)
         connection = http.client.HTTPSConnection(
-            at.host, at.port, timeout=endpoint.connect_s, context=endpoint.tls
+            at.host, at.port, timeout=endpoint.connect_s, context=tls
         )
     if endpoint.proxy is not None:
         connection.set_tunnel(address.host, address.port)
@@ -223,22 +226,12 @@ def _send_all(sock: socket.socket, part: memoryview) -> None:
         sent += sock.send(part[sent : sent + most])
 
 
-def _read(response: http.client.HTTPResponse, into: memoryview | None) -> Answer:
+def _read(response: http.client.HTTPResponse) -> Answer:
     headers = {name.lower(): value for name, value in response.getheaders()}
-    if into is None or response.status >= 300:
-        # The largest body that is read without a buffer is a layout.
-        return Answer(response.status, headers, response.read(LAYOUT_BYTES))
-    length = response.length
-    if length is None or length > into.nbytes:
-        raise http.client.HTTPException(f"got {length} bytes instead of {into.nbytes}")
-    filled = 0
-    while filled < length:
-        count = response.readinto(into[filled : min(length, filled + SLICE_BYTES)])
-        if count == 0:
-            raise http.client.HTTPException(f"the answer ended after {filled} of {length} bytes")
-        filled += count
-    response.read()
-    return Answer(response.status, headers, b"", filled)
+    body = response.read(LAYOUT_BYTES)  # that is the largest answer
+    if response.length:
+        raise http.client.HTTPException(f"the answer broke off after {len(body)} bytes")
+    return Answer(response.status, headers, body)
 
 
 def refusal_in(status: int, body: bytes) -> RefusedError:

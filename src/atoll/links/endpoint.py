@@ -11,6 +11,7 @@ import ssl
 import threading
 import time
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
@@ -21,7 +22,7 @@ from atoll.access.tls import client_context
 from atoll.blobs import StoreError
 from atoll.blobs.places import address_of, is_bucket, store_at
 from atoll.links import LinkBrokenError, LinkError
-from atoll.wire.protocol import LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
+from atoll.wire.protocol import LANE, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
 
 log = logging.getLogger("atoll.learner")
 
@@ -86,10 +87,16 @@ class Endpoint:
     store: str = ""
     """The run's folder or bucket, if messages go through it. If set, `addresses` is unused."""
     where: Destination = field(default_factory=Destination, compare=False)
+    ca_pem: str = field(default="", repr=False)
 
-    def path(self, below: str) -> str:
+    def path(self, below: str, lane: int | None = None) -> str:
         """The full URL path for `below`, which is relative to this run."""
-        return f"{ROOT}/{quote(self.run, safe='')}/{below}"
+        first = "" if lane is None else f"/{LANE.format(lane=lane)}"
+        return f"{first}{ROOT}/{quote(self.run, safe='')}/{below}"
+
+    def lane_tls(self, lane: int) -> ssl.SSLContext:
+        """Like `tls`, for a connection that carries tiles."""
+        return _lane_context(self.ca_pem, lane)
 
     def headers(self) -> dict[str, str]:
         """The headers that every request needs."""
@@ -135,7 +142,13 @@ def endpoint_of(invite: Invite, proxy: str = "") -> Endpoint:
         _proxy(proxy),
         CONNECT_S / max(1, len(invite.addresses)),
         store=invite.store,
+        ca_pem=invite.ca_pem,
     )
+
+
+@lru_cache
+def _lane_context(ca_pem: str, lane: int) -> ssl.SSLContext:
+    return client_context(ca_pem, LANE.format(lane=lane))
 
 
 def _proxy(text: str) -> Address | None:

@@ -1,26 +1,28 @@
 """The store transport: moves tensors as files in a store, such as a bucket.
 
-A learner writes each contribution to the store in parts, and commits it with a letter. It reads new
-versions straight from the run's files, because the syncer saves a version before announcing it.
+A learner writes its tiles to its own folder, and commits them with a letter. It reads new versions
+straight from the run's log and files, because the syncer saves a version before announcing it.
 """
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from atoll.blobs import StoreError
-from atoll.links import BadCopyError, GivenUpError, LinkBrokenError
+from atoll.blobs.interface import Blobs, Body
+from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import Answer, Request
 from atoll.links.conversation import Conversation
-from atoll.links.letters import LONGEST_BYTES
 from atoll.links.transfer_threads import Connection
-from atoll.links.transport import Announced, Parcel, Transport
-from atoll.run_log.names import ALL, VERSIONS, read_name, steps_to
-from atoll.tensors import FragmentLayout
-from atoll.tensors.published import DigestMismatchError, Published, Update, apply_update
-from atoll.tensors.settings import Codec
+from atoll.links.transport import Transport
+from atoll.run_log.chain import Chain
+from atoll.run_log.versions import Following
+from atoll.tensors import Layout
+from atoll.wire.protocol import upload_name
 
 
 class StoreConnection:
@@ -31,9 +33,8 @@ class StoreConnection:
     def __init__(self, talk: Conversation) -> None:
         self._talk = talk
 
-    def ask(self, request: Request, into: memoryview | None = None) -> Answer:
+    def ask(self, request: Request) -> Answer:
         """Send a request and read its answer."""
-        assert into is None, "tensors are read from the store"
         return self._talk.ask(request)
 
     def close(self) -> None:
@@ -44,12 +45,19 @@ class StoreConnection:
     abort = reconnect = close
 
 
+@dataclass(eq=False, repr=False)
 class StoreTransport(Transport):
     """Talks to the syncer through a store."""
+
+    files: Blobs | None = None
+    """The run's files, for a reader that has them although learners don't use a store."""
+    is_served = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._talk = Conversation(self.endpoint, self.tell)
+        self._log: Following | None = None
+        self._log_lock = threading.Lock()
 
     def connect(self) -> StoreConnection:
         """See `Transport`."""
@@ -63,66 +71,38 @@ class StoreTransport(Transport):
         """See `Transport`."""
         self._talk.close(2.0)
 
-    def upload(
-        self, own: Connection, parcel: Parcel, wanted: Callable[[], bool], again: bool
-    ) -> None:
-        """See `Transport`. Writes the parts to the store, and sends their names with the commit."""
-        store, place = self._talk.store(), self._talk.place
-        folder = place.parts(parcel.place)
-        starts = range(0, max(1, parcel.body.nbytes), LONGEST_BYTES)
-        names = tuple(f"{folder}/{index:04d}" for index in range(len(starts)))
+    def store(self) -> Blobs:
+        """The run's files."""
+        return self.files or self._talk.store()
 
-        def put(_: Connection, index: int) -> None:
-            if not wanted():
-                raise GivenUpError("this cut isn't needed any more")
-            part = parcel.body[starts[index] : starts[index] + LONGEST_BYTES]
-            self.pace.take(part.nbytes)
-            with _as_link_errors():
-                store.create(names[index], part)
+    def layout(self) -> Layout:
+        """The run's layout. Raises StoreError."""
+        with self._log_lock:
+            return self._following().model.layout
 
+    def _following(self) -> Following:
+        self._log = self._log or Following(self.store())
+        return self._log
+
+    def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
+        """See `Transport`."""
+        self.pace.take(len(body))
         with _as_link_errors():
-            written = {*store.names(folder)} if again else set()
-        missing = [index for index, name in enumerate(names) if name not in written]
-        self.workers.carry(own, missing, put)
-        self._talk.ask(parcel.commit_request(self.endpoint), names)
+            self.store().create(upload_name(self.endpoint.learner, place, tile), body)
 
-    def download(
-        self,
-        own: Connection,
-        fragment: int,
-        whole: FragmentLayout,
-        codec: Codec,
-        base: Published | None,
-        announced: Announced,
-    ) -> Published:
-        """See `Transport`. Reads exactly the announced version from the run's files."""
-        version, digest = announced
-        store = self._talk.store()
+    def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
+        """See `Transport`."""
         with _as_link_errors():
-            names = store.names(f"{VERSIONS}/{fragment:02d}")
-        files = steps_to(version, digest, names, -1 if base is None else base.version)
-        if files is None:
-            raise BadCopyError(f"version {version} of fragment {fragment} is not in the store")
-        bodies: dict[int, memoryview] = {}
+            return self.store().get(name, max_bytes)
 
-        def read(_: Connection, index: int) -> None:
-            with _as_link_errors():
-                body = store.get(files[index])
-            if body is None:
-                raise BadCopyError(f"{files[index]} was deleted during the download")
-            bodies[index] = memoryview(bytearray(body))
-
-        self.workers.carry(own, range(len(files)), read)
-        try:
-            # The files are an optional full copy, followed by the later changes.
-            if files and (first := read_name(files[0])).form == ALL:
-                update = Update(first.version, first.digest, "full", (bodies.pop(0),))
-                base = apply_update(None, update, "fp32", whole.numel)
-            steps = tuple(bodies[index] for index in sorted(bodies))
-            update = Update(version, digest, "increments", steps)
-            return apply_update(base, update, codec, whole.numel, whole.num_exact)
-        except (DigestMismatchError, ValueError, RuntimeError) as error:
-            raise BadCopyError(str(error)) from error
+    def chain(self, connection: Connection, fragment: int, base: int, at_least: int) -> Chain:
+        """See `Transport`. The run's log has it."""
+        with self._log_lock, _as_link_errors():
+            self._following().reach(fragment, at_least)
+            chain = self._following().model.chains.get(fragment)
+        if chain is None:
+            raise LinkBrokenError(f"version 0 of fragment {fragment} isn't in the store yet")
+        return chain
 
 
 @contextmanager

@@ -35,18 +35,14 @@ import logging
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
-from zlib import crc32
-
-import msgspec
 
 from atoll.access.addresses import Address
 from atoll.access.passes import Pass, Secret, claimed, run_id
 from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.core import events as ev
-from atoll.links import LinkError, RefusedError, is_final
+from atoll.links import LinkError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Endpoint
@@ -65,7 +61,6 @@ from atoll.links.letters import (
     open_letter,
     seal,
 )
-from atoll.wire.protocol import COMMIT, CRC_HEADER, PART_BYTES, PARTS
 
 ALIVE_S = 5.0
 """A waiting learner gets a reply at least this often, even an empty one, as a heartbeat."""
@@ -327,21 +322,12 @@ class _Caller:
     def _answer(self, asked: Asked) -> None:
         """Make one request to the syncer, and add its answer to the next reply."""
         connection = BulkConnection(self._endpoint, RateLimit())
-        # Parts are read and then deleted, so a letter must not be able to name other files.
-        own = [name for name in asked.parts if self._place.is_part(name)]
-        asked = msgspec.structs.replace(asked, parts=tuple(own))
         try:
-            self._upload_parts(connection, asked)
             request = Request(asked.method, asked.path, asked.body, asked.headers)
             found = connection.ask(request)
             answered = Answered(asked.number, found.status, found.body)
-            self._relay.store.delete(asked.parts)
         except RefusedError as error:
             answered = _refusal(asked.number, error)
-            if is_final(error):
-                # The learner needs its answer even if this fails. `_sweep` deletes any leftovers.
-                with suppress(StoreError):
-                    self._relay.store.delete(asked.parts)
         except (LinkError, StoreError) as error:
             text = "a request from %s failed; will retry on its next message: %s"
             log.info(text, self._place.learner, error)
@@ -352,19 +338,6 @@ class _Caller:
             connection.close()
         with self._relay.changed:
             self._add_news(Reply(self._link, answered=(answered,)))
-
-    def _upload_parts(self, connection: BulkConnection, asked: Asked) -> None:
-        """Read a request's parts from the store, and upload them to the syncer."""
-        place, index = asked.path.removesuffix(f"/{COMMIT}"), 0
-        for name in asked.parts:
-            body = self._relay.store.get(name, max_bytes=LONGEST_BYTES)
-            if body is None:
-                raise RefusedError(409, "missing", f"{name} is not in the store: send it again")
-            for start in range(0, max(1, len(body)), PART_BYTES):
-                part = memoryview(body)[start : start + PART_BYTES]
-                headers = {CRC_HEADER: f"{crc32(part):08x}"}
-                connection.ask(Request("PUT", f"{place}/{PARTS}/{index}", part, headers))
-                index += 1
 
     # ------------------------------------------------------------ replies out
 

@@ -1,7 +1,7 @@
 """A few threads for uploads and downloads. Each has its own connection.
 
-A large transfer is split into parts, and several threads can work on them at once (`carry`). The
-thread that started the transfer also takes parts, so the transfer makes progress even if all other
+A large transfer has many tiles, and several threads can work on them at once (`carry`). The
+thread that started the transfer also takes tiles, so the transfer makes progress even if all other
 threads are busy. The first error ends the transfer. `carry` returns only when no thread is still
 using the transfer's memory.
 
@@ -20,7 +20,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Protocol
 
-from atoll.links import LinkError
 from atoll.links.bulk_connection import Answer, Request
 
 
@@ -29,8 +28,8 @@ class Connection(Protocol):
 
     sock: socket.socket | None
 
-    def ask(self, request: Request, into: memoryview | None = None) -> Answer:
-        """Send a request and read its answer, into the buffer `into` if one is given."""
+    def ask(self, request: Request) -> Answer:
+        """Send a request and read its answer."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -94,7 +93,7 @@ class TransferThreads:
         """Call `carry_part` for every part, using this thread and any idle ones. Raises the first
         error.
         """
-        waiting, errors = deque(parts), list[LinkError]()
+        waiting, errors = deque(parts), list[Exception]()
 
         def help_out(connection: Connection) -> None:
             while not errors:
@@ -104,8 +103,8 @@ class TransferThreads:
                     return  # no part is left
                 try:
                     carry_part(connection, part)
-                    self.moved_s = time.monotonic()
-                except LinkError as error:
+                    self.note_progress()
+                except Exception as error:  # noqa: BLE001  # raised below, in the caller's thread
                     errors.append(error)
 
         helpers = [self.submit(help_out) for _ in range(min(len(parts), self.num_threads) - 1)]
@@ -115,6 +114,10 @@ class TransferThreads:
                 each.result()
         if errors:
             raise errors[0]
+
+    def note_progress(self) -> None:
+        """A transfer has moved."""
+        self.moved_s = time.monotonic()
 
     def sockets(self) -> list[socket.socket]:
         """The sockets of all threads' connections. Some may be closed."""

@@ -1,61 +1,80 @@
-"""The interface that every transport implements (`Transport`), and its uploads (`Parcel`)."""
+"""How tiles travel: one way to upload and one to download, over the network or through a store.
+
+An upload writes its tiles as named files, and then commits. The answer lists the tiles that are
+still missing, so after an interruption it commits first. A download gets the list of a version's
+files (`Chain`), and reads them by name. A subclass only says where files and requests go.
+"""
 
 from __future__ import annotations
 
-import hashlib
-import json
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Any, ClassVar, Protocol, TypeVar
 
 import msgspec
 from torch import Tensor
 
+from atoll.blobs.interface import Body
 from atoll.core.ids import Cut
+from atoll.links import BadCopyError, GivenUpError, LinkBrokenError
 from atoll.links.bulk_connection import RateLimit, Request
 from atoll.links.endpoint import Endpoint
 from atoll.links.transfer_threads import Connection, TransferThreads
-from atoll.tensors import FragmentLayout
+from atoll.run_log import TileDamaged
+from atoll.run_log.chain import Chain, tile_digest
+from atoll.run_log.values import CopyDiffers, NextCopy, TileReader
+from atoll.tensors import Layout
 from atoll.tensors.published import Published
-from atoll.tensors.raw_bytes import byte_view
-from atoll.tensors.settings import Codec
-from atoll.wire.protocol import COMMIT, CONTRIBUTION, INITIAL
+from atoll.wire.protocol import COMMIT, CONTRIBUTION, INITIAL, Commit, Committed
 
+T = TypeVar("T")
+JSON = "application/json"
+NEWEST = sys.maxsize
+"""As `at_least`: look for the very newest version."""
 NUM_CONNECTIONS = 6
-
-Announced = tuple[int, str]
-"""A version that the syncer has announced, and its digest."""
+TRIES = 3
+"""How many attempts are made back to back. After that, the core decides when to retry."""
 
 
 @dataclass(frozen=True)
 class Parcel:
-    """An upload. `place` is its URL path in the run, and `commit` the body of the last request."""
+    """An upload: a cut, or version 0 of a fragment if `cut` is None. `file` gives the bytes of the
+    tile with that number, and may encode them only then.
+    """
 
-    place: str
-    body: memoryview
-    commit: bytes
+    layout: Layout
+    fragment: int
+    cut: Cut | None
+    file: Callable[[int], Body]
+    digests: dict[int, str] = field(default_factory=dict)
+    """Those that were computed so far."""
 
-    def commit_request(self, endpoint: Endpoint) -> Request:
-        """The request that completes the upload, once all parts are sent."""
-        path = endpoint.path(f"{self.place}/{COMMIT}")
-        return Request("POST", path, self.commit, {"Content-Type": "application/json"})
+    @property
+    def place(self) -> str:
+        """Its path in the run."""
+        if self.cut is None:
+            return INITIAL.format(fragment=self.fragment)
+        return CONTRIBUTION.format(cut=self.cut.id, fragment=self.fragment)
 
+    def body(self, tile: int) -> Body:
+        """A tile's file."""
+        body = self.file(tile)
+        if tile not in self.digests:
+            self.digests[tile] = tile_digest(body)
+        return body
 
-def parcel_of(fragment: int, codec: Codec, payload: Tensor, cut: Cut | None = None) -> Parcel:
-    """A parcel containing a cut, or version 0 if `cut` is None."""
-    place = INITIAL.format(fragment=fragment)
-    if cut is not None:
-        place = CONTRIBUTION.format(cut=cut.id, fragment=fragment)
-    body = byte_view(payload)
-    sha256 = hashlib.sha256(body).hexdigest()
-    commit = {
-        "codec": codec,
-        "bytes": body.nbytes,
-        "sha256": sha256,
-        "cut": msgspec.to_builtins(cut),
-    }
-    return Parcel(place, body, json.dumps(commit).encode())
+    def commit(self) -> bytes:
+        """The body of its commit."""
+        tiles = range(len(self.layout.tiles[self.fragment]))
+        for tile in tiles:
+            if tile not in self.digests:
+                self.body(tile)
+        cut = msgspec.Raw(msgspec.json.encode(self.cut))
+        return msgspec.json.encode(Commit(tuple(self.digests[tile] for tile in tiles), cut))
 
 
 class Control(Protocol):
@@ -91,6 +110,8 @@ class Transport(ABC):
     tell: Callable[[Any], None] = lambda _: None
     max_up_mbit_s: float = 0.0
     num_connections: int = NUM_CONNECTIONS
+    is_served: ClassVar[bool]
+    """Whether files come from a merger, which can add up steps for us."""
 
     def __post_init__(self) -> None:
         self.pace = RateLimit(self.max_up_mbit_s)
@@ -105,29 +126,129 @@ class Transport(ABC):
         """The control link, not connected yet. The caller closes it."""
 
     @abstractmethod
+    def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
+        """Write one tile of the upload at `place`, unless it is there already."""
+
+    @abstractmethod
+    def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
+        """Read one of the run's files. None if it doesn't exist."""
+
+    @abstractmethod
+    def chain(self, connection: Connection, fragment: int, base: int, at_least: int) -> Chain:
+        """The files of a fragment's newest version, for a reader that has version `base` (-1:
+        none). Version `at_least` was announced.
+        """
+
     def upload(
         self, own: Connection, parcel: Parcel, wanted: Callable[[], bool], again: bool
     ) -> None:
-        """Send all parts and commit. Raises LinkBrokenError, RefusedError or GivenUpError.
+        """Send all tiles and commit. Raises LinkBrokenError, RefusedError or GivenUpError.
 
-        If this upload was tried before (`again`), send only the parts that haven't arrived.
-        `wanted` is called before each part to check that the upload is still needed.
+        If this upload was tried before (`again`), send only the tiles that haven't arrived.
+        `wanted` is called before each tile to check that the upload is still needed.
         """
+        tiles, num_lanes = parcel.layout.tiles[parcel.fragment], parcel.layout.num_lanes
 
-    @abstractmethod
+        def send(connection: Connection, tile: int) -> None:
+            _check(wanted)
+            self.put(
+                connection, parcel.place, tile, parcel.body(tile), tiles[tile].owner(num_lanes)
+            )
+
+        missing: Sequence[int] = () if again else range(len(tiles))
+        for attempt in range(TRIES, -1, -1):
+            try:
+                self.workers.carry(own, _interleaved(parcel.layout, parcel.fragment, missing), send)
+                if not (missing := self._commit(own, parcel, wanted)):
+                    return
+            except LinkBrokenError:
+                if attempt <= 1:
+                    raise
+                missing = ()
+        raise LinkBrokenError(f"{len(missing)} tiles keep getting lost or damaged on their way")
+
+    def _commit(self, own: Connection, parcel: Parcel, wanted: Callable[[], bool]) -> Sequence[int]:
+        """Commit, and return the tiles that are missing."""
+        path, headers = self.endpoint.path(f"{parcel.place}/{COMMIT}"), {"Content-Type": JSON}
+        request = Request("POST", path, parcel.commit(), headers)
+        while True:
+            _check(wanted)
+            answer = decoded(own.ask(request).body, Committed)
+            if not answer.is_reading:
+                return [tile for tile in answer.missing if tile in parcel.digests]
+            self.workers.note_progress()
+
     def download(
         self,
         own: Connection,
+        layout: Layout,
         fragment: int,
-        whole: FragmentLayout,
-        codec: Codec,
         base: Published | None,
-        announced: Announced,
+        at_least: int = 0,
+        own_values: Callable[[], Tensor] | None = None,
     ) -> Published:
-        """Fetch the announced version or a later one. `base` is the version that we already have.
-
-        Raises LinkBrokenError, RefusedError or BadCopyError.
+        """Fetch the newest version. `base` is the one that we have; for `own_values`, see
+        `NextCopy`. Raises LinkBrokenError, RefusedError or BadCopyError.
         """
+        tiles = layout.tiles[fragment]
+
+        def fetch(chain: Chain) -> Published:
+            copy = NextCopy(chain, tiles, base, own_values, self.is_served)
+
+            def read(connection: Connection, tile: int) -> None:
+                copy.read(self.reader(connection, layout, fragment, tile), tile)
+
+            if base is not None and base.version == chain.version:
+                return base
+            self.workers.carry(own, _interleaved(layout, fragment, range(len(tiles))), read)
+            return copy.result()
+
+        known = -1 if base is None else base.version
+        chain = self.chain(own, fragment, known, at_least)
+        try:
+            while True:
+                if len(chain.full.tiles) != len(tiles):
+                    raise BadCopyError(f"fragment {fragment} has other tiles in this run")
+                try:
+                    return fetch(chain)
+                except TileDamaged:
+                    before, chain = chain, self.chain(own, fragment, known, NEWEST)
+                    if chain.full.name == before.full.name:  # otherwise a snapshot replaced them
+                        raise
+        except (CopyDiffers, TileDamaged, ValueError) as error:
+            raise BadCopyError(str(error)) from error
+
+    def reader(
+        self, connection: Connection, layout: Layout, fragment: int, tile: int
+    ) -> TileReader:
+        """Reads the files of one tile."""
+        tiles = layout.tiles[fragment]
+        return TileReader(partial(self.get, connection, tiles[tile].owner(layout.num_lanes)), tiles)
 
     def close(self) -> None:  # noqa: B027  # optional
         """Release anything the connections share. Closing the control link must also do this."""
+
+
+def decoded(body: bytes, kind: type[T]) -> T:
+    """Read the syncer's answer. Raises LinkBrokenError if it is something else."""
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except msgspec.MsgspecError as error:
+        raise LinkBrokenError(f"the answer isn't from an Atoll syncer: {error}") from error
+
+
+def _check(wanted: Callable[[], bool]) -> None:
+    if not wanted():
+        raise GivenUpError("this cut isn't needed any more")
+
+
+def _interleaved(layout: Layout, fragment: int, numbers: Sequence[int]) -> list[int]:
+    """These tiles, taking the lanes in turn. Otherwise all connections would carry tiles of one
+    matrix, and wait for the same merger.
+    """
+    tiles, turns = layout.tiles[fragment], [count() for _ in range(layout.num_lanes)]
+    return sorted(numbers, key=lambda tile: next(turns[tiles[tile].owner(len(turns))]))
+
+
+for _kind in (Chain, Committed):  # msgspec may crash if two threads race to first use a class
+    msgspec.json.Decoder(_kind)

@@ -1,13 +1,15 @@
 """Gets a run's merged model: from its syncer, or from its log if no syncer is running.
 
-This never changes the run. Versions that are rebuilt from the log are checked against their
-recorded digests.
+This never changes the run. A tensor is only read when it is asked for, tile by tile, so a model
+needn't fit into memory. Every file is checked against its digest.
 """
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import Mapping
+import weakref
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,25 +23,28 @@ from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.core.reasons import ENDED
 from atoll.core.syncer_state import FINISHING, INITIAL
-from atoll.learner.follower import follow_run
+from atoll.learner.follower import Follower, follow_run
 from atoll.learner.run_terms import OTHER_INVITE, FirstContact
 from atoll.links import LinkError, RefusedError
 from atoll.links.endpoint import endpoint_of
 from atoll.run.run_file import read_run_file
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status, store_of
+from atoll.run_log import TileDamaged
+from atoll.run_log.chain import Chain
 from atoll.run_log.reader import read_run, read_run_in
 from atoll.run_log.snapshots import read_snapshot, snapshot_name
-from atoll.run_log.versions import read_full, read_parameters
+from atoll.run_log.versions import stored_model
 from atoll.syncer.model_files import load_model_files
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
-from atoll.tensors.flat import scatter_
-from atoll.tensors.published import Published
+from atoll.tensors.tiles import Tile, TileSpan
 from atoll.wire.model_files import ModelFiles
 
 FOLLOW_S = 60.0
 Source = Literal["syncer", "store", "snapshot"]
+
+log = logging.getLogger("atoll.export")
 
 
 class NotPublishedError(ValueError):
@@ -80,7 +85,7 @@ def parameters_at(run: Path, snapshot: int | None = None) -> Parameters:
     phase = status.get("phase")
     # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
     if phase in (None, FINISHING, ENDED) and (blobs := store_of(run)) is not None:
-        return from_store(invite.run, run, blobs)
+        return from_store(invite, run, blobs)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
         raise NotPublishedError(f"run {invite.run!r} has no model yet: a learner has to join first")
     return from_syncer(invite)
@@ -89,13 +94,11 @@ def parameters_at(run: Path, snapshot: int | None = None) -> Parameters:
 def from_syncer(invite: Invite) -> Parameters:
     """Download the model from the syncer."""
     try:
-        with follow_run(invite, FOLLOW_S) as follower:
-            follower.poll(FOLLOW_S)
-            layout = follower.layout
-            parts = [follower.published(fragment) for fragment in range(layout.num_fragments)]
         until_s = time.monotonic() + FOLLOW_S
         with closing(FirstContact(endpoint_of(invite.watch_only()), until_s)) as contact:
-            return _assemble(invite.run, layout, parts, "syncer", contact.model_files())
+            files = contact.model_files()
+        tensors = _LazyTensors(invite.run, follow_run(invite, FOLLOW_S))
+        return tensors.parameters("syncer", files)
     except LinkError as error:
         status = error.status if isinstance(error, RefusedError) else 0
         fixes = {401: f"; {OTHER_INVITE}", 403: ""}  # a 403 message already includes a fix
@@ -103,20 +106,21 @@ def from_syncer(invite: Invite) -> Parameters:
         raise NotPublishedError(f"can't download run {invite.run!r}: {error}{fix}") from error
 
 
-def from_store(name: str, run: Path, blobs: Blobs) -> Parameters:
+def from_store(invite: Invite, run: Path, blobs: Blobs) -> Parameters:
     """Read the model from the run's log. This works whether or not a syncer is running."""
+    name = invite.run
     try:
-        _, found = read_parameters(blobs, read_run(blobs))
-    except StoreError as error:
+        found = stored_model(read_run(blobs))
+        num_stored = 0 if found is None else len(found.chains)
+        if found is None or num_stored < found.layout.num_fragments:
+            raise NotPublishedError(
+                f"run {name!r} has no complete model yet ({num_stored} fragments): a learner "
+                "has to join first"
+            )
+        tensors = _LazyTensors(name, follow_run(invite, files=blobs))
+        return tensors.parameters("store", load_model_files(blobs))
+    except (StoreError, LinkError) as error:
         raise NotPublishedError(f"can't read run {name!r} in {run}: {error}") from error
-    held = {} if found is None else found.held
-    if found is None or len(held) < found.layout.num_fragments:
-        raise NotPublishedError(
-            f"run {name!r} has no complete model yet ({len(held)} fragments): a learner "
-            "has to join first"
-        )
-    parts = [held[fragment].published for fragment in range(len(held))]
-    return _assemble(name, found.layout, parts, "store", load_model_files(blobs))
 
 
 def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
@@ -145,16 +149,15 @@ def from_snapshot(folder: RunFolder, number: int) -> Parameters:
                 f"run {name!r} has no snapshot {number}: `atoll export {folder.root} "
                 "--list` shows the available ones"
             )
-        layout = Layout.from_dict(snapshot.layout)
-        if len(snapshot.versions) < layout.num_fragments:
+        if len(snapshot.chains) < Layout.from_dict(snapshot.layout).num_fragments:
             text = f"snapshot {number} of run {name!r} was taken before the model was complete"
             raise NotPublishedError(text)
-        versions = [snapshot.versions[fragment] for fragment in range(layout.num_fragments)]
-        parts = [read_full(blobs, layout, *each).published for each in enumerate(versions)]
-    except StoreError as error:
+        follower = follow_run(invite_at(folder.root), files=blobs)
+        tensors = _LazyTensors(name, follower, snapshot.chains)
+        return tensors.parameters("snapshot", load_model_files(blobs))
+    except (StoreError, LinkError) as error:
         text = f"can't read snapshot {number} of run {name!r}: {error}"
         raise NotPublishedError(text) from error
-    return _assemble(name, layout, parts, "snapshot", load_model_files(blobs))
 
 
 def _settings(folder: RunFolder) -> SyncerSettings:
@@ -166,10 +169,73 @@ def _settings(folder: RunFolder) -> SyncerSettings:
     return read_run_file(folder.run_file).syncer
 
 
-def _assemble(
-    run: str, layout: Layout, parts: list[Published], source: Source, files: ModelFiles
-) -> Parameters:
-    tensors = {spec.name: torch.empty(spec.shape) for spec in layout.tensors}
-    for fragment, part in enumerate(parts):
-        scatter_(layout, fragment, part.values, tensors)
-    return Parameters(run, layout, tensors, tuple(part.version for part in parts), source, files)
+class _LazyTensors(Mapping[str, Tensor]):
+    """Reads each tensor when it is asked for. Raises NotPublishedError.
+
+    Without `chains` it reads the newest versions. A large model may take so long that a snapshot
+    replaces their files. The fragment's remaining tensors then come from its newest version.
+    """
+
+    def __init__(self, run: str, follower: Follower, chains: Mapping[int, Chain] | None = None):
+        weakref.finalize(self, follower.close)
+        self._run, self._follower, self._is_fixed = run, follower, chains is not None
+        layout = follower.layout
+        fragments = range(layout.num_fragments)
+        self._chains = dict(chains or {at: follower.chain(at, FOLLOW_S) for at in fragments})
+        self._specs = {spec.name: spec for spec in layout.tensors}
+        self._spans: dict[str, dict[int, dict[int, TileSpan]]] = {name: {} for name in self._specs}
+        """For each tensor, by fragment and tile."""
+        for fragment, tiles in enumerate(layout.tiles):
+            for tile in tiles:
+                for span in tile.spans:
+                    self._spans[span.piece.name].setdefault(fragment, {})[tile.number] = span
+        self._shared: dict[int, tuple[Tile, Tensor]] = {}
+        """For each fragment, the last tile with several tensors. The next may be in it too."""
+
+    def parameters(self, source: Source, files: ModelFiles) -> Parameters:
+        """These tensors, with what is known about them."""
+        versions = tuple(chain.version for _, chain in sorted(self._chains.items()))
+        return Parameters(self._run, self._follower.layout, self, versions, source, files)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._specs)
+
+    def __len__(self) -> int:
+        return len(self._specs)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._specs
+
+    def __getitem__(self, name: str) -> Tensor:
+        spec = self._specs[name]
+        flat = torch.empty(spec.numel, dtype=torch.float32, device="cpu")
+        try:
+            for fragment, spans in self._spans[name].items():
+                self._read(fragment, spans, flat, spec.row_numel)
+        except (LinkError, TileDamaged) as error:
+            raise NotPublishedError(f"can't read {name} of run {self._run!r}: {error}") from error
+        return flat.view(spec.shape)
+
+    def _read(
+        self, fragment: int, spans: Mapping[int, TileSpan], flat: Tensor, row_numel: int
+    ) -> None:
+        def take(tile: Tile, values: Tensor) -> None:
+            span = spans[tile.number]
+            (first_row, _), skipped = span.rows
+            flat.narrow(0, first_row * row_numel + skipped, span.numel).copy_(values[span.in_tile])
+            if len(tile.spans) > 1:
+                self._shared[fragment] = (tile, values)
+
+        if (shared := self._shared.get(fragment)) is not None and shared[0].number in spans:
+            return take(*shared)
+        while True:
+            chain = self._chains[fragment]
+            try:
+                return self._follower.tiles(chain, fragment, list(spans), take, FOLLOW_S)
+            except TileDamaged:
+                newest = chain if self._is_fixed else self._follower.chain(fragment, FOLLOW_S)
+                if newest.full.name == chain.full.name:
+                    raise
+                text = "the run has moved on: the rest of fragment %d comes from version %d"
+                log.info(text, fragment, newest.version)
+                self._chains[fragment] = newest

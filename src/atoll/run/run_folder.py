@@ -305,6 +305,7 @@ class RunFolder:
             run_file=self.run_file.read_text(encoding="utf-8"),
             layout=_layout_of(run_file) if run_file.names_model else None,
             letters=self.is_shared,
+            scratch=self.root.absolute(),
         )
 
     def address(self) -> Address:

@@ -4,14 +4,15 @@
     run_log/reader.py      reads a run: the newest snapshot, then all later entries
     run_log/writer.py      takes over a run, and adds entries
     run_log/snapshots.py   the state after an entry, so that reading can start there
+    run_log/chain.py       which files make up a version; `values.py` reads and writes them
     run_log/retention.py   deletes what is no longer needed
     run_log/identity.py    tells runs of the same name apart
 
 The files in the store (`atoll.blobs`):
 
     log/000000000042                        entry 42
-    f/03/00000017-0002-000031-….step        the change from version 16 of fragment 3 to 17
-    f/03/00000016-0002-000028-….all         all values of version 16, for a snapshot
+    f/03/00000017-….step.0005               tile 5 of the change from version 16 of fragment 3 to 17
+    f/03/00000016-….all.0005                all values of that tile in version 16, for a snapshot
     snap/000000000040                       the state after entry 40
 
 **The log is the lock.** To add an entry, a process has to create the file with the next number, and
@@ -47,6 +48,17 @@ class LogDamaged(StoreError):
             f"{self.what}. Nothing was changed. Restore the file in state/RUN from a backup. If "
             "there is none, move state/RUN/log elsewhere to continue from the last snapshot. "
             "Later merges are then lost for good"
+        )
+
+
+class TileDamaged(StoreError):
+    """A file with the model's values is damaged or missing, and its spare can't restore it."""
+
+    def __init__(self, name: str, reason: str) -> None:
+        super().__init__(
+            f"{name} is damaged ({reason}), and so is another file of that version. Restore them "
+            "in state/RUN from a backup, or return to an earlier model with `atoll rollback`. "
+            "Learners that are running still have the newest model, and can save it"
         )
 
 

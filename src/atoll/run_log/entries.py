@@ -13,6 +13,7 @@ import msgspec
 
 from atoll.core.effects import Merge
 from atoll.run_log import LogDamaged, OtherVersion
+from atoll.run_log.chain import Stored
 from atoll.tensors.settings import Merging
 from atoll.wire.protocol import FORMAT, Formatted, other_format
 
@@ -60,13 +61,18 @@ class Decided(msgspec.Struct, frozen=True, tag="decision"):
 
 
 class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
-    """A fragment has a new version. `merge` says whose work it contains, and `blob` names the file
-    that holds its bytes.
+    """A fragment has a new version. `merge` says whose work it contains. This one fact commits all
+    of its tiles.
     """
 
     merge: Merge
-    digest: str
-    blob: str
+    stored: Stored
+
+
+class Folded(msgspec.Struct, frozen=True, tag="folded"):
+    """A snapshot has made a full copy of a version, so readers can skip the steps before it."""
+
+    stored: Stored
 
 
 class Chosen(msgspec.Struct, frozen=True, tag="chosen"):
@@ -95,7 +101,7 @@ class Stopped(msgspec.Struct, frozen=True, tag="stopped"):
     """Whether the run is over, too."""
 
 
-Fact = Begun | LaidOut | Decided | NewVersion | Chosen | Revoked | Moved | Stopped
+Fact = Begun | LaidOut | Decided | NewVersion | Folded | Chosen | Revoked | Moved | Stopped
 
 
 class Entry(msgspec.Struct, frozen=True):

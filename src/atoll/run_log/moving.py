@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from atoll.blobs.interface import Blobs
 from atoll.run_log import RunExists
+from atoll.run_log.chain import VERSIONS
 from atoll.run_log.entries import Moved
-from atoll.run_log.names import VERSIONS
 from atoll.run_log.reader import LOG, Recovered, read_run
 from atoll.run_log.snapshots import SNAPSHOTS
 from atoll.run_log.writer import take_from_syncer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -109,20 +109,8 @@ def read_run(blobs: Blobs) -> Recovered:
             continue  # a newer snapshot replaced the entries while we were reading
 
 
-def read_from_older(blobs: Blobs, snapshot: Snapshot, damage: LogDamaged) -> Recovered:
-    """Reread the run from an older snapshot, because one of this snapshot's files is damaged.
-
-    Raises `damage` if there is no older one, or the log after it isn't complete.
-    """
-    try:
-        found = _read(blobs, snapshot.entry)
-    except (Trimmed, RunNotFound):
-        raise damage from None
-    return replace(found, notes=(*found.notes, f"{damage.what}; using an older snapshot instead"))
-
-
-def _read(blobs: Blobs, before: int = 0) -> Recovered:
-    snapshot, damage = _newest_snapshot(blobs, before)
+def _read(blobs: Blobs) -> Recovered:
+    snapshot, damage = _newest_snapshot(blobs)
     end = Cursor(blobs)
     owners: tuple[int, ...] = ()
     if snapshot is not None:
@@ -154,16 +142,13 @@ def _read_further(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tu
     return entries, owners
 
 
-def _newest_snapshot(blobs: Blobs, before: int) -> tuple[Snapshot | None, LogDamaged | None]:
+def _newest_snapshot(blobs: Blobs) -> tuple[Snapshot | None, LogDamaged | None]:
     """The newest undamaged snapshot, and the error from the newest damaged one that was skipped.
 
-    If `before` isn't 0, only snapshots before that entry count. The log is kept from the
-    second-newest snapshot onwards, so a run survives one damaged snapshot.
+    The log is kept from the second-newest snapshot onwards, so a run survives one damaged snapshot.
     """
     damage: LogDamaged | None = None
     for name in reversed(blobs.names(SNAPSHOTS)):
-        if 0 < before <= number_in(name):
-            continue
         try:
             snapshot = read_snapshot(blobs, name)
         except LogDamaged as error:

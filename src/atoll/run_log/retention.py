@@ -11,10 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+import msgspec
+
 from atoll.blobs.interface import Blobs
 from atoll.run_log import LogDamaged
+from atoll.run_log.chain import VERSIONS, place_of
 from atoll.run_log.entries import entry_name, number_in
-from atoll.run_log.names import VERSIONS, read_name
 from atoll.run_log.reader import LOG
 from atoll.run_log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, snapshot_name
 
@@ -47,17 +49,19 @@ class Retention:
         return f"{now / self.num_permanent:.0%}" if now > before else ""
 
 
-def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
+def remove_unneeded(blobs: Blobs, newest: Snapshot, is_urgent: bool = False) -> None:
     """Delete everything that isn't needed for a restart or by a kept snapshot.
 
     This is safe even if the syncer hasn't yet noticed that another one has taken over. Its newest
     snapshot is older than the new owner's, so it only deletes what the new owner doesn't need
     either.
+
+    If it `is_urgent` because the disk is short, only the newest snapshot is kept for a restart.
     """
     stays = {snapshot_name(each.entry) for each in newest.kept}
     old = [name for name in blobs.names(SNAPSHOTS) if number_in(name) < newest.entry]
     unneeded = [name for name in old if name not in stays]
-    oldest = _oldest_to_recover_from(blobs, newest)
+    oldest = newest if is_urgent else _oldest_to_recover_from(blobs, newest)
     if oldest is not None:
         owners = {entry_name(number) for number in newest.owners}
         entries = [name for name in blobs.names(LOG) if number_in(name) <= oldest.entry]
@@ -77,24 +81,29 @@ def _oldest_to_recover_from(blobs: Blobs, newest: Snapshot) -> Snapshot | None:
 
 def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]:
     """The version files that no kept snapshot and no restart needs."""
-    used = {blob for each in newest.kept for blob in each.blobs}
-    for snapshot in (newest, oldest):
-        for version in snapshot.versions.values():
-            used |= {version.blob, *version.recent}
-    since = {fragment: version.number for fragment, version in oldest.versions.items()}
+    used: set[str] = set()
+    for kept in newest.kept:
+        with suppress(LogDamaged):  # nobody can use that snapshot anyway
+            snapshot = read_snapshot(blobs, snapshot_name(kept.entry))
+            for chain in snapshot.chains.values() if snapshot else ():
+                used |= {each.name for each in chain.needed}
+    for chain in (*newest.chains.values(), *oldest.chains.values()):
+        used |= {each.name for each in (chain.full, *chain.steps)}
+    since = {fragment: chain.version for fragment, chain in oldest.chains.items()}
     found = []
     for name in blobs.names(VERSIONS):
-        each = read_name(name)
-        if each.version <= since.get(each.fragment, -1) and name not in used:
+        fragment, version = place_of(name)
+        # Not `<=`: the run's next owner may be making a full copy of exactly that version.
+        if version < since.get(fragment, 0) and name.rpartition(".")[0] not in used:
             found.append(name)
     return found
 
 
-def make_room(blobs: Blobs, newest: Snapshot) -> bool:
-    """Free disk space by deleting older, non-permanent snapshots. False if there are none."""
-    older = [each for each in newest.kept[:-1] if not each.mark]
-    stays = {blob for each in newest.kept if each not in older for blob in each.blobs}
-    names = [snapshot_name(each.entry) for each in older]
-    names += [blob for each in older for blob in each.blobs if blob not in stays]
-    blobs.delete(names)
-    return bool(older)
+def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
+    """Free disk space: delete the older snapshots that aren't permanent, and what only they need.
+    Returns the newest snapshot, with its shorter list of kept ones.
+    """
+    kept = tuple(each for each in newest.kept if each.mark or each.entry == newest.entry)
+    newest = msgspec.structs.replace(newest, kept=kept)
+    remove_unneeded(blobs, newest, is_urgent=True)
+    return newest

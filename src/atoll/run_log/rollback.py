@@ -7,18 +7,20 @@ rollback takes over the run. A running syncer waits for it to finish, and then t
 
 from __future__ import annotations
 
+from functools import partial
+
 from atoll.blobs.interface import Blobs
 from atoll.core.effects import Merge
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import SyncerState
 from atoll.run_log import RunNotFound
+from atoll.run_log.chain import ALL, version_name
 from atoll.run_log.entries import NewVersion, Stopped
-from atoll.run_log.names import ALL, VersionName
 from atoll.run_log.reader import read_run
 from atoll.run_log.snapshots import Snapshot, read_snapshot, snapshot_name
-from atoll.run_log.versions import read_full, read_parameters
+from atoll.run_log.values import TileReader, write_full
+from atoll.run_log.versions import stored_model
 from atoll.run_log.writer import Writer, take_from_syncer
-from atoll.tensors.raw_bytes import byte_view
 from atoll.wire.records import unpack
 
 
@@ -38,14 +40,13 @@ def roll_back(blobs: Blobs, number: int) -> int:
 
 def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[NewVersion]:
     then: SyncerState = unpack("SyncerState", snapshot.core)
-    _, found = read_parameters(blobs, read_run(blobs))
+    found = stored_model(read_run(blobs))
     assert found is not None, "a run with a snapshot has a layout"
     facts = []
-    for fragment, version in snapshot.versions.items():
-        old = read_full(blobs, found.layout, fragment, version).published
-        following = found.held[fragment].published.version + 1
-        name = str(VersionName(fragment, following, writer.epoch, writer.number, old.digest, ALL))
-        blobs.create(name, byte_view(old.values))
+    for fragment, old in snapshot.chains.items():
+        tiles, following = found.layout.tiles[fragment], found.chains[fragment].version + 1
+        name = version_name(fragment, following, writer.epoch, 0, ALL)
+        saved = write_full(blobs, name, tiles, partial(TileReader(blobs.get, tiles).values, old))
         state = then.fragments[fragment]
         merge = Merge(
             fragment,
@@ -54,5 +55,5 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
             reason=Reason("rollback", f"back to snapshot {snapshot.entry}"),
             spent=state.spent,
         )
-        facts.append(NewVersion(merge, old.digest, name))
+        facts.append(NewVersion(merge, saved.stored(name, 1, old.newest)))
     return facts

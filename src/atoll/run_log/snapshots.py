@@ -7,24 +7,12 @@ from typing import Any
 import msgspec
 
 from atoll.blobs.interface import Blobs
+from atoll.run_log.chain import Chain
 from atoll.run_log.entries import seal, unseal
 from atoll.tensors.settings import Merging
 from atoll.wire.protocol import FORMAT
 
 SNAPSHOTS = "snap"
-
-
-class Version(msgspec.Struct, frozen=True):
-    """A version of a fragment. `blob` names the file that holds all its values, and `recent` names
-    the files that hold the most recent changes.
-
-    The outer optimizer's momentum isn't stored, because it can be estimated from these changes.
-    """
-
-    number: int
-    digest: str
-    blob: str
-    recent: tuple[str, ...] = ()
 
 
 class Kept(msgspec.Struct, frozen=True):
@@ -38,7 +26,6 @@ class Kept(msgspec.Struct, frozen=True):
     tokens: int
     spent: int
     mark: str
-    blobs: tuple[str, ...]
     written_s: float = 0.0
     """When it was written, in seconds since 1970."""
     num_bytes: int = 0
@@ -57,7 +44,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     merging: Merging | None
     """Stored here because version 0, which determined it, may have been deleted by now."""
     layout: dict[str, Any]
-    versions: dict[int, Version]
+    chains: dict[int, Chain]
+    """Each fragment's files. The mergers' state isn't stored: they rebuild it from the steps."""
     core: bytes
     kept: tuple[Kept, ...]
     """The snapshots that are kept, oldest first. The last is this one."""

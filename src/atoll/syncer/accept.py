@@ -1,6 +1,7 @@
 """Accepts connections, and limits those that haven't shown a pass yet.
 
-`authorize.py` decides who may connect, and how much of what they send is read.
+`authorize.py` decides who may connect, and how much of what they send is read. A connection for
+tiles says so in its first packet, and goes to a merger before anything is read from it.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import re
 import resource
 import socket
 import ssl
@@ -15,10 +17,13 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 from typing import Any
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
+
+from atoll.wire.protocol import LANE
 
 log = logging.getLogger("atoll.syncer")
 
@@ -44,6 +49,10 @@ HEAD_BYTES = 16 << 10
 """The size limit for the request line and headers."""
 MAX_HELD_BYTES = 4 << 20
 """The limit on unparsed bytes per connection. It is several times what one read can return."""
+PEEK_BYTES = 2048
+_WORD = LANE.format(lane="([0-9])").encode()
+_LANE_IN_TLS, _LANE_IN_HTTP = re.compile(b"\x0d" + _WORD), re.compile(b"\\A[A-Z]+ /" + _WORD + b"/")
+"""In a TLS hello, the word follows its length. Without TLS, the first request's path has it."""
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -132,6 +141,9 @@ class Connections:
         self._most = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._new: dict[web.RequestHandler, str] = {}
         self._num_new: Counter[str] = Counter()
+        self._handed: dict[int, web.RequestHandler] = {}
+        """The new connections that are with a merger, by number."""
+        self._numbers = count(1)
         self._arriving: set[asyncio.Task[None]] = set()
         self._is_closed = False
         self._logged_s = -LOG_AGAIN_S
@@ -141,8 +153,12 @@ class Connections:
         listener: socket.socket,
         tls: ssl.SSLContext | None,
         server: Callable[[], web.RequestHandler],
+        hand_over: Callable[[socket.socket, int, int], None],
     ) -> None:
-        """Start accepting. Call it on the event loop that serves the connections."""
+        """Start accepting. Call it on the event loop that serves the connections. `hand_over` gets
+        each connection for tiles, with its number and its lane.
+        """
+        self._hand_over = hand_over
         self._loop = asyncio.get_running_loop()
         self._listener, self._tls, self._server = listener, tls, server
         self._watch()
@@ -188,18 +204,43 @@ class Connections:
             connection.close()
 
     async def _serve(self, connection: socket.socket, protocol: web.RequestHandler) -> None:
+        number = next(self._numbers)
         handshake: dict[str, Any] = {}
         if self._tls is not None:
             handshake = {"ssl": self._tls, "ssl_handshake_timeout": HANDSHAKE_S}
         try:
             connection.setblocking(False)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await self._loop.connect_accepted_socket(lambda: protocol, connection, **handshake)
+            async with asyncio.timeout(HANDSHAKE_S):
+                lane = await self._lane_of(connection)
+            if lane is None:
+                await self._loop.connect_accepted_socket(lambda: protocol, connection, **handshake)
+            else:
+                self._handed[number] = protocol
+                self._hand_over(connection, number, lane)
         except (OSError, ssl.SSLError, TimeoutError) as error:
             log.debug("a connection failed in its handshake: %s", error)
             connection.close()
         finally:
-            self._loop.call_later(HEAD_S, self._close_if_new, protocol)
+            self._loop.call_later(HEAD_S, self._close_if_new, protocol, number)
+
+    async def _lane_of(self, connection: socket.socket) -> int | None:
+        """Look at a connection's first message, without taking it. None if it isn't for tiles."""
+        has_bytes, pause_s = asyncio.Event(), 0.01
+        self._loop.add_reader(connection.fileno(), has_bytes.set)
+        try:
+            await has_bytes.wait()
+        finally:
+            self._loop.remove_reader(connection.fileno())
+        while first := connection.recv(PEEK_BYTES, socket.MSG_PEEK):
+            is_tls = first[0] == 22  # a handshake record, with its length in bytes 3 and 4
+            is_whole = len(first) >= 5 + int.from_bytes(first[3:5]) if is_tls else b"\n" in first
+            found = (_LANE_IN_TLS if is_tls else _LANE_IN_HTTP).search(first)
+            if found or is_whole or len(first) == PEEK_BYTES:
+                return int(found[1]) if found else None
+            await asyncio.sleep(pause_s)  # the socket stays readable, so it can't wake us
+            pause_s *= 2
+        raise ConnectionError("it was closed at once")
 
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
         """Whether this address may open another connection. If so, count it."""
@@ -212,11 +253,18 @@ class Connections:
         self._new[protocol] = host
         return True
 
-    def _close_if_new(self, protocol: web.RequestHandler) -> None:
-        """Close a connection that hasn't shown a pass in time."""
+    def _close_if_new(self, protocol: web.RequestHandler, number: int) -> None:
+        """Close a connection that hasn't shown a pass in time. A merger closes its own."""
+        self._handed.pop(number, None)
         if protocol in self._new:
             self.admit(protocol)
             protocol.force_close()
+
+    def admit_handed(self, number: int) -> bool:
+        """Like `admit`, for a connection that is with a merger. Returns whether it was new."""
+        if (protocol := self._handed.pop(number, None)) is not None:
+            self.admit(protocol)
+        return protocol is not None
 
     def admit(self, protocol: web.RequestHandler) -> None:
         """Stop counting a connection as new.

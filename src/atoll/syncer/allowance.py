@@ -17,7 +17,9 @@ from atoll.access.passes import Pass
 from atoll.syncer import Refusal
 
 MAX_CONNECTIONS = 32
-"""The limit per learner. A learner needs seven, and seven more after a link failure."""
+"""The limit per learner, at the syncer and in each lane of tiles. A learner needs seven, and seven
+more after a link failure.
+"""
 MANY_LEARNERS = 1024
 """How many learners to assume for an invite that has a name pattern and no limit."""
 BURST_S = 2.0
@@ -25,7 +27,7 @@ BURST_S = 2.0
 LONGEST_WAIT_S = 5.0
 """Requests that would wait longer are refused, so that they don't pile up."""
 CHEAP_S = 0.004
-"""The price of a message, or of a part of a fragment. With 4 MiB parts, that allows 8 Gbit/s."""
+"""The price of a message, or of a tile. With tiles of 2 MB, that allows 4 Gbit/s."""
 BYTE_S = 5e-7
 """The price of a byte in a message of more than 8 kB. Each message is also recorded on disk."""
 COSTLY_S = 0.1
@@ -59,7 +61,7 @@ class Allowance:
         self.requests = Budget(num_learners)
         self.messages = Budget(num_learners)
         """Separate, so that a busy `atoll watch` doesn't make its site look silent."""
-        self._most = MAX_CONNECTIONS * num_learners
+        self.max_connections = MAX_CONNECTIONS * num_learners
         self._connections: list[asyncio.Transport] = []
 
     async def admit(self, connection: asyncio.Transport | None, price_s: float) -> None:
@@ -69,7 +71,7 @@ class Allowance:
         if connection is not None and connection not in self._connections:
             self._connections = [each for each in self._connections if not each.is_closing()]
             self._connections.append(connection)
-            if len(self._connections) > self._most:
+            if len(self._connections) > self.max_connections:
                 # Close the oldest. After a link failure, dead connections would lock the learner
                 # out.
                 self._connections.pop(0).abort()

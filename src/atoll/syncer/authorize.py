@@ -69,7 +69,6 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
 
     `is_local`: only this machine can reach the syncer, so its page needs no pass.
     """
-    allowances: dict[str, Allowance] = {}
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -80,7 +79,9 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
                 pass_ = request[PASS] = _pass_of(request, secret)
                 context.revocations.check(pass_, learner_of(request))
                 if pass_.is_guest:
-                    request[ALLOWANCE] = allowances.setdefault(pass_.claim, Allowance(pass_))
+                    request[ALLOWANCE] = context.allowances.setdefault(
+                        pass_.claim, Allowance(pass_)
+                    )
                     price_s = CHEAP_S if "fragment" in request.match_info else COSTLY_S
                     await request[ALLOWANCE].admit(request.transport, price_s)
                 connections.admit(request.protocol)
@@ -165,13 +166,6 @@ def learner_of(request: web.Request) -> str:
     return request.headers.get(LEARNER_HEADER, "")
 
 
-def check_name(request: web.Request, learner: str) -> None:
-    """Raise Refusal if the pass isn't for this learner."""
-    if not request[PASS].admits(learner):
-        text = f"this invite is for {request[PASS].name}, so it can't be used by {learner}"
-        raise Refusal(403, "name", text)
-
-
 async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     """Read a small body. Raises Refusal if it is larger than the limit."""
     length = request.content_length
@@ -183,15 +177,6 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     async for chunk in _chunks(request, length):
         body += chunk
     return bytes(body)
-
-
-async def fill(request: web.Request, scratch: memoryview, check: Callable[[], None]) -> None:
-    """Read a body into `scratch`. Raises Refusal if the body is incomplete or `check` fails."""
-    filled = 0
-    async for chunk in _chunks(request, scratch.nbytes):
-        check()
-        scratch[filled : filled + len(chunk)] = chunk
-        filled += len(chunk)
 
 
 async def _chunks(request: web.Request, size: int) -> AsyncIterator[bytes]:

@@ -1,4 +1,4 @@
-"""What the driver and the HTTP handlers share: settings, threads, upload memory, counters."""
+"""What the driver and the HTTP handlers share: settings, threads, limits, counters."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from atoll.syncer.allowance import Allowance
 from atoll.syncer.revocations import Revocations
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.threads import ControlThread, LogThread, Workers
-from atoll.syncer.upload_memory import UploadMemory
 
 
 @dataclass
@@ -36,7 +36,6 @@ class Context:
 
     settings: SyncerSettings
     log: LogThread
-    memory: UploadMemory
     workers: Workers
     counts: Counts
     revocations: Revocations
@@ -46,3 +45,5 @@ class Context:
     run_file: str
     in_bucket: bool
     """Learners read versions from the bucket, not from this syncer."""
+    allowances: dict[str, Allowance] = field(default_factory=dict)
+    """For each guest's pass. They hold for its requests to the syncer and to all mergers."""

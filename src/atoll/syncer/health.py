@@ -7,7 +7,6 @@ state last changed, the recent merges, and how many learners took part in them.
 from __future__ import annotations
 
 import math
-import os
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from statistics import median
@@ -224,15 +223,14 @@ MIN_MERGES, MAX_MERGES = 8, 64
 class MergeLoad:
     """Tracks whether this syncer keeps up with its merges. Call `merged` after each one.
 
-    If the merge threads are nearly always busy, closed rounds have to wait for them. New versions
+    If the mergers are nearly always busy, closed rounds have to wait for them. New versions
     are late, and learners lose what they train in the meantime. That looks like slow learners or
     links, so the status has to explain it.
     """
 
-    def __init__(self, num_threads: int) -> None:
+    def __init__(self) -> None:
         self.is_too_high = False
-        """Whether the merge threads have recently been busy most of the time."""
-        self._num_threads = num_threads
+        """Whether the mergers have recently been busy most of the time."""
         self._merges: deque[tuple[float, float]] = deque(maxlen=MAX_MERGES)
         """When each merge ended, and how long it took."""
 
@@ -242,14 +240,11 @@ class MergeLoad:
         (first_s, _), *others = self._merges
         busy_s = sum(took_s for _, took_s in others)
         limit_s = (CALM_SHARE if self.is_too_high else BUSY_SHARE) * (now_s - first_s)
-        self.is_too_high = len(others) >= MIN_MERGES and busy_s > limit_s * self._num_threads
+        self.is_too_high = len(others) >= MIN_MERGES and busy_s > limit_s
 
     def advice(self, settings: MergeSettings) -> str:
         """What is wrong, and what to do."""
-        cores = os.cpu_count() or 1
-        more = "use a faster, dedicated machine"
-        if self._num_threads < cores:
-            more = f"raise [service] merge_threads (up to {cores}, the number of cores), or {more}"
+        more = "use a machine with more cores, or several with [service] ray"
         cheaper = ' or [merge] rule = "mean"' if settings.rule != "mean" else ""
         return (
             f"merges are late because the syncer can't keep up: {more}. In a new run, a larger "

@@ -29,6 +29,7 @@ from atoll.access.addresses import refuse_plain_listener
 from atoll.access.passes import run_id
 from atoll.blobs import BucketFailed, DiskFailed, DiskFull, StoreError
 from atoll.core.settings import SettingsError
+from atoll.merger import MergerLost
 from atoll.run_log import Fenced, LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound
 from atoll.run_log.identity import check_run
 from atoll.run_log.reader import blobs_of
@@ -39,6 +40,7 @@ from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import LOOK_S, OVER, TRY, WAIT, OwnerWatch, Turn
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
+MAX_LOSSES = 5
 _MISTAKES = (LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound, SettingsError, SyncerError)
 
 log = logging.getLogger("atoll.syncer")
@@ -95,6 +97,7 @@ class _Process:
         self._stopping = threading.Event()
         self._service: SyncerService | None = None
         self._said = ""
+        self._num_losses = 0
 
     def stop(self) -> None:
         """Stop the service, or stop waiting to start it. Call it from any thread."""
@@ -143,11 +146,13 @@ class _Process:
         self._say_ready(service)
         self._wait_for_end(service)
         service.stop()
-        self._service = None  # a standby may wait for days, and shouldn't keep the model in memory
+        self._service = None  # a standby may wait for days, and shouldn't keep a merger's state
+        if isinstance(service.error, MergerLost) and not self._stopping.is_set():
+            return self._resume_without_merger(service)
         if isinstance(service.error, Fenced):
             if not service.error.by_rollback:
                 return FENCED
-            del service  # free this reference too: the next service loads its own model
+            del service  # free this reference too: the next service has its own merger
             return self._resume_after_rollback()
         if isinstance(service.error, OtherRun | SyncerError):
             return MISTAKE
@@ -170,6 +175,21 @@ class _Process:
             pass  # a learner that is away counts for up to `max_away_s`
         service.wait(self._process_options.linger_s)  # so that an open page can show the end
         self.stop()
+
+    def _resume_without_merger(self, service: SyncerService) -> int:
+        """Start again with new mergers, unless a standby has taken over meanwhile. If mergers keep
+        dying before they have merged anything, give up.
+        """
+        self._num_losses = 0 if service.counts.merges else self._num_losses + 1
+        if self._num_losses >= MAX_LOSSES:
+            log.error("mergers keep dying before their first merge: see the errors above")
+            return FAILED
+        log.warning("starting again with new mergers; nothing is lost")
+        last = service.driver.context.log.place.entry
+        self._settings = replace(
+            self._settings, service=replace(self._settings.service, port=service.address.port)
+        )
+        return self.serve(replace(self._options, new=False, after_entry=last))
 
     def _resume_after_rollback(self) -> int:
         """Take the run back once `atoll rollback` is done. If a standby is faster, wait for it."""

@@ -68,6 +68,7 @@ class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tensors: list[TensorSpec]
     fragments: list[list[Piece]]
     frozen: dict[str, str]
+    tile_numel: int
 
 
 class Pages:

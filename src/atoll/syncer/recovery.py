@@ -8,16 +8,16 @@ from dataclasses import replace
 from atoll.core import events as ev
 from atoll.core.settings import RunSettings
 from atoll.core.syncer import SyncerCore
+from atoll.merger import machine
 from atoll.run_log.entries import Chosen, Decided, NewVersion
 from atoll.run_log.reader import Recovered
-from atoll.run_log.versions import Held, read_parameters
+from atoll.run_log.versions import stored_model
 from atoll.syncer import SyncerError
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.sizes import encoded_bytes
-from atoll.wire.protocol import PART_BYTES
 from atoll.wire.records import unpack
 
 log = logging.getLogger("atoll.syncer")
@@ -35,20 +35,34 @@ def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
     P = settings.protocol.P
     if layout.num_fragments != P:
         return f"it has {layout.num_fragments} fragments, but this run has P = {P}"
-    codec, fragments = settings.uplink, layout.fragments
-    largest = max(encoded_bytes(codec, each.numel, each.num_exact) for each in fragments)
-    needed = settings.protocol.quorum * largest + min(largest, PART_BYTES)  # plus one arriving part
-    if needed > settings.service.memory_bytes:
+    if layout.tile_numel != settings.tile_numel:
+        return "its tiles have another size: use the same version of Atoll everywhere"
+    largest = max(encoded_bytes(settings.uplink, each.numel) for each in layout.fragments)
+    needed, limit = settings.protocol.quorum * largest, upload_limit_bytes(settings)
+    if needed > limit:
         return (
             f"merging its largest fragment takes {needed} bytes, but the syncer is limited to "
-            f"{settings.service.memory_bytes}: set service.memory_bytes to {2 * needed}"
+            f"{limit}: use a larger P or a machine with more memory, or set service.memory_bytes "
+            f"to {2 * needed}"
         )
     return ""
 
 
-def recover(context: Context, recovered: Recovered) -> tuple[OpenRun, dict[int, Held]] | None:
-    """The restored run, and the versions that were read; None if the run has no layout yet."""
-    recovered, found = read_parameters(context.log.blobs, recovered)
+def upload_limit_bytes(settings: SyncerSettings) -> int:
+    """How much memory uploads may take, in all mergers together."""
+    service = settings.service
+    if service.memory_bytes:
+        return service.memory_bytes
+    if service.ray:
+        from atoll.merger.on_ray import cluster_memory_bytes
+
+        return int(machine.UPLOAD_SHARE * cluster_memory_bytes())
+    return int(machine.UPLOAD_SHARE * machine.memory_bytes())
+
+
+def recover(context: Context, recovered: Recovered) -> OpenRun | None:
+    """The restored run; None if it has no layout yet. No values are read."""
+    found = stored_model(recovered)
     for note in recovered.notes:
         log.warning("%s", note)
     s, snapshot, facts = context.settings, recovered.snapshot, recovered.facts
@@ -63,11 +77,8 @@ def recover(context: Context, recovered: Recovered) -> tuple[OpenRun, dict[int, 
     parameters = GlobalParameters(found.layout, s)
     chosen = (fact.merging for fact in facts if isinstance(fact, Chosen))
     if merging := next(chosen, snapshot.merging if snapshot else None):
-        parameters.merge_as(merging)
-    for fragment, held in found.held.items():
-        increments = [increment for _, increment in held.increments]
-        state = parameters.mergers[fragment].resumed(held.published, increments)
-        parameters.begin(fragment, state, increments)
+        parameters.merging = merging
+    parameters.chains = found.chains
     settings = _with_layout(s, found.layout)
     if snapshot is None:
         core = SyncerCore(s.protocol, settings, recovered.end.epoch)
@@ -81,8 +92,8 @@ def recover(context: Context, recovered: Recovered) -> tuple[OpenRun, dict[int, 
         if isinstance(fact, Decided):
             run.replay(ev.RecordRecovered(fact.number, fact.kind, fact.fields))
         elif isinstance(fact, NewVersion):
-            run.replay(ev.MergeRecovered(fact.merge, fact.digest))
-    return run, found.held
+            run.replay(ev.MergeRecovered(fact.merge, fact.stored.digest))
+    return run
 
 
 def _with_layout(settings: SyncerSettings, layout: Layout) -> RunSettings:

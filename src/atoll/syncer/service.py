@@ -12,7 +12,6 @@ import asyncio
 import logging
 import re
 import socket
-import ssl
 import threading
 import time
 from dataclasses import dataclass
@@ -24,13 +23,16 @@ from aiohttp import web
 
 from atoll.access.addresses import Address, refuse_plain_listener
 from atoll.access.passes import Secret, run_id
+from atoll.access.tls import ServerContext
 from atoll.blobs.disk import Disk
 from atoll.blobs.folder import FolderBlobs
 from atoll.blobs.interface import Blobs
-from atoll.blobs.places import check_store
+from atoll.blobs.places import check_store, is_bucket
 from atoll.core.syncer_state import TRAINING
 from atoll.dashboard.history import History
 from atoll.links.relay import Relay
+from atoll.merger import MergerLost
+from atoll.merger.pool import MergerPool, PoolOptions
 from atoll.run_log import Fenced, OtherRun, documents
 from atoll.run_log.identity import check_run
 from atoll.run_log.moving import moved_to
@@ -50,8 +52,7 @@ from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.status import load_status, status_of
 from atoll.syncer.threads import ControlThread, LogThread, Workers
-from atoll.syncer.transfers import FragmentHandlers
-from atoll.syncer.upload_memory import UploadMemory
+from atoll.syncer.transfers import TransferDesk
 from atoll.tensors import Layout
 from atoll.wire.protocol import ROOT
 
@@ -76,7 +77,7 @@ class SyncerOptions:
     """Start a new run, instead of continuing one."""
     after_entry: int = 0
     """Take over only if the log still ends with this entry; 0: take over in any case."""
-    tls: ssl.SSLContext | None = None
+    tls: ServerContext | None = None
     tapes: Path | None = None
     """A folder in which to record all decisions."""
     disk: Disk | None = None
@@ -86,15 +87,18 @@ class SyncerOptions:
     """The model's layout. By default the first learner sends it."""
     letters: bool = False
     """Learners can reach the store, but not this machine, so they send their messages as files."""
+    scratch: Path | None = None
+    """A folder on a local disk, for the mergers' state if memory is short."""
 
 
 class SyncerService:
     """Call `start()`, then `wait()` for the service to end. Always call `stop()` afterwards."""
 
     address: Address
-    """The listening address. `start` sets this and the next two attributes."""
+    """The listening address. `start` sets this and the next three attributes."""
     driver: SyncerDriver
     _history: History
+    _transfers: TransferDesk
 
     def __init__(self, settings: SyncerSettings, options: SyncerOptions) -> None:
         self.settings = settings
@@ -108,6 +112,7 @@ class SyncerService:
         self._connections = Connections()
         self._runner: web.AppRunner | None = None
         self._relay: Relay | None = None
+        self._mergers: MergerPool | None = None
         self._last_problem = ""
         self._log_again_s: dict[str, float] = {}
         """For each problem, when it may be logged again."""
@@ -121,6 +126,8 @@ class SyncerService:
         listen(service.host, service.port).close()  # fail before fencing a syncer on this port
         if options.new:  # otherwise the log may have these weights already
             check_initial_file(service.initial_file)
+        if service.ray:
+            _connect_to_ray(service.ray, options.letters)
         if options.layout is not None and (wrong := layout_refusal(self.settings, options.layout)):
             raise SyncerError(wrong)
         self._open_run()
@@ -171,7 +178,7 @@ class SyncerService:
             self.error = error
             if isinstance(error, Fenced) and error.by_rollback:
                 log.info("the run is being rolled back; merges will resume afterwards")
-            elif isinstance(error, Fenced | OtherRun | SyncerError):
+            elif isinstance(error, Fenced | MergerLost | OtherRun | SyncerError):
                 log.error("%s", error)
             else:
                 log.error("the syncer can't continue", exc_info=error)
@@ -181,15 +188,14 @@ class SyncerService:
 
     def _open_run(self) -> None:
         """Take over the run, start the threads, and restore the run's state from its log."""
-        service, options = self.settings.service, self.options
+        options = self.options
         blobs, recovered, writer = self._own_run()
-        control, workers = ControlThread(self._fail), Workers(service.merge_threads, self._fail)
+        control, workers = ControlThread(self._fail), Workers(self._fail)
         context = Context(
             settings=self.settings,
             log=LogThread(
                 writer, blobs, run_id(options.secret), control.ask, workers.stopping, self._fail
             ),
-            memory=UploadMemory(service.memory_bytes),
             workers=workers,
             counts=self.counts,
             revocations=revocations_in(recovered),
@@ -206,6 +212,7 @@ class SyncerService:
         except BaseException:
             # A log thread left running would make this syncer look alive to the standbys.
             workers.finish()
+            self._stop_mergers()
             context.log.finish()
             control.stop()
             raise
@@ -217,15 +224,46 @@ class SyncerService:
         if documents.load(blobs, documents.RUN_FILE).decode() != options.run_file:
             documents.save(blobs, documents.RUN_FILE, options.run_file.encode())
         times = load_status(blobs).get("times", {})
-        self.driver = SyncerDriver(context, times, recovered.snapshot if recovered else None)
+        snapshot = recovered.snapshot if recovered else None
+        self.driver = SyncerDriver(context, times, snapshot, self._start_mergers)
+        self._transfers = TransferDesk(self.driver, options.secret, self._connections)
         control.start(self.driver.next_deadline_s, self.driver.tick)
         if found:
-            control.ask(self.driver.begin, *found).result()
+            self.driver.resume_now(found).result()
         elif options.layout is not None:
             self.driver.lay_out_now(options.layout).result()
         self._history = History(blobs)
         self.counts.cost_before = self._history.past.status.get("cost", 0.0)
         self.driver.wall_times = self._history.past.status.get("wall_times", {})
+
+    def _start_mergers(self, layout: Layout) -> MergerPool:
+        """Start the mergers. Large ones get ready in the background, while learners connect."""
+        options, store = self.options, f"{self.options.root}/{self.settings.run.run}"
+        self._mergers = MergerPool(
+            layout,
+            PoolOptions(
+                blobs=self.driver.context.log.blobs,
+                store=store if is_bucket(store) else str(Path(store).absolute()),
+                scratch=options.scratch,
+                uplink=self.settings.uplink,
+                tls=options.tls,
+                on_ray=bool(self.settings.service.ray),
+                gate=self._transfers,
+                start_gate_call=self._transfers.start_call,
+                on_lost=self._fail,
+            ),
+        )
+        return self._mergers
+
+    def _hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+        if self._mergers is None:
+            connection.close()
+        else:
+            self._mergers.hand_over(connection, number, lane)
+
+    def _stop_mergers(self) -> None:
+        if self._mergers is not None:
+            self._mergers.close()
 
     def _own_run(self) -> tuple[Blobs, Recovered | None, Writer]:
         """Start the run or take it over. A former owner notices when it next writes to the log."""
@@ -254,7 +292,7 @@ class SyncerService:
         app = web.Application(middlewares=[checks])
         app.add_routes(ControlSocket(self.driver).routes(root))
         app.add_routes(Pages(self.driver, self._history).routes(root))
-        app.add_routes(FragmentHandlers(self.driver).routes(root))
+        app.add_routes(self._transfers.routes(root))
         app.router.add_route("*", "/{anything:.*}", _nothing_here)
         self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=GOODBYE_S)
         await self._runner.setup()
@@ -268,7 +306,7 @@ class SyncerService:
             auto_decompress=False,  # a small compressed body could expand without limit
             **logs,
         )
-        self._connections.open(listener, tls, handler)
+        self._connections.open(listener, tls, handler, self._hand_over)
         self._sweeping = asyncio.create_task(self._sweep())
 
     # ------------------------------------------------------------ running
@@ -289,7 +327,7 @@ class SyncerService:
                 context.control.ask(self.driver.stop_asked, why)
             if self._history.needs_saving:
                 await context.workers.work(self._history.save)
-            for place in context.memory.forget_idle(time.monotonic() - idle_s):
+            for place in self.driver.uploads.forget_idle(time.monotonic() - idle_s):
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
 
     def _log_health(self, health: dict[str, Any]) -> None:
@@ -315,10 +353,11 @@ class SyncerService:
             ending = self._stop_serving(self._runner, snapshot)
             asyncio.run_coroutine_threadsafe(ending, context.control.loop).result()
         context.workers.finish()
+        self._stop_mergers()
         context.log.finish()
         if snapshot:
             self._history.save()
-            context.control.ask(self.driver.snapshots.write_last, self.driver.run).result()
+            context.control.ask(self.driver.snapshots.write_last).result()
             context.log.close(has_ended)
         context.control.stop()
         if self.driver.run is not None:  # in this thread, since the control thread may have failed
@@ -332,6 +371,20 @@ class SyncerService:
             self._history.look(status_of(self.driver))
         self.driver.close_all("the syncer is stopping")
         await runner.cleanup()
+
+
+def _connect_to_ray(address: str, is_shared: bool) -> None:
+    from atoll.merger.on_ray import connect
+
+    if not is_shared:
+        raise SyncerError(
+            "with [service] ray, tiles travel through a bucket or a shared folder: put the run "
+            "there with `atoll init --at` or `atoll move`"
+        )
+    try:
+        connect(address)
+    except ValueError as error:
+        raise SyncerError(str(error)) from error
 
 
 async def _nothing_here(_: web.Request) -> web.StreamResponse:

@@ -7,9 +7,9 @@ setting, because the first learner sends it.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args, get_type_hints
+from typing import Any, TypeVar, cast, get_args, get_type_hints
 
 import msgspec
 
@@ -42,9 +42,7 @@ from atoll.tensors.settings import (
     Rule,
 )
 from atoll.tensors.start import start_of
-
-if TYPE_CHECKING:
-    from torch import Tensor
+from atoll.tensors.tiles import TILE_NUMEL
 
 PENDING_LAYOUT = "pending"
 """Used as the layout's fingerprint until the first learner has sent the layout."""
@@ -65,18 +63,20 @@ class ServiceSettings:
     """0: any free port."""
     standby: str = ""
     """`host:port` of a second syncer, for the invite."""
-    memory_bytes: int = 4 << 30
-    """Memory limit for uploads that aren't merged yet."""
+    memory_bytes: int = 0
+    """Memory limit for uploads that aren't merged yet; 0: a third of the mergers' memory."""
     keep_snapshots: int = 10
-    """How many snapshots to keep for `atoll rollback`, spread evenly over the budget."""
+    """How many snapshots to keep for `atoll rollback`, spread evenly over the budget. Fewer are
+    kept if the disk is too small."""
     max_hours: float = 0.0
     """End the run this many hours after training began, downtime included; 0: no limit."""
     price_per_gb: float = 0.0
     """The price per GB that leaves the syncer's machine or the bucket. The page shows the total."""
     max_cost: float = 0.0
     """End the run when its traffic has cost this much; 0: no limit."""
-    merge_threads: int = 1
-    """How many fragments may be merged at the same time."""
+    ray: str = ""
+    """The address of a Ray cluster, or "auto", to merge on all its machines. The run has to be in
+    a bucket or a shared folder."""
     initial_file: str = ""
     """Safetensors file with version 0. By default it comes from the first learner."""
     hello_s: float = field(default=10.0, metadata=INTERNAL)
@@ -86,19 +86,16 @@ class ServiceSettings:
     upload_idle_s: float = field(default=60.0, metadata=INTERNAL)
     """An upload that makes no progress for this long is dropped."""
     snapshot_every_merges: int = field(default=200, metadata=INTERNAL)
-    """Merges between snapshots. A restart has to replay at most this many."""
+    """Merges between snapshots. A reader of the log has to add up at most this many steps."""
     snapshot_every_s: float = field(default=600.0, metadata=INTERNAL)
     """Longest time between two snapshots, if there are merges."""
 
     def __post_init__(self) -> None:
-        for name in ("max_hours", "price_per_gb", "max_cost"):
+        for name in ("max_hours", "price_per_gb", "max_cost", "memory_bytes"):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise SettingsError(f"{name} = {getattr(self, name)!r}: set it to 0 or more")
         if self.max_cost and not self.price_per_gb:
             raise SettingsError("max_cost needs price_per_gb: set it to what a GB of traffic costs")
-        for name in ("memory_bytes", "merge_threads"):
-            if getattr(self, name) < 1:
-                raise SettingsError(f"{name} = {getattr(self, name)!r}: set it to 1 or more")
         if not 0 <= self.port < 1 << 16:
             raise SettingsError(
                 f"port = {self.port} must be between 0 and 65535; 0 picks a free one"
@@ -130,6 +127,8 @@ class SyncerSettings:
     left_open: tuple[str, ...] = ()
     """Settings that depend on version 0: the rule, and any [outer] settings that the run file
     omits. Empty if the run file sets the rule."""
+    tile_numel: int = TILE_NUMEL
+    """The most values in a tile. Not in a run file: tests use it to get many tiles cheaply."""
 
     def __post_init__(self) -> None:
         try:
@@ -156,10 +155,10 @@ class SyncerSettings:
             (merge if name == "rule" else merge["outer"])[name] = AUTO
         return {"merge": merge, "P": self.protocol.P}
 
-    def merging(self, layout: Layout, version_0: Mapping[int, Tensor]) -> Merging:
-        """How to merge a run that starts with these values."""
+    def merging(self, layout: Layout, varied: Collection[str]) -> Merging:
+        """How to merge a run that starts with this model. For `varied`, see `start_of`."""
         receipt = self.protocol.receipt
-        start, evidence = start_of(layout, version_0)
+        start, evidence = start_of(layout, varied)
         if not self.left_open:
             why = "as set in the run file"
             if start in ("trained", "adapter"):
@@ -193,6 +192,7 @@ class SyncerSettings:
             "protocol": msgspec.to_builtins(self.protocol),
             "codecs": {"uplink": self.uplink, "downlink": self.merge.downlink_codec},
             "strategy": self.strategy,
+            "tile_numel": self.tile_numel,
             "seed": self.seed,
             "data": {
                 "dataset_items": run.dataset_items,
@@ -231,6 +231,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
         cast(Strategy, plain.get("strategy", "balanced")),
         plain.get("seed", 0),
         left_open,
+        plain.get("tile_numel", TILE_NUMEL),
     )
 
 

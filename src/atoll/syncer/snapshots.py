@@ -3,29 +3,37 @@
 A snapshot is the state after a given log entry. The control thread applies the entries in order, so
 right after each one, the core is in exactly that state. The state is copied at that point, and a
 worker writes the copy while the run continues.
+
+Before that, the mergers *fold* each fragment: they add its steps to its last full copy, and write a
+new one. Then the old steps can be deleted. A snapshot is valid without this, since it lists each
+fragment's files. So nothing is folded when the syncer stops, or when the disk has no room.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
 import time
-from collections import deque
-from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
 from atoll.blobs import DiskFull, StoreError
-from atoll.run_log.names import ALL
+from atoll.blobs.folder import FolderBlobs
+from atoll.merger import MergerFailed
+from atoll.merger.orders import FULL
+from atoll.merger.pool import MergerPool
+from atoll.run_log.chain import ALL, Chain, Stored, place_of
+from atoll.run_log.entries import Folded
 from atoll.run_log.retention import make_room, remove_unneeded
-from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot
-from atoll.run_log.versions import Held
+from atoll.run_log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.threads import EntryId
-from atoll.tensors.merge import FragmentState
-from atoll.tensors.raw_bytes import byte_view
-from atoll.wire.protocol import KEPT_INCREMENTS
+from atoll.tensors.tiles import bytes_of
+from atoll.wire.protocol import KEPT_INCREMENTS, UPLOADS
 from atoll.wire.records import pack
 
 log = logging.getLogger("atoll.syncer")
@@ -33,69 +41,73 @@ log = logging.getLogger("atoll.syncer")
 MAX_ENTRIES = 2000
 """The maximum number of log entries between snapshots. A restart reads them all, and even an idle
 syncer writes one per second."""
+MIN_FOLDED = 4
+"""A fragment with fewer new steps isn't folded: in int4 they are half the size of a full copy."""
+BUCKET_S = 30.0
+"""In a bucket, nobody adds up steps for a late learner. So a snapshot is due after
+`KEPT_INCREMENTS` rounds, if that took this long: readers need time before old files are deleted."""
+LEFT_S = 3600.0
+"""An uploaded tile that has been in a bucket for this long will never be committed."""
 
 
 @dataclass(frozen=True)
 class _Taken:
-    """The run as of one entry. Tensors never change, so only the core has to be copied."""
+    """The run as of one entry."""
 
     snapshot: Snapshot
-    """Complete, except for `versions` and `kept`."""
-    states: dict[int, FragmentState]
-    recent: dict[int, tuple[str, ...]]
+    """Complete, except for `kept`."""
     merged: int
     spent: int
+    learners: list[str]
 
 
 class Snapshots:
     """Decides on the control thread when a snapshot is due. A worker writes one at a time."""
 
+    _mergers: MergerPool
+
     def __init__(self, context: Context, newest: Snapshot | None) -> None:
         self.trouble = ""
         """Why the last snapshot couldn't be written; empty if it was."""
         self.newest = newest
-        self._context = context
-        self._recent: dict[int, deque[str]] = {}
-        """For each fragment, the files that hold its most recent changes."""
-        self._full: dict[int, Version] = {}
-        """For each fragment, a version that is stored in full."""
+        self._context, self._blobs = context, context.log.blobs
+        self._run: OpenRun | None = None
         self._num_merges = 0
         self._under_way = False
         self._last_s = 0.0
         self._last_entry = 0 if newest is None else newest.entry
+        self._left_s: dict[str, float] = {}
+        """When each uploaded tile in the bucket was first seen."""
 
-    def begin(self, now_s: float, held: Mapping[int, Held]) -> None:
-        """Start tracking a run. `held` is what was read from its log."""
-        self._last_s = now_s
-        for fragment, each in held.items():
-            self._full[fragment] = each.full
-            self._recent[fragment] = deque(each.recent, KEPT_INCREMENTS)
+    def begin(self, run: OpenRun, mergers: MergerPool) -> None:
+        """Start tracking a run."""
+        self._run, self._mergers, self._last_s = run, mergers, run.state.now_s
+        # Otherwise a syncer that is restarted often would never fold.
+        self._num_merges = sum(len(each.needed) - 1 for each in run.parameters.chains.values())
 
-    def has_initial(self, fragment: int, version: Version) -> None:
-        """Version 0 of a fragment is in the store."""
-        self._full[fragment] = version
-        self._recent[fragment] = deque(maxlen=KEPT_INCREMENTS)
-
-    def has_merged(self, fragment: int, blob: str) -> None:
-        """Record a fragment's new version."""
-        self._recent[fragment].append(blob)
+    def has_merged(self) -> None:
+        """Count a merge."""
         self._num_merges += 1
 
-    def reached(self, run: OpenRun, place: EntryId) -> None:
+    def reached(self, place: EntryId) -> None:
         """The core has caught up with this entry: write a snapshot if one is due."""
-        now_s, service = run.state.now_s, self._context.settings.service
+        assert self._run is not None, "entries are only reported once the run has begun"
+        state, settings = self._run.state, self._context.settings
+        service, passed_s = settings.service, state.now_s - self._last_s
+        is_long = self._num_merges >= KEPT_INCREMENTS * settings.protocol.P and passed_s >= BUCKET_S
         is_due = (
             self._num_merges >= service.snapshot_every_merges
-            or (self._num_merges > 0 and now_s >= self._last_s + service.snapshot_every_s)
+            or (self._num_merges > 0 and passed_s >= service.snapshot_every_s)
+            or (self._context.in_bucket and is_long)
             or place.entry >= self._last_entry + MAX_ENTRIES
-            or self._context.settings.retention.mark(self._last_spent, run.state.spent) != ""
-            or (run.state.spent < self._last_spent and not self.trouble)  # after a rollback
+            or settings.retention.mark(self._last_spent, state.spent) != ""
+            or (state.spent < self._last_spent and not self.trouble)  # after a rollback
         )
         if is_due and not self._under_way:
             self._under_way, self._num_merges = True, 0
-            self._last_s, self._last_entry = now_s, place.entry
+            self._last_s, self._last_entry = state.now_s, place.entry
             workers = self._context.workers
-            workers.submit(workers.snapshot, self._write, self._taken(run, place))
+            workers.submit(workers.snapshot, self._write, self._taken(self._run, place))
 
     @property
     def _last_spent(self) -> int:
@@ -110,76 +122,129 @@ class Snapshots:
             owners=context.log.owners,
             numbers=context.settings.numbers(),
             merging=parameters.merging,
-            layout=parameters.layout.to_dict(),
-            versions={},
+            layout=parameters.plain_layout,
+            chains=parameters.chains,
             core=pack(run.core.durable())[1],
             kept=(),
             revoked=dict(context.revocations),
         )
-        recent = {fragment: tuple(names) for fragment, names in self._recent.items()}
-        return _Taken(snapshot, parameters.states(), recent, run.state.merged, run.state.spent)
+        return _Taken(snapshot, run.state.merged, run.state.spent, list(run.state.roster.members))
 
-    def write_last(self, run: OpenRun | None) -> None:
+    def write_last(self) -> None:
         """Write the last snapshot. Everything else has stopped, so this may block the thread."""
         place = self._context.log.place
-        if run is not None and (self.newest is None or self.newest.entry != place.entry):
-            self._write(self._taken(run, place))
+        if self._run is not None and (self.newest is None or self.newest.entry != place.entry):
+            self._write(self._taken(self._run, place))
 
     # ------------------------------------------------------------ on a worker
 
     def _write(self, taken: _Taken) -> None:
-        trouble = ""
+        chains, folded, trouble = dict(taken.snapshot.chains), list[Stored](), ""
         try:
+            for fragment in self._to_fold(chains):
+                if not self._context.workers.stopping.is_set():
+                    folded.append(self._fold(fragment, chains[fragment]))
+                    chains[fragment] = chains[fragment].folded(folded[-1])
+        except (MergerFailed, StoreError) as error:
+            trouble = f"can't write a full copy of the model, so the run's files grow: {error}"
+        try:
+            snapshot = self._with_kept(replace(taken.snapshot, chains=chains), taken)
             try:
-                snapshot = self._write_files(taken)
+                write_snapshot(self._blobs, snapshot)
             except DiskFull:
                 # Without new snapshots the log can't be cleaned up, and would fill the disk.
-                if self.newest is None or not make_room(self._context.log.blobs, self.newest):
-                    raise
-                snapshot = self._write_files(taken)
-            self._context.control.ask(self._saved, snapshot)
-            remove_unneeded(self._context.log.blobs, snapshot)
+                self._make_room()
+                write_snapshot(self._blobs, snapshot := self._with_kept(snapshot, taken))
+            self.newest = snapshot
+            self._context.counts.snapshots += 1
+            remove_unneeded(self._blobs, snapshot)
+            self._remove_left_uploads(taken.learners)
         except StoreError as error:
             trouble = (
                 "can't write a snapshot. Nothing is lost, because everything is in the log: "
                 f"{error}"
             )
+        if trouble:
             log.error("%s", trouble)
-        self._context.control.ask(self._finished, trouble)
+        finished = partial(self._finished, folded, trouble)
+        if folded:
+            self._context.log.write([Folded(each) for each in folded], finished)
+        else:
+            self._context.control.ask(finished)
 
-    def _write_files(self, taken: _Taken) -> Snapshot:
-        """Write the fragments that have changed, then the snapshot that names them."""
-        context, keep = self._context, self._context.log.save_body
-        versions = {}
-        for fragment, state in taken.states.items():
-            full, published = self._full[fragment], state.published
-            if full.number != published.version:
-                blob = keep(fragment, published, ALL, byte_view(published.values))
-                full = Version(published.version, published.digest, blob)
-                self._full[fragment] = full
-            versions[fragment] = msgspec.structs.replace(full, recent=taken.recent[fragment])
-        retention, entry = context.settings.retention, taken.snapshot.entry
+    def _to_fold(self, chains: dict[int, Chain]) -> list[int]:
+        """The fragments with enough new steps. Raises DiskFull if their copies would take the room
+        that the next steps need.
+        """
+        due = [fragment for fragment, chain in chains.items() if len(chain.needed) > MIN_FOLDED]
+        if due and not self._has_room(due, chains):
+            self._make_room()
+            if not self._has_room(due, chains):
+                assert isinstance(self._blobs, FolderBlobs), "a bucket always has room"
+                raise DiskFull(self._blobs.root, self._room_bytes(due, chains), self._free_bytes())
+        return due
+
+    def _room_bytes(self, copied: list[int], chains: dict[int, Chain]) -> int:
+        """The size of full copies of these fragments with their spares, and of two more rounds."""
+        assert self._run is not None, "a snapshot is of a run"
+        tiles, num_spares = self._run.parameters.layout.tiles, len(self._mergers.mergers)
+        copies = sum(bytes_of([*tiles[p], *tiles[p][:num_spares]], "fp32") for p in copied)
+        return copies + sum(step.num_bytes for each in chains.values() for step in each.steps[-2:])
+
+    def _has_room(self, copied: list[int], chains: dict[int, Chain]) -> bool:
+        return self._room_bytes(copied, chains) <= self._free_bytes()
+
+    def _free_bytes(self) -> int:
+        return self._blobs.free_bytes() if isinstance(self._blobs, FolderBlobs) else sys.maxsize
+
+    def _make_room(self) -> None:
+        if self.newest is not None:
+            self.newest = make_room(self._blobs, self.newest)
+
+    def _fold(self, fragment: int, chain: Chain) -> Stored:
+        new_name = partial(self._context.log.new_name, fragment, chain.version, ALL)
+        try:
+            return self._mergers.fold(fragment, chain, new_name())
+        except MergerFailed as error:
+            if error.code != FULL:
+                raise
+        self._make_room()
+        return self._mergers.fold(fragment, chain, new_name())
+
+    def _with_kept(self, snapshot: Snapshot, taken: _Taken) -> Snapshot:
+        """The snapshot with the list of those to keep, including itself."""
+        retention, chains = self._context.settings.retention, snapshot.chains
         mark = retention.mark(self._last_spent, taken.spent)
-        blobs = tuple(version.blob for version in versions.values())
-        num_bytes = sum(state.published.values.nbytes for state in taken.states.values())
-        kept = Kept(entry, taken.merged, taken.spent, mark, blobs, time.time(), num_bytes)
+        if mark and not self._has_room(2 * list(chains), chains):
+            # Later snapshots need room for two copies, and they matter more.
+            log.warning("the disk has no room to keep the snapshot at %s of the budget", mark)
+            mark = ""
+        num_bytes = sum(each.num_bytes for chain in chains.values() for each in chain.needed)
+        kept = Kept(snapshot.entry, taken.merged, taken.spent, mark, time.time(), num_bytes)
         # An older snapshot can only have more tokens than this one if a rollback has undone it.
         before = [
-            msgspec.structs.replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
+            replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
             for each in (self.newest.kept if self.newest else ())
         ]
-        stays = retention.kept([*before, kept])
-        snapshot = msgspec.structs.replace(taken.snapshot, versions=versions, kept=stays)
-        write_snapshot(context.log.blobs, snapshot)
-        return snapshot
+        return replace(snapshot, kept=retention.kept([*before, kept]))
+
+    def _remove_left_uploads(self, learners: list[str]) -> None:
+        """Delete the tiles of uploads that were given up. Mergers delete all that they read."""
+        now_s, before, self._left_s = time.monotonic(), self._left_s, {}
+        for learner in learners if self._context.in_bucket else ():
+            with suppress(StoreError):  # a guest's odd file name mustn't affect the others
+                names = self._blobs.names(f"{UPLOADS}/{learner}")
+                self._left_s |= {name: before.get(name, now_s) for name in names}
+                self._blobs.delete(name for name in names if self._left_s[name] < now_s - LEFT_S)
 
     # ------------------------------------------------------------ on the control thread again
 
-    def _saved(self, snapshot: Snapshot) -> None:
-        self.newest, self.trouble = snapshot, ""
-        self._context.counts.snapshots += 1
-
-    def _finished(self, trouble: str) -> None:
+    def _finished(self, folded: list[Stored], trouble: str) -> None:
         """The worker has finished. After a failure, the next snapshot is due soon."""
+        assert self._run is not None, "a snapshot is of a run"
+        parameters = self._run.parameters
+        for full in folded:
+            fragment = place_of(full.name)[0]
+            parameters.put(fragment, parameters.chains[fragment].folded(full))
         self.trouble, self._under_way = trouble, False
         self._num_merges += int(bool(trouble))

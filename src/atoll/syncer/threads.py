@@ -1,12 +1,12 @@
 """The syncer's threads: one for decisions, one for the log, and workers for everything slow.
 
     ControlThread   an event loop with the core, its timer, and all connections
-    Workers         hash, decode, merge and write snapshots, so that heartbeats aren't delayed
+    Workers         wait for the mergers and the store, so that heartbeats aren't delayed
     LogThread       writes the run's log
 
-A merge passes through all three. The core orders it on the control thread. A worker computes it and
-calls `LogThread.write(facts, then)`. Once the entry is on disk, `then` runs on the control thread,
-and tells the core.
+A merge passes through all three. The core orders it on the control thread. A worker has the mergers
+compute it, and calls `LogThread.write(facts, then)`. Once the entry is on disk, `then` runs on the
+control thread, and tells the core.
 
 An unexpected error on any of these threads stops the service (`on_fatal`), because its state may be
 wrong from then on.
@@ -27,17 +27,18 @@ from itertools import count
 from typing import TypeVar
 
 from atoll.blobs import StoreError
-from atoll.blobs.interface import Blobs, Body
+from atoll.blobs.interface import Blobs
 from atoll.core.events import NEVER
 from atoll.run_log import Fenced, OtherRun
+from atoll.run_log.chain import version_name
 from atoll.run_log.entries import Fact, Stopped
 from atoll.run_log.identity import check_run
-from atoll.run_log.names import VersionName
 from atoll.run_log.writer import Writer
 from atoll.syncer import Refusal, starting
-from atoll.tensors.published import Published
 
 BULK_THREADS = 4
+MAX_CHECKS = 32
+"""How many uploads the mergers may read from a bucket at once."""
 IDLE_S = 1.0
 RETRY_S = 1.0
 """How long to wait before retrying a failed write, e.g. on a full disk."""
@@ -155,9 +156,11 @@ class ControlThread:
 class Workers:
     """The thread pools. Snapshots have their own, so that they don't delay merges or uploads."""
 
-    def __init__(self, merge_threads: int, on_fatal: Callable[[Exception], None]) -> None:
+    def __init__(self, on_fatal: Callable[[Exception], None]) -> None:
         self.bulk = ThreadPoolExecutor(BULK_THREADS, "atoll-bulk")
-        self.merge = ThreadPoolExecutor(merge_threads, "atoll-merge")
+        self.checks = ThreadPoolExecutor(MAX_CHECKS, "atoll-check")
+        self.merge = ThreadPoolExecutor(1, "atoll-merge")
+        """One fragment at a time, because its tiles keep all cores busy."""
         self.snapshot = ThreadPoolExecutor(1, "atoll-snapshot")
         self.stopping = threading.Event()
         """Set when the service stops. Threads that are waiting for disk space then give up."""
@@ -174,22 +177,17 @@ class Workers:
         pool.submit(function, *args).add_done_callback(check)
 
     async def work(self, function: Callable[..., T], *args: object) -> T:
-        """Run a function on a worker, and return its result.
+        """Run a function on a worker, and return its result."""
+        return await asyncio.get_running_loop().run_in_executor(self.bulk, function, *args)
 
-        If the request is cancelled, this still waits for the worker, which may be using the
-        request's memory.
-        """
-        work = asyncio.get_running_loop().run_in_executor(self.bulk, function, *args)
-        try:
-            return await asyncio.shield(work)
-        except asyncio.CancelledError:
-            await asyncio.wait([work])
-            raise
+    async def check(self, function: Callable[..., T], *args: object) -> T:
+        """Like `work`, for checking an upload, which may take long."""
+        return await asyncio.get_running_loop().run_in_executor(self.checks, function, *args)
 
     def finish(self) -> None:
         """Finish the work in progress, and accept nothing new."""
         self.stopping.set()
-        for pool in (self.bulk, self.merge, self.snapshot):
+        for pool in (self.bulk, self.checks, self.merge, self.snapshot):
             pool.shutdown(wait=True)
 
 
@@ -283,12 +281,9 @@ class LogThread:
         if self._late is not None:
             self.wait_for(self._late)
 
-    def save_body(self, fragment: int, published: Published, form: str, body: Body) -> str:
-        """Store a version's bytes, and return the file name to put in a fact. Raises StoreError."""
-        which = (published.version, self.epoch, next(self._numbers), published.digest)
-        name = str(VersionName(fragment, *which, form))
-        self.blobs.create(name, body)  # named with our epoch, so any existing file is ours
-        return name
+    def new_name(self, fragment: int, version: int, form: str) -> str:
+        """A name for a version's files that no syncer has used before."""
+        return version_name(fragment, version, self.epoch, next(self._numbers), form)
 
     def finish(self) -> None:
         """Write the last facts, and end the thread."""

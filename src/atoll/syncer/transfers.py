@@ -1,168 +1,146 @@
-"""HTTP handlers for fragments: learners upload contributions and version 0, and download versions.
+"""The syncer's part in transfers. It decides, and the bytes go to the mergers or through a bucket.
 
-**Uploads** come in parts, followed by a commit. Memory is only allocated once the name and size
-have been checked. 202 means that the core has the contribution, or that version 0 is on disk.
-Workers do the hashing, decoding and writing.
+**An upload** is a set of tiles, followed by a commit. `admit` lets each tile into a merger, once
+its name and size have been checked. `commit` has the mergers check what they have. When its answer
+is empty, the core has the contribution, or version 0 is in the log.
 
-**Downloads** are sent straight from memory, in slices, and every slice has a deadline. A client can
-resume with `Range`, and use `If-Match` to make sure that all bytes come from the same version.
+**A download** begins with `chain`, which says which files make up the newest version. `admit` only
+lets out files that are in the log.
+
+Everything here runs on the control thread, except for the methods of `GateCalls`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import logging
 import re
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from dataclasses import dataclass
-from weakref import WeakValueDictionary
+from typing import Any
 
 import msgspec
 from aiohttp import web
 
-from atoll.access.passes import Pass
-from atoll.blobs import StoreError
+from atoll.access.passes import Pass, Role, Secret, presented
 from atoll.core import events as ev
 from atoll.core.contributions import MISCOUNTED
 from atoll.core.ids import Cut, CutId
 from atoll.core.reasons import Reason
+from atoll.merger import MergerFailed, MergerLost
+from atoll.merger.orders import Denied, Permit, Receive, SendFile, SendFolded, TileRequest
+from atoll.run_log.chain import ALL, Chain, Stored
 from atoll.syncer import Refusal, starting
-from atoll.syncer.authorize import PASS, check_name, fill, learner_of, read_body
+from atoll.syncer.accept import Connections
+from atoll.syncer.allowance import CHEAP_S, COSTLY_S, Allowance
+from atoll.syncer.authorize import PASS, read_body
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.open_run import GlobalParameters
-from atoll.syncer.upload_memory import UploadBuffer
-from atoll.tensors.codecs import decode, is_finite
-from atoll.tensors.published import Update
-from atoll.tensors.settings import Codec
-from atoll.tensors.sizes import encoded_bytes
+from atoll.syncer.uploads import Reserved
+from atoll.tensors.tiles import Tile, bytes_of, file_bytes
+from atoll.wire import WireError
 from atoll.wire.limits import check_limits
 from atoll.wire.protocol import (
     COMMIT,
     CONTRIBUTION,
-    CRC_HEADER,
-    FORM_HEADER,
     FRAGMENT,
     INITIAL,
-    PART_BYTES,
-    PARTS,
-    VERSION_HEADER,
-    num_parts,
+    LEARNER_HEADER,
+    PROTOCOL_HEADER,
+    ROOT,
+    Commit,
+    Committed,
+    check_protocol,
+    upload_name,
 )
 
-log = logging.getLogger("atoll.syncer")
-
 COMMIT_BYTES = 1 << 16
-SLICE_BYTES = 1 << 20
-SLICE_S = 60.0
-"""A client that takes longer to read a slice is disconnected. It can resume the download."""
+DIGEST_BYTES = 40
+"""The size limit for a commit is `COMMIT_BYTES`, plus this for each tile."""
+READING_S = 10.0
+"""How long a commit waits for the mergers to read a bucket. After that, the learner asks again."""
 
 _CUT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
-_CRC = re.compile(r"[0-9a-fA-F]{8}\Z")
-_RANGE = re.compile(r"bytes=([0-9]{1,15})-([0-9]{0,15})\Z")
 _NUMBER = re.compile(r"[0-9]{1,9}\Z")
-
-
-class CommitBody(msgspec.Struct, frozen=True):
-    """What a commit says about the uploaded parts."""
-
-    codec: str
-    bytes: int
-    sha256: str
-    cut: msgspec.Raw = msgspec.Raw(b"null")
+_TILES = re.compile(rf"/[^/]+{ROOT}/([^/]+)/(.+)\Z")
+_UPLOAD = re.compile(r"(?:contributions/([^/]+)|initial)/([^/]+)/([^/]+)\Z")
+_FILE = re.compile(r"(f/([0-9]{2,9})/[0-9-]+\.[a-z]+)\.(spare|folded|)([0-9]{1,9})\Z")
 
 
 @dataclass(frozen=True)
 class UploadTarget:
     """What an upload's path refers to. Version 0 counts as cut 0 of the incarnation that sends it.
 
-    `upload` is None if nothing is in memory. `is_done` means that the cut is already merged, or
-    version 0 is on disk, so the bytes are no longer needed.
+    `is_done` means that the cut is already merged, or version 0 is on disk, so the bytes are no
+    longer needed.
     """
 
     cut: CutId
     fragment: int
-    codec: Codec
-    num_bytes: int
-    upload: UploadBuffer | None
+    learner: str
     is_done: bool
 
+    @property
+    def place(self) -> str:
+        path = CONTRIBUTION if self.cut.number else INITIAL
+        return path.format(cut=self.cut, fragment=self.fragment)
 
-class FragmentHandlers:
-    """The handlers for fragments."""
 
-    def __init__(self, driver: SyncerDriver) -> None:
-        self._driver = driver
-        self._control = driver.context.control
-        self._context = driver.context
-        self._work = driver.context.workers.work
-        self._commits: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+class TransferDesk:
+    """Answers everything that learners and mergers ask about tiles. Its methods raise Refusal."""
+
+    def __init__(self, driver: SyncerDriver, secret: Secret, connections: Connections) -> None:
+        self._driver, self._secret, self._connections = driver, secret, connections
+        self._context, self._control = driver.context, driver.context.control
         self._initial_lock = threading.Lock()
-        """Held while version 0 of a fragment is written, because the first complete one wins."""
+        """Held while version 0 of a fragment is logged, because the first complete one wins."""
 
     def routes(self, root: str) -> list[web.RouteDef]:
-        routes = [web.get(f"{root}/{FRAGMENT}", self.get_fragment, allow_head=False)]
-        for path in (f"{root}/{CONTRIBUTION}", f"{root}/{INITIAL}"):
-            routes += [
-                web.put(f"{path}/{PARTS}/{{part}}", self.put_part),
-                web.get(f"{path}/{PARTS}", self.list_parts),
-                web.post(f"{path}/{COMMIT}", self.commit),
-            ]
-        return routes
+        """The requests that come to the syncer itself."""
 
-    # ------------------------------------------------------------ uploads
+        async def chain(request: web.Request) -> web.Response:
+            found = self.chain(request.match_info["fragment"], request.query.get("base", "-1"))
+            return web.Response(body=msgspec.json.encode(found), content_type="application/json")
 
-    async def put_part(self, request: web.Request) -> web.Response:
-        """Receive one part of a contribution or of version 0."""
-        target, memory = await self._target_of(request), self._context.memory
-        index, size, crc = part_of(request, target.num_bytes)
-        if not target.is_done:
-            key = (target.cut, target.fragment)
-            guest = request[PASS].name if request[PASS].is_guest else ""
-            try:
-                # Reserve the part first, or open uploads could use up the memory needed for parts.
-                with memory.scratch(target.cut.learner, size, guest) as scratch:
-                    upload = target.upload or memory.open(key, target.num_bytes, guest)
-                    with memory.pinned(upload):
-                        await fill(request, scratch, upload.check_wanted)
-                        self._driver.count_traffic(learner_of(request), received=size)
-                        await self._work(memory.keep, upload, index, scratch, crc)
-                        upload.touched_s = time.monotonic()
-            except Refusal as refused:
-                if refused.code == "memory":
-                    await self._control.answer(self._driver.open_run().tell, ev.OutOfMemory())
-                raise
-        return web.Response(status=204)
+        async def commit(request: web.Request) -> web.Response:
+            cut, fragment = request.match_info.get("cut"), request.match_info["fragment"]
+            num_tiles = len(self._tiles(self._fragment(fragment)))
+            raw = await read_body(request, COMMIT_BYTES + DIGEST_BYTES * num_tiles)
+            body = msgspec.json.encode(await self.commit(request[PASS], cut, fragment, raw))
+            return web.Response(body=body, content_type="application/json")
 
-    async def list_parts(self, request: web.Request) -> web.Response:
-        """Which parts have arrived."""
-        target = await self._target_of(request)
-        parts = list(range(num_parts(target.num_bytes))) if target.is_done else []
-        return web.json_response({"parts": sorted(target.upload.crcs) if target.upload else parts})
+        commits = (web.post(f"{root}/{each}/{COMMIT}", commit) for each in (CONTRIBUTION, INITIAL))
+        return [web.get(f"{root}/{FRAGMENT}", chain, allow_head=False), *commits]
 
-    async def commit(self, request: web.Request) -> web.Response:
-        """All parts have arrived: check them, then tell the core, or write version 0 to disk."""
-        raw = await read_body(request, COMMIT_BYTES)
+    # ------------------------------------------------------------ commits
+
+    async def commit(self, pass_: Pass, cut: str | None, fragment: str, raw: bytes) -> Committed:
+        """All tiles were sent. `cut` is None for version 0."""
         try:
-            body = msgspec.json.decode(raw, type=CommitBody)
+            body = msgspec.json.decode(raw, type=Commit)
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             raise Refusal(422, "malformed", f"not a commit: {error}") from error
-        async with self._commits.setdefault(request.path, asyncio.Lock()):
-            target = await self._target_of(request)
-            upload = target.upload
-            if upload is None and not target.is_done:
-                raise Refusal(409, "missing", "all parts are missing: send them first")
-            if upload is not None and not upload.sealed:
-                cut = cut_in(body, target) if target.cut.number else None
-                check_commit(body, target, upload)
-                if cut is not None:
-                    await self._check_tokens(cut, request[PASS])
-                await self._work(self._take, upload, body, target, cut, request[PASS])
-        return web.Response(status=202)
+        target = self._target(pass_, cut, fragment)
+        if target.is_done:
+            return Committed()
+        if len(body.tiles) != (num_tiles := len(self._tiles(target.fragment))):
+            raise Refusal(422, "malformed", f"it has {num_tiles} tiles, not {len(body.tiles)}")
+        said = cut_in(body, target) if target.cut.number else None
+        if said is not None:
+            self._check_tokens(said, pass_)
+        reserved = self._reserve(target, pass_)
+        if reserved.checking is None:
+            if reserved.sealed:
+                return Committed()
+            checking = self._check(reserved, target, body.tiles, said, pass_)
+            reserved.checking = asyncio.create_task(checking)
+            reserved.checking.add_done_callback(lambda done: done.cancelled() or done.exception())
+        done, _ = await asyncio.wait([reserved.checking], timeout=READING_S)
+        return done.pop().result() if done else Committed(is_reading=True)
 
-    async def _check_tokens(self, cut: Cut, pass_: Pass) -> None:
+    def _check_tokens(self, cut: Cut, pass_: Pass) -> None:
         """Raise Refusal if a cut claims more tokens than its pass allows."""
         if 0 < pass_.tokens * cut.steps < cut.tokens:
             text = (
@@ -170,195 +148,241 @@ class FragmentHandlers:
                 f"allows {pass_.tokens:,}: make one with a higher limit using "
                 "`atoll invite --step-tokens`"
             )
-            await self._control.answer(self._driver.blame, cut.id.learner, Reason(MISCOUNTED, text))
+            self._driver.blame(cut.id.learner, Reason(MISCOUNTED, text))
             raise Refusal(422, MISCOUNTED, text)
 
-    def _take(
+    async def _check(
         self,
-        upload: UploadBuffer,
-        body: CommitBody,
+        reserved: Reserved,
         target: UploadTarget,
+        digests: tuple[str, ...],
         cut: Cut | None,
         pass_: Pass,
-    ) -> None:
-        """On a worker: check the bytes, then pass the cut to the core, or save version 0."""
-        memory = self._context.memory
-        with memory.pinned(upload):
+    ) -> Committed:
+        """Have the mergers check an upload. Then pass the cut to the core, or log version 0."""
+        context, uploads, mergers = self._context, self._driver.uploads, self._driver.mergers
+        upload, numbers = reserved.upload, range(len(digests) if context.in_bucket else 0)
+        files = tuple(upload_name(target.learner, target.place, tile) for tile in numbers)
+        try:
+            found = await context.workers.check(mergers.check, upload, digests, files)
+            if uploads.find(reserved.key) is not reserved:
+                code, sentence = uploads.fate(reserved.key)
+                raise Refusal(409, code or "stale", sentence or "this upload was dropped")
+            if found.missing:
+                return Committed(found.missing)
+            if files:
+                self._driver.count_traffic(
+                    target.learner, reserved.num_bytes + found.saved.num_bytes
+                )
+            reserved.sealed = found.is_finite or cut is not None
+            if cut is not None:
+                defect = "" if found.is_finite else "non_finite"
+                await self._control.answer(self._driver.arrived, cut, defect, pass_)
+                return Committed()
             try:
-                check_sha(upload, body)
-                if cut is None:
-                    self._store_initial(upload, target.fragment)
-                    memory.drop(upload.key)
-                    return
-            except Refusal as refused:
-                if refused.status == 422:
-                    memory.drop(upload.key)
-                raise
-            whole = self._driver.open_run().parameters.mergers[target.fragment].fragment
-            finite = is_finite(target.codec, upload.body, whole.numel, whole.num_exact)
-            memory.seal(upload)
-            self._control.ask(
-                self._driver.arrived, cut, "" if finite else "non_finite", pass_
-            ).result()
+                if not found.is_finite:
+                    text = "the initial weights have infinite or NaN values: check the model"
+                    raise Refusal(422, "non_finite", text)
+                stored = found.saved.stored(upload.into, len(mergers.mergers))
+                await context.workers.work(self._log_initial, target.fragment, stored)
+            finally:
+                uploads.drop(reserved.key)
+            return Committed()
+        except MergerFailed as error:
+            if cut is None:
+                uploads.drop(reserved.key)
+            raise Refusal(507, "disk", str(error), 5) from error
+        except MergerLost as error:
+            raise starting(f"the syncer is starting again: {error}") from error
+        finally:
+            reserved.checking, reserved.touched_s = None, time.monotonic()
 
-    def _store_initial(self, upload: UploadBuffer, fragment: int) -> None:
-        """Write version 0 of a fragment to disk. The first complete one wins. If the sender dies
-        halfway, the next learner sends the remaining fragments.
+    def _log_initial(self, fragment: int, stored: Stored) -> None:
+        """On a worker: commit version 0 of a fragment. The first complete one wins. If the sender
+        dies halfway, the next learner sends the remaining fragments.
         """
-        parameters, run_log = self._driver.open_run().parameters, self._context.log
+        run_log = self._context.log
         with self._initial_lock:
             run_log.catch_up()
-            if parameters.state(fragment) is not None:
-                return
-            merger = parameters.mergers[fragment]
-            try:
-                state = merger.initial(decode("fp32", upload.body, merger.fragment.numel))
-            except ValueError as error:
-                raise Refusal(422, "non_finite", str(error)) from error
-            try:
-                states = parameters.states() | {fragment: state}
-                run_log.wait_for(self._driver.save_initial_now(fragment, states))
-            except StoreError as error:
-                raise Refusal(507, "disk", str(error), 5) from error
+            chains = self._driver.open_run().parameters.chains
+            if fragment not in chains:
+                run_log.wait_for(
+                    self._driver.log_initial_now(chains | {fragment: Chain(stored)}, fragment)
+                )
 
-    async def _target_of(self, request: web.Request) -> UploadTarget:
-        """The upload that the path names. Raises Refusal if it isn't needed."""
-        parameters, codec = self._driver.open_run().parameters, self._context.settings.uplink
-        fragment = fragment_of(request, parameters)
-        if "cut" in request.match_info:
-            cut = cut_of(request)
-            check_name(request, cut.learner)
-            upload = self._context.memory.find((cut, fragment))
-            is_done = upload is None and await self._control.answer(
-                self._driver.is_merged, cut, fragment
+    def _target(self, pass_: Pass, cut_text: str | None, fragment_text: str) -> UploadTarget:
+        """The upload that a path names, unless it can never be merged."""
+        driver, fragment = self._driver, self._fragment(fragment_text)
+        if cut_text is None:
+            if fragment in driver.open_run().parameters.chains:
+                return UploadTarget(CutId("", 0, 0), fragment, "", is_done=True)
+            life, learner = driver.initialiser()
+            _check_name(pass_, learner)
+            return UploadTarget(CutId("(version 0)", life, 0), fragment, learner, is_done=False)
+        if (match := _CUT.match(cut_text)) is None:
+            raise Refusal(404, "unknown_path", "a cut is named learner.incarnation.number")
+        cut = CutId(match[1], int(match[2]), int(match[3]))
+        _check_name(pass_, cut.learner)
+        is_done = driver.uploads.find((cut, fragment)) is None and driver.is_merged(cut, fragment)
+        if not is_done:
+            driver.check_invite(cut.learner, pass_)
+        return UploadTarget(cut, fragment, cut.learner, is_done)
+
+    def _reserve(self, target: UploadTarget, pass_: Pass) -> Reserved:
+        uploads, key = self._driver.uploads, (target.cut, target.fragment)
+        if (reserved := uploads.find(key)) is not None:
+            return reserved
+        if not target.cut.number:
+            return uploads.open(key, 0, into=self._context.log.new_name(target.fragment, 0, ALL))
+        num_bytes = bytes_of(self._tiles(target.fragment), self._context.settings.uplink)
+        try:
+            return uploads.open(key, num_bytes, pass_.name if pass_.is_guest else "")
+        except Refusal as refused:
+            if refused.code == "memory":
+                self._control.ask(self._driver.open_run().tell, ev.OutOfMemory())
+            raise
+
+    def _fragment(self, text: str) -> int:
+        return _number("fragment", text, self._driver.open_run().parameters.layout.num_fragments)
+
+    def _tiles(self, fragment: int) -> tuple[Tile, ...]:
+        return self._driver.open_run().parameters.layout.tiles[fragment]
+
+    # ------------------------------------------------------------ versions
+
+    def chain(self, fragment: str, base: str) -> Chain:
+        """The files of a fragment's newest version, for a reader that has version `base`."""
+        if base != "-1" and not _NUMBER.match(base):
+            raise Refusal(422, "malformed", f"base {base[:40]!r} is not a version")
+        chain = self._chain(self._fragment(fragment))
+        if int(base) > chain.version:
+            text = f"version {base} was never published; the newest is {chain.version}"
+            raise Refusal(409, "unknown_base", f"{text}: drop the base and ask for a full copy")
+        return chain.for_reader(int(base))
+
+    def _chain(self, fragment: int) -> Chain:
+        if (chain := self._driver.open_run().parameters.chains.get(fragment)) is None:
+            raise starting(f"version 0 of fragment {fragment} isn't saved yet")
+        return chain
+
+    # ------------------------------------------------------------ for the mergers, from any thread
+
+    def admit(self, request: TileRequest) -> Permit:
+        """See `GateCalls`."""
+        try:
+            return self._start_admit(request).result()
+        except CancelledError:
+            raise MergerLost("the syncer is stopping") from None
+
+    def done(self, learner: str, upload: int, received: int, sent: int) -> None:
+        """See `GateCalls`."""
+        self._driver.count_traffic(learner, received, sent)
+        if upload:
+            with suppress(RuntimeError):  # the loop is closed
+                self._control.loop.call_soon_threadsafe(self._driver.uploads.tile_is_over, upload)
+
+    def start_call(self, method: str, arguments: tuple[Any, ...]) -> Future[Any] | None:
+        """Start one of `GateCalls`, without waiting for it."""
+        start: Callable[..., Any] = self._start_admit if method == "admit" else self.done
+        started: Future[Any] | None = start(*arguments)
+        return started
+
+    def _start_admit(self, request: TileRequest) -> Future[Permit]:
+        return asyncio.run_coroutine_threadsafe(self._admit(request), self._control.loop)
+
+    async def _admit(self, request: TileRequest) -> Permit:
+        """The same checks as for other requests (`authorize.py`), then those for a tile."""
+        context, headers = self._context, request.headers
+        has_pass, guest, max_connections = False, "", 0
+        action: Denied | Receive | SendFile | SendFolded
+        try:
+            if (pass_ := presented(headers.get("authorization", ""), self._secret)) is None:
+                raise Refusal(401, "unauthorized", "this needs the pass from the run's invite")
+            learner = headers.get(LEARNER_HEADER.lower(), "")
+            context.revocations.check(pass_, learner)
+            is_new = self._connections.admit_handed(request.connection)
+            has_pass = True
+            if pass_.is_guest:
+                allowance = context.allowances.setdefault(pass_.claim, Allowance(pass_))
+                guest, max_connections = pass_.name, allowance.max_connections
+                is_costly = is_new or ".folded" in request.path
+                await allowance.admit(None, COSTLY_S if is_costly else CHEAP_S)
+                context.revocations.check(pass_, learner)
+            action = self._action(request, pass_)
+        except Refusal as error:
+            context.counts.refuse(error.code)
+            action = Denied(error.status, error.code, error.sentence, error.retry_s)
+        return Permit(action, has_pass, guest, max_connections)
+
+    def _action(self, request: TileRequest, pass_: Pass) -> Receive | SendFile | SendFolded:
+        try:
+            check_protocol(request.headers.get(PROTOCOL_HEADER.lower()))
+        except WireError as error:
+            raise Refusal(426, error.code, error.sentence) from error
+        run, path = match.groups() if (match := _TILES.match(request.path)) else ("", "")
+        if run == self._context.settings.run.run:
+            if request.method == "PUT" and (match := _UPLOAD.match(path)):
+                if not pass_.allows(Role.LEARNER):
+                    raise Refusal(403, "role", "this invite only allows watching")
+                return self._receive(
+                    request, pass_, self._target(pass_, *match.group(1, 2)), match[3]
+                )
+            if request.method == "GET" and (match := _FILE.match(path)):
+                return self._send(*match.groups())
+        raise Refusal(
+            404, "unknown_path", f"there is no {request.method[:9]} {request.path[:99]!r}"
+        )
+
+    def _receive(
+        self, request: TileRequest, pass_: Pass, target: UploadTarget, text: str
+    ) -> Receive:
+        tiles = self._tiles(target.fragment)
+        tile = tiles[_number("tile", text, len(tiles))]
+        if tile.owner(len(self._driver.mergers.mergers)) != request.merger:
+            raise Refusal(421, "lane", f"tile {tile.number} has to be sent in its own lane")
+        length = request.headers.get("content-length")
+        sizes = [tile.file_bytes(self._context.settings.uplink)]
+        if not target.cut.number:
+            sizes = [file_bytes(codec, tile.size) for codec in ("fp32", "bf16")]
+        if length is None:
+            raise Refusal(411, "length", "the Content-Length header is missing")
+        if length not in map(str, sizes):
+            raise Refusal(
+                413, "size", f"tile {tile.number} has {sizes[0]} bytes, not {length[:20]}"
             )
-            if not is_done:
-                self._driver.check_invite(cut.learner, request[PASS])
-        else:
-            codec, is_done = "fp32", parameters.state(fragment) is not None
-            life = 0
-            if not is_done:
-                life, learner = await self._control.answer(self._driver.initialiser)
-                check_name(request, learner)
-            cut = CutId("(version 0)", life, 0)
-            upload = self._context.memory.find((cut, fragment))
-        whole = parameters.mergers[fragment].fragment
-        num_bytes = encoded_bytes(codec, whole.numel, whole.num_exact)
-        return UploadTarget(cut, fragment, codec, num_bytes, upload, is_done)
+        reserved = None if target.is_done else self._reserve(target, pass_)
+        if reserved is None or reserved.sealed:
+            return Receive(None, tile.number, int(length))
+        reserved.num_arriving += 1
+        return Receive(reserved.upload, tile.number, int(length))
 
-    # ------------------------------------------------------------ downloads
-
-    async def get_fragment(self, request: web.Request) -> web.StreamResponse:
-        """The newest version: the changes since `base`, or all of it."""
-        update = _update(request, self._driver.open_run().parameters)
-        headers = {
-            "ETag": f'"{update.digest}"',
-            VERSION_HEADER: str(update.version),
-            FORM_HEADER: update.form,
-            "Accept-Ranges": "bytes",
-            "Content-Type": "application/octet-stream",
-            "Cache-Control": "no-store",
-        }
-        match = request.headers.get("If-Match")
-        if match is not None and match.strip() not in ("*", headers["ETag"]):
-            text = f"the newest version is now {update.version}: start again"
-            raise Refusal(412, "changed", text)
-        num_bytes = sum(part.nbytes for part in update.body)
-        start, stop, status = _span(request, num_bytes)
-        if status == 206:
-            headers["Content-Range"] = f"bytes {start}-{stop - 1}/{num_bytes}"
-        response = web.StreamResponse(status=status, headers=headers)
-        response.content_length = stop - start
-        await response.prepare(request)
-        for piece in _slices(update.body, start, stop):
-            try:
-                async with asyncio.timeout(SLICE_S):
-                    await response.write(piece)
-            except TimeoutError:
-                log.info("%s stopped reading a download: disconnected", request.remote)
-                if request.transport is not None:
-                    request.transport.abort()
-                return response
-            self._driver.count_traffic(learner_of(request), sent=piece.nbytes)
-        await response.write_eof()
-        return response
+    def _send(self, name: str, fragment_text: str, kind: str, number: str) -> SendFile | SendFolded:
+        fragment = self._fragment(fragment_text)
+        chain = self._chain(fragment)
+        known = chain.needed if kind == "folded" else (chain.full, *chain.steps)
+        if (stored := next((each for each in reversed(known) if each.name == name), None)) is None:
+            raise Refusal(410, "gone", f"the newest version is now {chain.version}: start again")
+        if kind != "folded":
+            return SendFile(f"{name}.{kind}{number}")
+        tile = _number("tile", number, len(stored.tiles))
+        return SendFolded(fragment, tile, chain.until(stored.version).needed)
 
 
-def _update(request: web.Request, parameters: GlobalParameters) -> Update:
-    fragment = fragment_of(request, parameters)
-    base = request.query.get("base")
-    if base is not None and not _NUMBER.match(base):
-        raise Refusal(422, "malformed", f"base {base[:40]!r} is not a version")
-    try:
-        update = parameters.update_from(fragment, None if base is None else int(base))
-    except ValueError as error:
-        raise Refusal(409, "unknown_base", str(error)) from error
-    if update is None:
-        raise starting(f"version 0 of fragment {fragment} isn't saved yet")
-    return update
-
-
-def _span(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
-    """The start offset, end offset and HTTP status. Range is ignored if its form is unsupported, or
-    if there is nothing to send because the client is up to date.
-    """
-    match = _RANGE.match(request.headers.get("Range", ""))
-    if match is None or num_bytes == 0:
-        return 0, num_bytes, 200
-    start = int(match[1])
-    stop = min(num_bytes, int(match[2]) + 1) if match[2] else num_bytes
-    if start >= stop:
-        raise Refusal(416, "range", f"byte {start} doesn't exist: there are {num_bytes}")
-    return start, stop, 206
-
-
-def _slices(body: Sequence[memoryview], start: int, stop: int) -> Iterator[memoryview]:
-    """Yield bytes `start` to `stop` of the concatenated parts, in slices."""
-    at = 0
-    for part in body:
-        first, last = max(start - at, 0), min(stop - at, part.nbytes)
-        for begin in range(first, last, SLICE_BYTES):
-            yield part[begin : min(begin + SLICE_BYTES, last)]
-        at += part.nbytes
-
-
-def cut_of(request: web.Request) -> CutId:
-    """The cut that the path names."""
-    match = _CUT.match(request.match_info["cut"])
-    if match is None:
-        raise Refusal(404, "unknown_path", "a cut is named learner.incarnation.number")
-    return CutId(match[1], int(match[2]), int(match[3]))
-
-
-def fragment_of(request: web.Request, parameters: GlobalParameters) -> int:
-    """The fragment that the path names."""
-    text = request.match_info["fragment"]
-    if not _NUMBER.match(text):
-        raise Refusal(404, "unknown_path", f"fragment {text[:40]!r} is not a number")
-    if int(text) >= len(parameters.mergers):
-        raise Refusal(404, "unknown_path", f"there is no fragment {int(text)}")
+def _number(what: str, text: str, count: int) -> int:
+    if not _NUMBER.match(text) or int(text) >= count:
+        raise Refusal(
+            404, "unknown_path", f"there is no {what} {text[:40]!r}, only {count} of them"
+        )
     return int(text)
 
 
-def part_of(request: web.Request, num_bytes: int) -> tuple[int, int, int]:
-    """Index, size and crc32 of a part, checked before its body is read."""
-    text = request.match_info["part"]
-    total = num_parts(num_bytes)
-    if not _NUMBER.match(text) or int(text) >= total:
-        raise Refusal(404, "unknown_path", f"part {text[:40]!r}: there are {total}")
-    index = int(text)
-    size, length = min(PART_BYTES, num_bytes - index * PART_BYTES), request.content_length
-    if length is None:
-        raise Refusal(411, "length", "the Content-Length header is missing")
-    if length != size:
-        raise Refusal(413, "size", f"part {index} needs {size} bytes, not {length}")
-    crc = request.headers.get(CRC_HEADER, "")
-    if not _CRC.match(crc):
-        raise Refusal(422, "checksum", f"{CRC_HEADER} needs 8 hex digits")
-    return index, size, int(crc, 16)
+def _check_name(pass_: Pass, learner: str) -> None:
+    if not pass_.admits(learner):
+        text = f"this invite is for {pass_.name}, so it can't be used by {learner}"
+        raise Refusal(403, "name", text)
 
 
-def cut_in(body: CommitBody, target: UploadTarget) -> Cut:
+def cut_in(body: Commit, target: UploadTarget) -> Cut:
     """The cut in a commit. It has to match the one in the path."""
     try:
         cut = msgspec.json.decode(body.cut, type=Cut)
@@ -369,24 +393,3 @@ def cut_in(body: CommitBody, target: UploadTarget) -> Cut:
         text = f"the path is for {target.cut}/{target.fragment}, the body {cut.id}/{cut.fragment}"
         raise Refusal(422, "malformed", text)
     return cut
-
-
-def check_commit(body: CommitBody, target: UploadTarget, upload: UploadBuffer) -> None:
-    """Raise Refusal unless the commit matches this upload, and all parts have arrived."""
-    if body.codec != target.codec:
-        text = f"the codec has to be {target.codec}, not {body.codec[:20]!r}"
-        raise Refusal(422, "malformed", text)
-    if body.bytes != target.num_bytes:
-        raise Refusal(413, "size", f"it must be {target.num_bytes} bytes, not {body.bytes}")
-    missing = [index for index in range(num_parts(target.num_bytes)) if index not in upload.crcs]
-    if missing:
-        shown = ", ".join(str(each) for each in missing[:20])
-        raise Refusal(409, "missing", f"{len(missing)} parts are missing: {shown}")
-
-
-def check_sha(upload: UploadBuffer, body: CommitBody) -> None:
-    """Raise Refusal if the upload's SHA-256 is wrong. Call it on a worker."""
-    found = hashlib.sha256(upload.body).hexdigest()
-    if found != body.sha256:
-        text = f"its sha256 is {found[:12]}, not {body.sha256[:12]}: send it again"
-        raise Refusal(422, "checksum", text)

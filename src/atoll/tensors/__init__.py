@@ -1,7 +1,7 @@
-"""The maths: how a model is split into fragments, and how fragments are merged and published.
+"""The maths: how a model is split into fragments and tiles, and how tiles are merged.
 
 No I/O, no clock, no randomness, no decisions. What this package exports works without torch.
-Merging starts in `merge.FragmentMerger`.
+`tiles.py` says what a tile is, and `merge.py` what happens to it.
 """
 
 from atoll.tensors.layout import Layout, first_difference

@@ -10,9 +10,6 @@ A partial last block is filled with zeros. All scales come first, then all codes
 Scales are fp32, because changes of 1e-5 divided by 127 are too small for fp16. That costs 0.125 bit
 per value (int8) or 0.25 (int4).
 
-The last `num_exact` values are the model's buffers. They are always sent in fp32: a variance may be
-a million times smaller than the value next to it, and must not become negative.
-
 `encode` refuses infinite and NaN values. `is_finite` finds them in received payloads. The size
 depends only on the number of values (`encoded_bytes`). Decoding is a single float32 multiplication
 whose result is never subnormal, so every device gets the same bits.
@@ -41,37 +38,47 @@ CHUNK_NUMEL = 1 << 18
 
 
 @torch.no_grad()
-def encode(codec: Codec, flat: Tensor, num_exact: int = 0) -> Tensor:
-    """Encode flat fp32 values into a new uint8 tensor on the same device.
+def encode(codec: Codec, flat: Tensor, out: Tensor | None = None) -> Tensor:
+    """Encode flat fp32 values as uint8, into `out` or a new tensor on the same device.
 
     Raises ValueError if a value is infinite or NaN, or would be after encoding.
     """
     if flat.dim() != 1 or flat.dtype != torch.float32:
         raise ValueError(f"encode takes flat fp32 values, not {flat.dtype} of {flat.dim()} dims")
-    if num_exact:
-        return torch.cat((encode(codec, flat[:-num_exact]), encode("fp32", flat[-num_exact:])))
-    payload = torch.empty(encoded_bytes(codec, flat.numel()), dtype=torch.uint8, device=flat.device)
-    parts = split(codec, payload, flat.numel())
-    match codec:
-        case "fp32" | "bf16":
-            parts[0].copy_(flat)
-        case "int8" | "int4":
-            _encode_blocks(codec, flat, *parts)
-        case _ as never:
-            assert_never(never)
-    if not is_finite(codec, payload, flat.numel()):
+    if out is None:
+        out = torch.empty(encoded_bytes(codec, len(flat)), dtype=torch.uint8, device=flat.device)
+    parts = split(codec, out, len(flat))
+    for start, stop in chunk_bounds(len(flat)):
+        encode_range(codec, flat[start:stop], parts, start)
+    if not is_finite(codec, out, len(flat)):
         raise ValueError(f"a value is infinite, NaN or too large for {codec}")
-    return payload
+    return out
+
+
+def encode_range(codec: Codec, values: Tensor, parts: tuple[Tensor, ...], start: int) -> None:
+    """Encode values into a split payload, from `start` on. A block has to begin there."""
+    if codec in ("fp32", "bf16"):
+        parts[0][start : start + len(values)] = values
+        return
+    block, (scales, codes) = BLOCK_NUMEL[codec], parts
+    if len(values) % block:
+        values = torch.nn.functional.pad(values, (0, -len(values) % block))
+    values = values.reshape(-1, block)
+    scale = values.abs().amax(dim=-1) / LARGEST_CODE[codec]
+    scale[scale < SMALLEST_SCALE] = 0.0
+    divisor = torch.where(scale == 0, torch.inf, scale)
+    # No clamp is needed: |value / scale| exceeds the largest code only by a rounding error.
+    quantised = values.div(divisor.unsqueeze(-1)).round_().to(torch.int8)
+    if codec == "int4":
+        low, high = quantised.view(torch.uint8).chunk(2, dim=1)
+        quantised = (low & 15) | (high << 4)
+    rows = slice(start // block, start // block + len(values))
+    scales[rows], codes[rows] = scale, quantised
 
 
 @torch.no_grad()
-def decode(
-    codec: Codec, payload: Payload, numel: int, out: Tensor | None = None, num_exact: int = 0
-) -> Tensor:
+def decode(codec: Codec, payload: Payload, numel: int, out: Tensor | None = None) -> Tensor:
     """The flat fp32 values of a payload, written to `out` if given."""
-    if num_exact:
-        both = [decode(*each) for each in sections(codec, payload, numel, num_exact)]
-        return torch.cat(both, out=out)
     parts = split(codec, payload, numel)
     if out is None:
         out = torch.empty(numel, dtype=torch.float32, device=parts[0].device)
@@ -89,18 +96,21 @@ def decode_range(codec: Codec, parts: tuple[Tensor, ...], start: int, stop: int)
     if codec in ("fp32", "bf16"):
         return blocks[0].to(torch.float32)
     scales, codes = blocks
-    if codec == "int4":
-        signed = codes.view(torch.int8)
-        codes = torch.stack((signed << 4 >> 4, signed >> 4), -2).flatten(-2)  # keeps the sign
-    values = codes.to(torch.float32) * scales.unsqueeze(-1)
+    values = unpacked_codes(codec, codes).to(torch.float32).mul_(scales.unsqueeze(-1))
     return values.reshape(-1)[start - first * block : stop - first * block]
 
 
+def unpacked_codes(codec: Codec, codes: Tensor) -> Tensor:
+    """Blocks of codes, with one int8 for each value."""
+    if codec == "int8":
+        return codes
+    signed = codes.view(torch.int8)
+    return torch.stack((signed << 4 >> 4, signed >> 4), -2).flatten(-2)  # keeps the sign
+
+
 @torch.no_grad()
-def is_finite(codec: Codec, payload: Payload, numel: int, num_exact: int = 0) -> bool:
+def is_finite(codec: Codec, payload: Payload, numel: int) -> bool:
     """Whether every value decodes to a finite number."""
-    if num_exact:
-        return all(is_finite(*each) for each in sections(codec, payload, numel, num_exact))
     values = split(codec, payload, numel)[0]
     if numel == 0:
         return True
@@ -111,17 +121,6 @@ def is_finite(codec: Codec, payload: Payload, numel: int, num_exact: int = 0) ->
     return bool(torch.isfinite(low.float() * reach) & torch.isfinite(high.float() * reach))
 
 
-def sections(
-    codec: Codec, payload: Payload, numel: int, num_exact: int
-) -> tuple[tuple[Codec, Payload, int], ...]:
-    """Split a payload into the part in this codec, and the exact values after it."""
-    if not num_exact:
-        return ((codec, payload, numel),)
-    raw, num_coded = _as_uint8(payload), numel - num_exact
-    edge = encoded_bytes(codec, num_coded)
-    return (codec, raw[:edge], num_coded), ("fp32", raw[edge:], num_exact)
-
-
 def split(codec: Codec, payload: Payload, numel: int) -> tuple[Tensor, ...]:
     """Typed views into a payload: (values,) or (scales, codes by block).
 
@@ -129,7 +128,7 @@ def split(codec: Codec, payload: Payload, numel: int) -> tuple[Tensor, ...]:
     misaligned.
     """
     expected = encoded_bytes(codec, numel)
-    raw = _as_uint8(payload)
+    raw = as_uint8(payload)
     if raw.numel() != expected:
         raise ValueError(f"{numel} values in {codec} take {expected} bytes, not {raw.numel()}")
     match codec:
@@ -146,7 +145,8 @@ def split(codec: Codec, payload: Payload, numel: int) -> tuple[Tensor, ...]:
             assert_never(never)
 
 
-def _as_uint8(payload: Payload) -> Tensor:
+def as_uint8(payload: Payload) -> Tensor:
+    """Bytes as a tensor. They are copied only if they are read-only or misaligned."""
     if isinstance(payload, Tensor):
         raw = payload.reshape(-1).view(torch.uint8)
     else:
@@ -161,20 +161,3 @@ def _as_uint8(payload: Payload) -> Tensor:
 def chunk_bounds(numel: int) -> list[tuple[int, int]]:
     """Start and stop of chunks of `CHUNK_NUMEL` values."""
     return list(pairwise([*range(0, numel, CHUNK_NUMEL), numel]))
-
-
-def _encode_blocks(codec: Codec, flat: Tensor, scales: Tensor, codes: Tensor) -> None:
-    block = BLOCK_NUMEL[codec]
-    for start, stop in chunk_bounds(flat.numel()):
-        rows = slice(start // block, -(-stop // block))
-        padded = torch.nn.functional.pad(flat[start:stop], (0, (start - stop) % block))
-        values = padded.view(-1, block)
-        scale = values.abs().amax(dim=-1) / LARGEST_CODE[codec]
-        scale[scale < SMALLEST_SCALE] = 0.0
-        divisor = torch.where(scale == 0, torch.inf, scale)
-        # No clamp is needed: |value / scale| exceeds the largest code only by a rounding error.
-        quantised = values.div(divisor.unsqueeze(-1)).round_().to(torch.int8)
-        if codec == "int4":
-            low, high = quantised.view(torch.uint8).chunk(2, dim=1)
-            quantised = (low & 15) | (high << 4)
-        scales[rows], codes[rows] = scale, quantised

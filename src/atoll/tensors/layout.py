@@ -14,20 +14,23 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, cast, get_args
 
 from atoll.tensors.partition import partition
 from atoll.tensors.pieces import FragmentLayout, Piece, Strategy, TensorSpec
+from atoll.tensors.tiles import ALIGN, TILE_NUMEL, Tile, tiles_of
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
+MAX_LANES = 8
 QUANTIZED = "quantized"
 """Stands in for a frozen tensor's digest, and matches any other digest."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Layout:
     """Which tensors are merged, and how they are split. The same throughout a run."""
 
@@ -36,6 +39,7 @@ class Layout:
     strategy: Strategy
     frozen_digests: Mapping[str, str] = field(default_factory=dict)
     """sha256 of each frozen tensor, by canonical name. They aren't merged."""
+    tile_numel: int = TILE_NUMEL
 
     @classmethod
     def from_specs(
@@ -86,6 +90,18 @@ class Layout:
     def numel(self) -> int:
         return sum(spec.numel for spec in self.tensors)
 
+    @cached_property
+    def tiles(self) -> tuple[tuple[Tile, ...], ...]:
+        """The tiles of each fragment."""
+        return tuple(tiles_of(each, self.tile_numel, n) for n, each in enumerate(self.fragments))
+
+    @property
+    def num_lanes(self) -> int:
+        """How many mergers can share this model on one machine: 1, 2, 4 or 8. A learner sends each
+        lane's tiles over separate connections, so it needn't know how many mergers there are.
+        """
+        return min(MAX_LANES, 1 << max(0, (self.numel // self.tile_numel // 32).bit_length() - 1))
+
     def fingerprint(self) -> str:
         """sha256 over names, shapes, kinds, order, fragments and the frozen tensors' digests."""
         text = json.dumps(self.to_dict(), sort_keys=True, separators=(",", ":"))
@@ -107,6 +123,7 @@ class Layout:
             "tensors": [asdict(spec) | {"shape": list(spec.shape)} for spec in self.tensors],
             "fragments": [[asdict(piece) for piece in f.pieces] for f in self.fragments],
             "frozen": dict(self.frozen_digests),
+            "tile_numel": self.tile_numel,
         }
 
     @classmethod
@@ -118,6 +135,7 @@ class Layout:
                 tuple(FragmentLayout(tuple(Piece(**p) for p in f)) for f in plain["fragments"]),
                 cast(Strategy, plain["strategy"]),
                 dict(plain["frozen"]),
+                plain["tile_numel"],
             )
             layout.check()
         except (KeyError, TypeError, ValueError) as error:
@@ -127,6 +145,7 @@ class Layout:
     def check(self) -> None:
         """Raise ValueError unless every row is in exactly one fragment, without gaps."""
         _require(self.strategy in get_args(Strategy), f"no strategy {self.strategy!r}")
+        _require(self.tile_numel > 0 and not self.tile_numel % ALIGN, "the size of its tiles")
         specs = {spec.name: spec for spec in self.tensors}
         _require(len(specs) == len(self.tensors), "a tensor is named twice")
         next_row = dict.fromkeys(specs, 0)
@@ -191,6 +210,8 @@ def first_difference(
         return f"there are {counts[0]} fragments in {here} and {counts[1]} in {there}"
     if mine.strategy != theirs.strategy:
         return f"the strategy is '{mine.strategy}' in {here} and '{theirs.strategy}' in {there}"
+    if mine.tile_numel != theirs.tile_numel:
+        return "the tiles have different sizes: use the same version of Atoll everywhere"
     pairs = zip(mine.fragments, theirs.fragments, strict=True)
     index = next(index for index, (one, other) in enumerate(pairs) if one != other)
     return f"fragment {index} has different rows: use the same version of Atoll everywhere"

@@ -64,7 +64,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class FragmentLayout:
-    """The unit of merging: pieces in model order, as one flat fp32 vector."""
+    """What is merged in one round: pieces in model order, as one flat fp32 vector."""
 
     pieces: tuple[Piece, ...]
 
@@ -73,11 +73,6 @@ class FragmentLayout:
         return self.pieces[-1].stop if self.pieces else 0
 
     @property
-    def num_exact(self) -> int:
-        """How many values at the end are buffers. They are always sent losslessly, in fp32."""
-        return sum(piece.numel for piece in self.pieces if piece.is_buffer)
-
-    @property
     def first_buffer(self) -> int:
         """Where the buffers begin, after all parameters."""
-        return self.numel - self.num_exact
+        return sum(piece.numel for piece in self.pieces if not piece.is_buffer)

@@ -14,7 +14,7 @@ from atoll.core.settings import INTERNAL, Receipt
 
 Codec = Literal["fp32", "bf16", "int8", "int4"]
 CODECS: tuple[Codec, ...] = get_args(Codec)
-Rule = Literal["isotropic", "mean"]
+Rule = Literal["isotropic", "rda", "mean"]
 Start = Literal["new", "trained", "adapter", "unknown"]
 """What a run starts with: a new model, a pretrained one, or an adapter. `tensors/start.py` detects
 which.
@@ -58,6 +58,7 @@ class OuterSettings:
 
 SUITING: Mapping[Rule, tuple[OuterSettings, int]] = {
     "isotropic": (OuterSettings(2.4, 0.8), 180),
+    "rda": (OuterSettings(0.7, 0.9), 720),
     "mean": (OuterSettings(0.7, 0.9), 720),
 }
 """The outer optimizer for each rule, and the number of learner steps over which it ramps up. With
@@ -67,6 +68,8 @@ SUITING_NEW: tuple[Rule, OuterSettings, int] = ("isotropic", *SUITING["isotropic
 SUITING_OTHERS: tuple[Rule, OuterSettings, int] = ("mean", OuterSettings(1.0, 0.3), 0)
 """The defaults if the run file doesn't set the rule: for new models, and for everything else
 (docs/decisions/0026)."""
+LARGE_NUMEL = 1 << 26
+"""From this many parameters on, mergers use the fused kernels if numba is installed."""
 STEADY_STEPS = 1500
 """The outer lr starts to decay after this many learner steps. Later in a run, large outer steps
 amplify what learners disagree on, which is mostly noise.
@@ -87,7 +90,7 @@ class MergeSettings:
     def __post_init__(self) -> None:
         if self.rule not in SUITING:
             raise ValueError(
-                f"rule is {self.rule!r}: use 'isotropic' or 'mean', or 'auto' in a run file"
+                f"rule is {self.rule!r}: use one of {', '.join(SUITING)}, or 'auto' in a run file"
             )
         if self.downlink_codec not in CODECS:
             known = ", ".join(CODECS)

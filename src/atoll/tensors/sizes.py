@@ -13,10 +13,8 @@ CODE_BYTES: dict[Codec, int] = {"int8": 256, "int4": 64}
 SCALE_BYTES = 4
 
 
-def encoded_bytes(codec: Codec, numel: int, num_exact: int = 0) -> int:
+def encoded_bytes(codec: Codec, numel: int) -> int:
     """The exact size of a payload of `numel` values."""
-    if num_exact:
-        return encoded_bytes(codec, numel - num_exact) + encoded_bytes("fp32", num_exact)
     match codec:
         case "fp32":
             return 4 * numel

@@ -1,0 +1,31 @@
+"""How many cores and how much memory this process may use, also in a container."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+CGROUP = Path("/sys/fs/cgroup")
+STATE_SHARE = 1 / 3
+"""The share of memory for the mergers' state. The rest of that goes to disk."""
+UPLOAD_SHARE = 1 / 3
+"""The share of memory for uploads, unless `[service] memory_bytes` is set."""
+
+
+def num_cores() -> int:
+    """The usable cores."""
+    found = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    with suppress(OSError, ValueError):
+        quota, period = map(int, (CGROUP / "cpu.max").read_text().split())
+        return max(1, min(found or 1, quota // period))
+    return found or 1
+
+
+def memory_bytes() -> int:
+    """The usable memory."""
+    found = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    for name in ("memory.max", "memory/memory.limit_in_bytes"):
+        with suppress(OSError, ValueError):
+            found = min(found, int((CGROUP / name).read_text()))
+    return found

@@ -1,0 +1,321 @@
+"""One merger: keeps the uploads of its tiles, merges them, and writes the results to the store.
+
+It works on one group of tiles per thread, so its memory doesn't grow with a fragment's size, apart
+from the uploads themselves. Tiles don't affect each other, so the result has the same bits for any
+number of threads or mergers.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import groupby
+from math import fsum, inf
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from atoll.blobs import DiskFull, StoreError
+from atoll.blobs.interface import Blobs
+from atoll.merger import MergerFailed
+from atoll.merger.orders import (
+    FULL,
+    NOT_FINITE,
+    STORE,
+    Assignment,
+    Checked,
+    Measures,
+    MergeOrder,
+    SendFolded,
+    UploadId,
+)
+from atoll.merger.owed import OwedTiles
+from atoll.run_log import TileDamaged
+from atoll.run_log.chain import Chain, Saved, tile_digest
+from atoll.run_log.values import TileReader, TileWriter
+from atoll.tensors import Layout
+from atoll.tensors.codecs import as_uint8
+from atoll.tensors.kernels import kernels
+from atoll.tensors.merge import (
+    Measured,
+    MergedWork,
+    MergeError,
+    Work,
+    measured,
+    merged_buffers,
+    owed_after,
+    products,
+)
+from atoll.tensors.settings import LARGE_NUMEL
+from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tiles import Tile
+from atoll.wire.protocol import KEPT_INCREMENTS
+
+READERS = 16
+"""How many files to read from a bucket at once."""
+DROPPED_KEPT = 4096
+
+log = logging.getLogger("atoll.syncer")
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+@dataclass
+class _Held:
+    """What has arrived of one upload."""
+
+    writer: TileWriter | None
+    """For version 0, which isn't kept in memory."""
+    tiles: dict[int, Measured] = field(default_factory=dict)
+    digests: dict[int, str] = field(default_factory=dict)
+    """Of the tiles whose way here didn't protect them."""
+    is_finite: bool = True
+    stop_receiving: dict[int, Callable[[], None]] = field(default_factory=dict)
+
+
+class Merger:
+    """See `MergerCalls`. Its methods raise MergerFailed, and may be called from any threads."""
+
+    def __init__(self, assignment: Assignment, blobs: Blobs) -> None:
+        # Tiles are merged side by side instead. On busy cores, torch's threads would spend a
+        # hundred times longer waiting for each other than computing.
+        torch.set_num_threads(1)
+        self.blobs = blobs
+        self.number = assignment.number
+        self._uplink = assignment.uplink
+        layout = Layout.from_dict(assignment.layout)
+        self._tiles = layout.tiles
+        self._mine = [
+            [tile for tile in tiles if tile.owner(assignment.num_mergers) == self.number]
+            for tiles in layout.tiles
+        ]
+        self._use = kernels(fast=layout.numel >= LARGE_NUMEL)  # loading them takes a second or more
+        self._owed = OwedTiles(assignment.state_bytes, assignment.scratch)
+        self._threads = ThreadPoolExecutor(assignment.num_threads, "atoll-tiles")
+        self._folders = ThreadPoolExecutor(assignment.num_threads, "atoll-fold")
+        self._readers = ThreadPoolExecutor(READERS, "atoll-read")
+        self._lock = threading.Lock()
+        self._uploads: dict[int, _Held] = {}
+        self._dropped: OrderedDict[int, None] = OrderedDict()
+        """A tile may arrive just after its upload was dropped, and mustn't bring it back."""
+        self._free: defaultdict[int, list[Tensor]] = defaultdict(list)
+        """The memory of the last dropped uploads, by size. Fresh memory is slower than TLS."""
+
+    def close(self) -> None:
+        """Finish the work in progress."""
+        for pool in (self._threads, self._folders, self._readers):
+            pool.shutdown(cancel_futures=True)
+        self._owed.close()
+
+    def ping(self) -> None:
+        """See `MergerCalls`."""
+
+    # ------------------------------------------------------------ uploads
+
+    @contextmanager
+    def receiving(
+        self, upload: UploadId, tile: int, num_bytes: int, stop: Callable[[], None]
+    ) -> Iterator[Tensor]:
+        """Memory for a tile to arrive in. `stop` is called if the upload is dropped meanwhile, or
+        the same tile is sent again, so a slow sender can't hold more than the syncer has allowed.
+        """
+        held = self._held(upload)
+        with self._lock:
+            earlier, held.stop_receiving[tile] = held.stop_receiving.get(tile), stop
+            free, is_dropped = self._free[num_bytes], upload.number in self._dropped
+            raw = free.pop() if free else None
+            if raw is None:  # the sizes have changed, so let go of memory that nobody needs
+                self._free.pop(next((size for size, e in self._free.items() if e), 0), None)
+        if earlier is not None:
+            earlier()
+        if is_dropped:
+            stop()
+        try:
+            yield torch.empty(num_bytes, dtype=torch.uint8) if raw is None else raw
+        finally:
+            with self._lock:
+                if held.stop_receiving.get(tile) is stop:
+                    del held.stop_receiving[tile]
+
+    def keep(self, upload: UploadId, number: int, raw: Tensor, is_protected: bool) -> None:
+        """Keep a tile that has arrived. Raises ValueError if it is malformed."""
+        held, tile = self._held(upload), self._tiles[upload.fragment][number]
+        file = TileFile.read(raw, tile)
+        allowed = ("fp32", "bf16") if upload.into else (tile.codec(self._uplink),)
+        if file.codec not in allowed:
+            raise ValueError(f"the codec has to be {' or '.join(allowed)}, not {file.codec}")
+        if held.writer is not None:
+            with _failures():
+                if not file.is_finite():
+                    held.is_finite = False
+                elif upload.number not in self._dropped:
+                    held.writer.full(tile, file)
+            return
+        found = measured(self._use, tile, file)
+        digest = "" if is_protected else tile_digest(file.body)
+        with self._lock:
+            if held.tiles.setdefault(number, found) is found and digest:  # a tile is written once
+                held.digests[number] = digest
+
+    def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
+        """See `MergerCalls`."""
+        held, mine = self._held(upload), self._mine[upload.fragment]
+
+        def missing() -> list[Tile]:
+            arrived = held.tiles if held.writer is None else held.writer.digests
+            return [tile for tile in mine if tile.number not in arrived]
+
+        def read(tile: Tile) -> None:
+            name = files[tile.number]
+            body = self.blobs.get(name, tile.file_bytes("fp32" if upload.into else self._uplink))
+            if body is not None and tile_digest(body) == digests[tile.number]:
+                with suppress(ValueError):
+                    self.keep(upload, tile.number, as_uint8(body), is_protected=True)
+            if body is not None:  # also a bad file, so that its name is free again
+                self.blobs.delete([name])
+
+        with _failures():
+            _each(self._readers, read, missing() if files else [])
+            with self._lock:
+                for number, digest in list(held.digests.items()):
+                    if digest != digests[number]:  # damaged on the way
+                        del held.digests[number], held.tiles[number]
+            if not held.is_finite:
+                return Checked(is_finite=False)
+            if absent := missing():
+                return Checked(tuple(tile.number for tile in absent))
+            if held.writer is None:
+                return Checked(is_finite=all(inf not in e.squares for e in held.tiles.values()))
+            saved = held.writer.finish(self.number)
+        if any(digests[number] != digest for number, digest in saved.tiles.items()):
+            raise MergerFailed(STORE, "version 0 was damaged on its way, and has to be sent again")
+        return Checked(saved=saved)
+
+    def drop(self, upload: int) -> None:
+        """See `MergerCalls`."""
+        with self._lock:
+            self._dropped[upload] = None
+            if len(self._dropped) > DROPPED_KEPT:
+                self._dropped.popitem(last=False)
+            held = self._uploads.pop(upload, None) or _Held(None)
+            stops = list(held.stop_receiving.values())
+            if self._free:  # otherwise tiles come from a bucket, and nobody would take it again
+                for each in held.tiles.values():
+                    self._free[len(each.file.raw)].append(each.file.raw)
+        for stop in stops:
+            stop()
+
+    def _held(self, upload: UploadId) -> _Held:
+        with self._lock:
+            if (held := self._uploads.get(upload.number)) is None:
+                held = _Held(
+                    TileWriter(self.blobs, upload.into, self._use) if upload.into else None
+                )
+                if upload.number not in self._dropped:
+                    self._uploads[upload.number] = held
+            return held
+
+    # ------------------------------------------------------------ merges
+
+    def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
+        """See `MergerCalls`."""
+        held = [self._uploads[number].tiles for number in uploads]
+        tiles = [tile.number for tile in self._mine[fragment] if not tile.is_buffer]
+
+        def compare(tile: int) -> list[list[float]]:
+            return products(self._use, [each[tile].file for each in held], sample).tolist()
+
+        squares = [[fsum(each[tile].squares) for each in held] for tile in tiles]
+        return Measures(squares, _each(self._threads, compare, tiles))
+
+    def merge(self, order: MergeOrder) -> Saved:
+        """See `MergerCalls`."""
+        writer = TileWriter(self.blobs, order.name, self._use)
+        groups = [
+            list(tiles) for _, tiles in groupby(self._mine[order.fragment], lambda t: t.group)
+        ]
+        with _failures():
+            _each(self._threads, lambda tiles: self._merge_group(order, tiles, writer), groups)
+            return writer.finish(self.number)
+
+    def _merge_group(self, order: MergeOrder, tiles: Sequence[Tile], writer: TileWriter) -> None:
+        fragment, chain, settings = order.fragment, order.chain, order.settings
+        held = [(each, self._uploads[each.upload].tiles) for each in order.ingredients]
+        if tiles[0].is_buffer:
+            (tile,) = tiles
+            terms = [(arrived[tile.number].file, each.buffers) for each, arrived in held]
+            new = merged_buffers(self._reader(fragment).values(chain, tile), terms)
+            writer.step(tile, Measured(new, ()))
+            return
+        works = [
+            Work([arrived[tile.number] for tile in tiles], each.parameters, each.is_guest)
+            for each, arrived in held
+        ]
+        merged = MergedWork(self._use, settings.rule, tiles, works)
+        outer = settings.outer.at(chain.version + 1)
+        for index, tile in enumerate(tiles):
+            owed, is_valid = self._owed.take(fragment, tile, chain.newest.name)
+            if not is_valid:
+                owed[:] = self._rebuilt(order, tile)
+            writer.step(tile, merged.step_(index, owed, outer, settings.downlink_codec))
+            self._owed.keep(fragment, tile, order.name)
+
+    def _rebuilt(self, order: MergeOrder, tile: Tile) -> Tensor | float:
+        reader, increments = self._reader(order.fragment), []
+        for step in order.chain.steps[-KEPT_INCREMENTS:]:
+            try:
+                increments.append((reader.file(step, tile), order.settings.outer.at(step.version)))
+            except TileDamaged as error:  # the estimate can do without it, so keep merging
+                log.warning("%s", error)
+        return owed_after(self._use, tile.size, increments) if increments else 0.0
+
+    # ------------------------------------------------------------ values
+
+    def fold(self, fragment: int, chain: Chain, name: str) -> Saved:
+        """See `MergerCalls`."""
+        reader, writer = self._reader(fragment), TileWriter(self.blobs, name, self._use)
+
+        def fold_tile(tile: Tile) -> None:
+            writer.full(tile, TileFile.of("fp32", reader.values(chain, tile)))
+
+        with _failures():
+            _each(self._folders, fold_tile, self._mine[fragment])
+            return writer.finish(self.number)
+
+    def folded(self, order: SendFolded) -> TileFile:
+        """A tile's values, for a reader that would otherwise have to download many steps."""
+        full, *steps = order.files
+        chain, tile = Chain(full, tuple(steps)), self._tiles[order.fragment][order.tile]
+        with _failures():
+            return TileFile.of("fp32", self._reader(order.fragment).values(chain, tile))
+
+    def _reader(self, fragment: int) -> TileReader:
+        return TileReader(self.blobs.get, self._tiles[fragment], self._use)
+
+
+def _each(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:
+    """Do the work for all items side by side. Even after an error, none is still under way."""
+    if len(items) < 2:
+        return [work(each) for each in items]
+    futures = [pool.submit(work, each) for each in items]
+    try:
+        return [future.result() for future in futures]
+    finally:
+        wait([future for future in futures if not future.cancel()])
+
+
+@contextmanager
+def _failures() -> Iterator[None]:
+    try:
+        yield
+    except MergeError as error:
+        raise MergerFailed(NOT_FINITE, str(error)) from error
+    except StoreError as error:
+        raise MergerFailed(FULL if isinstance(error, DiskFull) else STORE, str(error)) from error

@@ -1,0 +1,121 @@
+"""A merger's only state: for each parameter, one bf16 number that says what the outer optimizer
+still owes the published model (`kernels.Rates`).
+
+It is a cache. Each tile's state is labelled with the step that it belongs to, and is only used if
+the log has that step. Otherwise the merger rebuilds it. This one rule covers a restart, a rollback,
+a merge that failed halfway, and one that was never committed.
+
+Tiles stay in memory until that is used up, and the rest go to a file that has no name.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+import sys
+import tempfile
+import threading
+from contextlib import suppress
+from typing import IO
+
+import torch
+from torch import Tensor
+
+from atoll.tensors.tiles import Tile
+
+PAGE_BYTES = 4096
+"""Direct reads and writes must be aligned to this."""
+
+log = logging.getLogger("atoll.syncer")
+
+
+class OwedTiles:
+    """The state of a merger's tiles. Several threads may use it, each for a different tile."""
+
+    def __init__(self, memory_bytes: int, folder: str) -> None:
+        self._room_bytes, self._folder = memory_bytes, folder or tempfile.gettempdir()
+        self._labels: dict[tuple[int, int], str] = {}
+        self._homes: dict[tuple[int, int], Tensor | int] = {}
+        """Each tile's memory, or its offset in the file."""
+        self._file: IO[bytes] | None = None
+        self._file_bytes = 0
+        self._has_warned = False
+        self._lock, self._local = threading.Lock(), threading.local()
+
+    def take(self, fragment: int, tile: Tile, label: str) -> tuple[Tensor, bool]:
+        """A tile's state, and whether it is valid for this label. Change it, then call `keep`."""
+        key = (fragment, tile.number)
+        is_valid = self._labels.pop(key, None) == label
+        with self._lock:
+            if (home := self._homes.get(key)) is None:
+                home = self._homes[key] = self._new_home(tile)
+        if isinstance(home, Tensor):
+            return home, is_valid
+        buffer = self._buffer(tile)
+        try:
+            is_valid = is_valid and os.preadv(self._descriptor(), [buffer], home) == len(buffer)
+        except OSError as error:
+            is_valid = self._warn(error)
+        return torch.frombuffer(buffer, dtype=torch.bfloat16)[: tile.size], is_valid
+
+    def keep(self, fragment: int, tile: Tile, label: str) -> None:
+        """Keep the state that this thread has taken, under a new label."""
+        key = (fragment, tile.number)
+        if not isinstance(home := self._homes[key], Tensor):
+            buffer = self._buffer(tile)
+            try:
+                if os.pwrite(self._descriptor(), buffer, home) < len(buffer):
+                    raise OSError("the disk is full")
+            except OSError as error:
+                self._warn(error)
+                return
+        self._labels[key] = label
+
+    def close(self) -> None:
+        """Delete the file."""
+        if self._file is not None:
+            self._file.close()
+
+    def _new_home(self, tile: Tile) -> Tensor | int:
+        if 2 * tile.size <= self._room_bytes:
+            self._room_bytes -= 2 * tile.size
+            return torch.empty(tile.size, dtype=torch.bfloat16)
+        self._file_bytes += _pages_bytes(tile)
+        return self._file_bytes - _pages_bytes(tile)
+
+    def _buffer(self, tile: Tile) -> memoryview:
+        """This thread's memory for a tile from the file."""
+        if len(getattr(self._local, "pages", b"")) < _pages_bytes(tile):
+            self._local.pages = mmap.mmap(-1, _pages_bytes(tile), flags=mmap.MAP_PRIVATE)
+            if sys.platform == "linux":
+                with suppress(OSError):  # the kernel pins each page for a direct read or write
+                    self._local.pages.madvise(mmap.MADV_HUGEPAGE)
+        return memoryview(self._local.pages)[: _pages_bytes(tile)]
+
+    def _descriptor(self) -> int:
+        with self._lock:
+            if self._file is None:
+                self._file = tempfile.TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
+                if sys.platform == "linux":
+                    import fcntl
+
+                    # The page cache would double the cost of a merge, and never have the tile.
+                    with suppress(OSError):
+                        fcntl.fcntl(self._file, fcntl.F_SETFL, os.O_DIRECT)
+            return self._file.fileno()
+
+    def _warn(self, error: OSError) -> bool:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "can't keep the outer optimizer's state in %s (%s), so merges rebuild it and are "
+                "slower: free some space there, or use a machine with more memory",
+                self._folder,
+                error,
+            )
+        return False
+
+
+def _pages_bytes(tile: Tile) -> int:
+    return -(-2 * tile.size // PAGE_BYTES) * PAGE_BYTES

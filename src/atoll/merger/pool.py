@@ -1,0 +1,235 @@
+"""The syncer's side of its mergers: starts them, calls all of them, and adds up their answers.
+
+Where they run follows from the model's size. A small model has one merger inside the syncer's
+process. A large one has a process for each lane (`Layout.num_lanes`), as far as there are cores:
+threads alone would wait for each other, since Python's TLS reads 16 kB at a time. With
+`[service] ray`, there is one on each machine of a cluster.
+
+This module doesn't import torch. Its methods block, except for `drop` and `hand_over`.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import logging
+import socket
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from dataclasses import dataclass
+from math import fsum
+from pathlib import Path
+from typing import Any
+
+from atoll.access.tls import ServerContext
+from atoll.blobs import StoreError
+from atoll.blobs.interface import Blobs
+from atoll.merger import MergerFailed, MergerLost, machine
+from atoll.merger.orders import (
+    Assignment,
+    Checked,
+    GateCalls,
+    Measures,
+    MergeOrder,
+    MergerHandle,
+    OnLost,
+    UploadId,
+)
+from atoll.merger.pipe import StartCall
+from atoll.merger.process import MergerProcess
+from atoll.run_log.chain import Chain, Saved, Stored, files_of, place_of
+from atoll.tensors import Layout
+from atoll.tensors.settings import LARGE_NUMEL, Codec
+
+OWN_PROCESS_TILES = 16
+"""A model with this many tiles' worth of values gets merger processes."""
+MIN_THREADS = 3
+"""A merger has at least this many, because they also wait for the disk."""
+PING_S = 1.0
+SILENCE_S = 300.0
+"""A merger that doesn't answer for this long counts as dead. Its start may take a minute."""
+
+log = logging.getLogger("atoll.syncer")
+
+
+@dataclass(frozen=True)
+class PoolOptions:
+    """What the mergers need from the syncer."""
+
+    blobs: Blobs
+    store: str
+    scratch: Path | None
+    uplink: Codec
+    tls: ServerContext | None
+    on_ray: bool
+    gate: GateCalls
+    start_gate_call: StartCall
+    """The same calls, without blocking."""
+    on_lost: OnLost
+
+
+def num_processes(layout: Layout, num_cores: int) -> int:
+    """How many merger processes a model gets; 0 for a merger inside the syncer."""
+    if layout.numel < OWN_PROCESS_TILES * layout.tile_numel:
+        return 0
+    return min(layout.num_lanes, 1 << (num_cores.bit_length() - 1))
+
+
+class MergerPool:
+    """All mergers of a run. Its methods raise MergerFailed or MergerLost."""
+
+    def __init__(self, layout: Layout, options: PoolOptions) -> None:
+        self._options, self._layout = options, layout
+        self._closing = threading.Event()
+        if layout.numel >= LARGE_NUMEL and not importlib.util.find_spec("numba"):
+            log.warning("merges would be five times as fast after pip install 'atoll[fast]'")
+        cores = machine.num_cores()
+        num_mergers = num_processes(layout, cores) or 1
+        assignments = [
+            Assignment(
+                layout.to_dict(),
+                options.uplink,
+                number,
+                num_mergers,
+                options.store,
+                str(options.scratch or ""),
+                int(machine.STATE_SHARE * machine.memory_bytes() / num_mergers),
+                max(MIN_THREADS, cores // num_mergers),
+                options.tls.files if options.tls else None,
+            )
+            for number in range(num_mergers)
+        ]
+        self.mergers: Sequence[MergerHandle]
+        if not options.on_ray and not num_processes(layout, cores):
+            self.mergers = [_Inside(assignments[0], options)]
+            return
+        if options.on_ray:
+            from atoll.merger.on_ray import start_actors
+
+            self.mergers = start_actors(assignments[0])
+        else:
+            start = options.start_gate_call
+            self.mergers = [MergerProcess(each, start, self._lost) for each in assignments]
+        threading.Thread(target=self._watch, name="atoll-mergers", daemon=True).start()
+
+    def close(self) -> None:
+        """Stop the mergers."""
+        if not self._closing.is_set():
+            self._closing.set()
+            for merger in self.mergers:
+                merger.close()
+
+    def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+        """Give a learner's connection to the merger that has this lane's tiles."""
+        self.mergers[lane % len(self.mergers)].hand_over(connection, number, lane)
+
+    def drop(self, upload: int) -> None:
+        """See `MergerCalls`."""
+        for merger in self.mergers:
+            merger.call("drop", upload)
+
+    def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
+        """See `MergerCalls`."""
+        found: list[Checked] = self._call("check", upload, digests, files)
+        missing = tuple(sorted(tile for each in found for tile in each.missing))
+        saved = sum((each.saved for each in found), Saved())
+        return Checked(missing, all(each.is_finite for each in found), saved)
+
+    def measure(
+        self, fragment: int, uploads: tuple[int, ...], sample: int | None
+    ) -> tuple[tuple[float, ...], tuple[tuple[float, ...], ...]]:
+        """The `squares` and `products` of `trust.Sums`."""
+        found: list[Measures] = self._call("measure", fragment, uploads, sample)
+        squares = [row for each in found for row in each.squares]
+        products = [rows for each in found for rows in each.products]
+        nothing = [0.0] * len(uploads)  # a fragment may have only buffers
+        return _added(squares or [nothing]), tuple(
+            _added(rows) for rows in zip(*products or [[nothing] * len(uploads)], strict=True)
+        )
+
+    def merge(self, order: MergeOrder) -> Stored:
+        """See `MergerCalls`."""
+        return self._write(order.name, order.chain, "merge", order)
+
+    def fold(self, fragment: int, chain: Chain, name: str) -> Stored:
+        """See `MergerCalls`."""
+        return self._write(name, chain, "fold", fragment, chain, name)
+
+    def discard(self, name: str) -> None:
+        """Delete the files of a version that will never be in the log. They may fill the disk."""
+        num_tiles = len(self._layout.tiles[place_of(name)[0]])
+        with suppress(StoreError):
+            self._options.blobs.delete(files_of(name, num_tiles, len(self.mergers)))
+
+    def _write(self, name: str, chain: Chain, method: str, *args: object) -> Stored:
+        try:
+            saved: Saved = sum(self._call(method, *args), Saved())
+        except MergerFailed:
+            self.discard(name)
+            raise
+        return saved.stored(name, len(self.mergers), chain.newest)
+
+    def _call(self, method: str, *args: object) -> list[Any]:
+        """Call all mergers. Even after a failure, none of them is still at work."""
+        futures = [merger.call(method, *args) for merger in self.mergers]
+        wait(futures)
+        return [future.result() for future in futures]
+
+    def _watch(self) -> None:
+        while not self._closing.wait(PING_S):
+            pings = [merger.call("ping") for merger in self.mergers]
+            for number, ping in enumerate(pings):
+                try:
+                    ping.result(SILENCE_S)
+                except TimeoutError:
+                    return self._lost(MergerLost(f"merger {number} has stopped answering"))
+                except MergerLost as error:
+                    return self._lost(error)
+        return None
+
+    def _lost(self, error: Exception) -> None:
+        """End the other mergers too, so that nobody waits for them."""
+        if not self._closing.is_set():
+            self._options.on_lost(error)
+            self.close()
+
+
+def _added(rows: Sequence[Sequence[float]]) -> tuple[float, ...]:
+    """The sum of each column. It is rounded only once, so the order of the rows doesn't matter."""
+    if len(rows) == 1:
+        return tuple(rows[0])
+    return tuple(_sum(column) for column in zip(*rows, strict=True))
+
+
+def _sum(values: Sequence[float]) -> float:
+    try:
+        return fsum(values)
+    except ValueError:  # products of huge values overflow in both directions
+        return float("nan")
+
+
+class _Inside:
+    """See `MergerHandle`. A merger in this process, whose calls run in the caller's thread."""
+
+    def __init__(self, assignment: Assignment, options: PoolOptions) -> None:
+        from atoll.merger.merger import Merger
+        from atoll.merger.server import TileServer
+
+        self.merger = Merger(assignment, options.blobs)
+        self._server = TileServer(self.merger, options.gate, options.tls, options.on_lost)
+
+    def call(self, method: str, *args: Any) -> Future[Any]:
+        future = Future[Any]()
+        try:
+            future.set_result(getattr(self.merger, method)(*args))
+        except MergerFailed as error:
+            future.set_exception(error)
+        return future
+
+    def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+        self._server.serve(connection, number, lane)
+
+    def close(self) -> None:
+        self._server.close()
+        self.merger.close()

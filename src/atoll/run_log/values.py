@@ -1,0 +1,261 @@
+"""Reads and writes the values of a version, one tile at a time.
+
+Learners, followers, exports and mergers all read in this way, from a folder, a bucket or a merger's
+server, and so they all get the same bits. Each file is checked against its digest before use.
+
+The model's values exist only in the store, so one flipped bit there must not lose them. Each merger
+therefore adds a *spare* to the tiles that it writes for a version: the XOR of their files. If one
+of them is damaged or missing, the XOR of the spare and all the others is that file.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import fsum
+
+import torch
+from torch import Tensor
+
+from atoll.blobs.interface import Blobs, Body
+from atoll.run_log import TileDamaged
+from atoll.run_log.chain import (
+    Chain,
+    Saved,
+    Stored,
+    folded_name,
+    spare_name,
+    tile_digest,
+    tile_name,
+    version_digest,
+)
+from atoll.tensors.codecs import as_uint8
+from atoll.tensors.kernels import Kernels, kernels
+from atoll.tensors.merge import Measured, measured
+from atoll.tensors.published import Published
+from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.tile_files import TileFile, checksum, codec_in, packed, unpack_
+from atoll.tensors.tiles import HEADER_BYTES, Tile, bytes_of, file_bytes
+
+KEPT_CHECKSUMS = 256
+"""A snapshot's checksum arrives some versions later, so a copy remembers this many of its own."""
+
+Get = Callable[[str, int], Body | None]
+"""Reads a file of at most this many bytes, like `Blobs.get`."""
+
+log = logging.getLogger("atoll.store")
+
+
+class CopyDiffers(ValueError):
+    """A reader's own copy isn't what was published. It has to read a full copy."""
+
+
+@dataclass(frozen=True)
+class TileReader:
+    """Reads the tiles of one fragment. Raises TileDamaged, or whatever `get` raises."""
+
+    get: Get
+    tiles: Sequence[Tile]
+    use: Kernels = field(default_factory=lambda: kernels(fast=False))
+
+    def file(self, stored: Stored, tile: Tile) -> TileFile:
+        """One file of a version, restored from its spare if necessary."""
+        name = tile_name(stored.name, tile.number)
+        body = self.get(name, tile.file_bytes("fp32"))
+        if body is None or tile_digest(body) != stored.tiles[tile.number]:
+            what = "it is missing" if body is None else "its content doesn't match its digest"
+            body = self._restored(stored, tile)
+            if body is None or tile_digest(body) != stored.tiles[tile.number]:
+                raise TileDamaged(name, what)
+            log.warning("%s is damaged (%s), so its spare was used: check the disk", name, what)
+        return TileFile.read(body, tile)
+
+    def _restored(self, stored: Stored, tile: Tile) -> Body | None:
+        merger, spare = tile.owner(stored.num_spares), Spare()
+        others = [e for e in self.tiles if e.owner(stored.num_spares) == merger and e is not tile]
+        names = [tile_name(stored.name, each.number) for each in others]
+        most_bytes = max(each.file_bytes("fp32") for each in self.tiles)
+        for name in (spare_name(stored.name, merger), *names):
+            if not (body := self.get(name, most_bytes)):
+                return None
+            spare.add(as_uint8(body))
+        with suppress(ValueError):
+            return spare.body[: file_bytes(codec_in(bytes(spare.body[:HEADER_BYTES])), tile.size)]
+        return None
+
+    def values(self, chain: Chain, tile: Tile) -> Tensor:
+        """A tile's values in the newest version, zeros included."""
+        full, *steps = chain.needed
+        if tile.is_buffer or not steps:
+            return self.file(chain.newest if steps else full, tile).values()
+        return self.add_(self.file(full, tile).values(), steps, tile)
+
+    def add_(self, values: Tensor, steps: Sequence[Stored], tile: Tile) -> Tensor:
+        """Apply steps to a tile's values, in place."""
+        if tile.is_buffer and steps:  # their files hold values, not changes
+            return values.copy_(self.file(steps[-1], tile).values())
+        for step in steps:
+            self.use.add_(values, [(self.file(step, tile), 1.0)])
+        return values
+
+    def latest(self, chain: Chain, tile: Tile, is_served: bool) -> Tensor:
+        """Like `values`. But if the files come from a merger, it adds up the steps for us."""
+        if not (is_served and chain.needed[1:]):
+            return self.values(chain, tile)
+        name = folded_name(chain.newest.name, tile.number)
+        try:
+            return TileFile.read(self.get(name, tile.file_bytes("fp32")) or b"", tile).values()
+        except ValueError:
+            raise TileDamaged(name, "it is missing") from None
+
+
+class NextCopy:
+    """Builds a copy of a fragment's newest version from the cheapest files. Call `read` for every
+    tile, in any order and from any threads, and then `result`. Raises CopyDiffers.
+
+    `base` is the copy that the reader has. Without one, `own` may give the values that the reader
+    began with: sites that load the same pretrained model needn't download it. They are
+    overwritten.
+    """
+
+    def __init__(
+        self,
+        chain: Chain,
+        tiles: Sequence[Tile],
+        base: Published | None,
+        own: Callable[[], Tensor] | None = None,
+        is_served: bool = False,
+    ) -> None:
+        self._chain, self._tiles, self._is_served = chain, tiles, is_served
+        self._checksums = dict(base.checksums) if base else {}
+        self._sums: list[int] = []
+        if self._checksums.get(chain.full.version, chain.full.checksum) != chain.full.checksum:
+            raise CopyDiffers(
+                f"this machine's copy of version {chain.full.version} differs from the run's, so "
+                "it is downloaded again. If this repeats, test this machine's memory"
+            )
+        own = own if base is None and chain.full.version == 0 else None
+        self._base, self._has_own = base, own is not None
+        self._steps = chain.after(base.version) if base else chain.after(0)
+        if base is not None and self._steps is not None:
+            digest = base.digest
+            for step in self._steps:
+                digest = version_digest(digest, step.tiles)
+            if digest != chain.newest.digest:
+                raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
+        if self._steps and not self._are_cheaper(self._steps):
+            self._steps = None
+        numel = sum(span.numel for tile in tiles for span in tile.spans)
+        self._values = (
+            torch.empty(numel, dtype=torch.float32, device="cpu") if own is None else own()
+        )
+
+    def _are_cheaper(self, steps: Sequence[Stored]) -> bool:
+        """Whether these steps take fewer bytes than a full copy. Two always do: a merger would have
+        to compute that copy.
+        """
+        full_bytes = sum(each.num_bytes for each in self._chain.needed)
+        if self._is_served:
+            full_bytes = bytes_of(self._tiles, "fp32")
+        return len(steps) <= 2 or sum(e.num_bytes for e in steps) <= full_bytes
+
+    def read(self, reader: TileReader, number: int) -> None:
+        """Read one tile."""
+        tile = self._tiles[number]
+        values = packed(tile, self._values, is_blank=not self._has_own)
+        if self._steps is not None and self._base is not None:
+            reader.add_(values.copy_(packed(tile, self._base.values)), self._steps, tile)
+        elif self._steps is not None and self._is_initial(tile, values):
+            reader.add_(values, self._steps, tile)
+        else:
+            values.copy_(reader.latest(self._chain, tile, self._is_served))
+        unpack_(tile, values, self._values)
+        self._sums.append(checksum(tile, values))
+
+    def _is_initial(self, tile: Tile, values: Tensor) -> bool:
+        with suppress(ValueError):  # values that aren't finite
+            expected = self._chain.full.tiles[tile.number]
+            return self._has_own and tile_digest(TileFile.exact(values).body) == expected
+        return False
+
+    def result(self) -> Published:
+        """The new copy."""
+        assert len(self._sums) == len(self._tiles), "every tile is read once"
+        newest, full, found = self._chain.newest, self._chain.full, sum(self._sums) % 2**32
+        if newest.version == full.version and found != full.checksum:
+            raise CopyDiffers(f"version {newest.version} has the wrong checksum")
+        checksums = [*self._checksums.items(), (newest.version, found)][-KEPT_CHECKSUMS:]
+        return Published(newest.version, self._values, newest.digest, dict(checksums))
+
+
+class Spare:
+    """The XOR of some files. Shorter ones count as filled up with zeros."""
+
+    def __init__(self) -> None:
+        self._raw = torch.zeros(0, dtype=torch.uint8)
+
+    def add(self, raw: Tensor) -> None:
+        """Include a file's bytes."""
+        if len(raw) > len(self._raw):
+            raw, self._raw = self._raw, raw.clone()
+        self._raw[: len(raw)] ^= raw
+
+    @property
+    def body(self) -> memoryview:
+        return byte_view(self._raw)
+
+
+class TileWriter:
+    """Writes one merger's tiles of a version, from any threads. Raises StoreError."""
+
+    def __init__(self, blobs: Blobs, name: str, use: Kernels) -> None:
+        self._blobs, self._name, self._use = blobs, name, use
+        self._spare, self._lock = Spare(), threading.Lock()
+        self._saved: dict[int, Saved] = {}
+
+    @property
+    def digests(self) -> Mapping[int, str]:
+        """The tiles that were written so far."""
+        with self._lock:
+            return {number: saved.tiles[number] for number, saved in self._saved.items()}
+
+    def step(self, tile: Tile, step: Measured) -> None:
+        """Write a tile's step."""
+        self._blobs.create(tile_name(self._name, tile.number), step.file.body)
+        self._note(tile, step)
+
+    def full(self, tile: Tile, file: TileFile) -> None:
+        """Write all values of a tile. If it was written before, the first file stays."""
+        name = tile_name(self._name, tile.number)
+        if not self._blobs.create(name, file.body):
+            file = TileFile.read(self._blobs.get(name) or b"", tile)
+        values = file.values()
+        bounds = ((span.piece.name, *values[span.in_tile].aminmax()) for span in tile.spans)
+        varied = tuple(name for name, low, high in bounds if low != high)
+        self._note(tile, measured(self._use, tile, file), checksum(tile, values), varied)
+
+    def _note(self, tile: Tile, new: Measured, sum_: int = 0, varied: tuple[str, ...] = ()) -> None:
+        digest, squares = tile_digest(new.file.body), 0.0 if tile.is_buffer else fsum(new.squares)
+        saved = Saved({tile.number: digest}, len(new.file.raw), (squares,), sum_, varied)
+        with self._lock:
+            if self._saved.setdefault(tile.number, saved) is saved:
+                self._spare.add(new.file.raw)
+
+    def finish(self, merger: int) -> Saved:
+        """Write the spare, once all tiles are written."""
+        if self._saved:
+            self._blobs.create(spare_name(self._name, merger), self._spare.body)
+        return sum(self._saved.values(), Saved())
+
+
+def write_full(
+    blobs: Blobs, name: str, tiles: Sequence[Tile], values_of: Callable[[Tile], Tensor]
+) -> Saved:
+    """Write a full copy of a fragment without any mergers."""
+    writer = TileWriter(blobs, name, kernels(fast=False))
+    for tile in tiles:
+        writer.full(tile, TileFile.exact(values_of(tile)))
+    return writer.finish(0)

@@ -1,0 +1,141 @@
+"""Keeps track of uploads, and limits the memory that they take in all mergers together.
+
+The layout and codec determine an upload's exact size, and that is reserved before any merger takes
+a byte of it. Version 0 takes none, because it goes straight to the store. The bytes themselves are
+never here. Everything runs on the control thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+
+from atoll.core.ids import CutId
+from atoll.merger.orders import UploadId
+from atoll.syncer import Refusal
+from atoll.wire.protocol import Committed
+
+FATES_KEPT = 4096
+MERGED = "merged"
+
+UploadKey = tuple[CutId, int]
+"""A cut, and the fragment's number."""
+
+
+@dataclass(eq=False)
+class Reserved:
+    """One upload. `sealed` means complete, checked, and handed to the core."""
+
+    key: UploadKey
+    upload: UploadId
+    num_bytes: int
+    owner: str
+    """Whose share of memory it counts against: the learner's or, for a guest, the invite's."""
+    touched_s: float = field(default_factory=time.monotonic)
+    num_arriving: int = 0
+    """How many of its tiles are on their way right now."""
+    checking: asyncio.Task[Committed] | None = None
+    sealed: bool = False
+
+
+class Uploads:
+    """All uploads that are in the mergers' memory, or on their way there."""
+
+    def __init__(self, limit_bytes: int, on_drop: Callable[[Reserved], None]) -> None:
+        self.limit_bytes = limit_bytes
+        self.used_bytes = 0
+        self._on_drop = on_drop
+        self._numbers = count(1)
+        self._by_key: dict[UploadKey, Reserved] = {}
+        self._by_number: dict[int, Reserved] = {}
+        self._fates: OrderedDict[UploadKey, tuple[str, str]] = OrderedDict()
+
+    def find(self, key: UploadKey) -> Reserved | None:
+        """The upload with this key, if it is open."""
+        return self._by_key.get(key)
+
+    def open(self, key: UploadKey, num_bytes: int, guest: str = "", into: str = "") -> Reserved:
+        """Reserve memory for a new upload. It replaces unfinished uploads of that learner's older
+        cuts of the same fragment. Raises Refusal if there is no room. `guest` is the name on the
+        invite. For `into`, see `UploadId`.
+        """
+        cut, fragment = key
+        unfinished = [
+            other
+            for (other, of), each in self._by_key.items()
+            if not each.sealed and (other.learner, of) == (cut.learner, fragment)
+        ]
+        # Otherwise cuts sent in descending order would pile up. Learners send two at most.
+        if len([other for other in unfinished if _age(other) > _age(cut)]) >= 2:
+            raise Refusal(409, "replaced", "a newer cut has replaced it")
+        for other in unfinished:
+            if _age(other) < _age(cut):
+                self.drop((other, fragment), "replaced", f"its learner is now sending {cut}")
+        owner = guest or cut.learner
+        mine = sum(e.num_bytes for e in self._by_key.values() if e.owner == owner and not e.sealed)
+        if mine and mine + num_bytes > self.limit_bytes / 2:  # one upload is always allowed
+            text = f"{owner} is already sending {mine} bytes and has reached its limit"
+            raise Refusal(503, "share", f"{text}: finish those uploads first", 1)
+        if self.used_bytes + num_bytes > self.limit_bytes:
+            text = f"{self.used_bytes} of {self.limit_bytes} bytes for uploads are in use"
+            raise Refusal(503, "memory", f"{text}: try again", 1)
+        self.used_bytes += num_bytes
+        reserved = Reserved(key, UploadId(next(self._numbers), fragment, into), num_bytes, owner)
+        self._by_key[key] = self._by_number[reserved.upload.number] = reserved
+        return reserved
+
+    def tile_is_over(self, upload: int) -> None:
+        """A tile of the upload with this number has arrived, or has broken off."""
+        if (reserved := self._by_number.get(upload)) is not None:
+            reserved.num_arriving -= 1
+            reserved.touched_s = time.monotonic()
+
+    def drop(self, key: UploadKey, code: str = "", sentence: str = "") -> None:
+        """Free an upload's memory. With a `code`, remember its fate for repeated requests."""
+        if (reserved := self._by_key.pop(key, None)) is not None:
+            del self._by_number[reserved.upload.number]
+            self.used_bytes -= reserved.num_bytes
+            self._on_drop(reserved)
+        if code:
+            self._fates[key] = (code, sentence)
+            while len(self._fates) > FATES_KEPT:
+                self._fates.popitem(last=False)
+
+    def drop_unfinished(self, name: str) -> None:
+        """Drop the unfinished uploads of a revoked learner or invite."""
+        for key, each in list(self._by_key.items()):
+            if not each.sealed and name in (each.owner, key[0].learner):
+                self.drop(key)
+
+    def fate(self, key: UploadKey) -> tuple[str, str]:
+        """What became of a dropped upload; an empty code if that is unknown."""
+        return self._fates.get(key, ("", ""))
+
+    def forget_idle(self, before_s: float) -> list[UploadKey]:
+        """Drop stalled uploads, and return their keys."""
+        idle = [
+            key
+            for key, each in self._by_key.items()
+            if not (each.sealed or each.num_arriving or each.checking) and each.touched_s < before_s
+        ]
+        for key in idle:
+            self.drop(key)
+        return idle
+
+    def sizes(self) -> dict[str, int]:
+        """For the status page."""
+        sealed = sum(each.sealed for each in self._by_key.values())
+        return {
+            "limit_bytes": self.limit_bytes,
+            "used_bytes": self.used_bytes,
+            "arriving": len(self._by_key) - sealed,
+            "waiting": sealed,
+        }
+
+
+def _age(cut: CutId) -> tuple[int, int]:
+    return cut.incarnation, cut.number

@@ -1,0 +1,199 @@
+"""The kernels of `kernels.py` in numba: one pass over a tile, with the same bits as torch.
+
+Each kernel works on `ALIGN` values at a time, which stay in the processor's first cache. Files are
+passed as addresses, because their number varies from merge to merge. numba needs no compiler on the
+machine. It compiles the kernels when this module is first imported, and caches them on disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from numba import carray, njit, types
+from numba.extending import intrinsic
+from torch import Tensor
+
+from atoll.tensors.codecs import SMALLEST_SCALE
+from atoll.tensors.kernels import Rates, Term
+from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tiles import ALIGN, HEADER_BYTES
+
+BITS = {"int4": 4, "int8": 8, "bf16": 16, "fp32": 32}
+f32, i32, u32 = np.float32, np.int32, np.uint32
+TINY = f32(SMALLEST_SCALE)
+assert ALIGN == 256, "the loops below take two blocks of int4, or one of int8"
+
+
+def code_squares(file: TileFile) -> Tensor:
+    """See `Kernels`."""
+    codes = file.parts[1].view(torch.int8)
+    out = torch.empty(len(codes), dtype=torch.int32)
+    _code_squares(BITS[file.codec], codes.numpy(), out.numpy())
+    return out
+
+
+def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
+    """See `Kernels`."""
+    assert not len(out) % ALIGN and not start % ALIGN
+    _add(out.numpy(), *_described(terms, start + len(out)), start)
+
+
+def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:
+    """See `Kernels`."""
+    assert not span.start % ALIGN and not span.stop % ALIGN and span.stop <= len(owed) == out.size
+    state, target = owed.view(torch.uint16).numpy(), _described([(out, 1.0)], span.stop)[0][0]
+    _step(state, *_described(terms, span.stop), np.array(rates, f32), target, span.start, span.stop)
+
+
+def _described(terms: Sequence[Term], stop: int) -> tuple[Any, Any]:
+    """For each file its address, bits per value and number of values; and the factors."""
+    assert all(stop <= file.size for file, _ in terms), "the kernels don't check bounds"
+    files = [(f.raw.data_ptr() + HEADER_BYTES, BITS[f.codec], f.size) for f, _ in terms]
+    return np.array(files, np.int64).reshape(-1, 3), np.array([each for _, each in terms], f32)
+
+
+@intrinsic
+def _pointer(_: Any, address: Any) -> Any:
+    def convert(context: Any, builder: Any, __: Any, arguments: Any) -> Any:
+        return builder.inttoptr(arguments[0], context.get_value_type(types.voidptr))
+
+    return types.voidptr(address), convert
+
+
+_inline = njit(inline="always", error_model="numpy")
+
+
+def _kernel(signature: str) -> Any:
+    return njit(signature, nogil=True, cache=True, error_model="numpy")
+
+
+@_inline
+def _widened(half: Any) -> Any:
+    return u32(u32(half) << u32(16)).view(f32)
+
+
+@_inline
+def _to_bf16(value: Any) -> Any:
+    """Round to nearest even. NaN isn't kept, but can only follow from infinite values."""
+    raw = f32(value).view(u32)
+    return np.uint16(u32(raw + u32(0x7FFF) + (u32(raw >> u32(16)) & u32(1))) >> u32(16))
+
+
+@_inline
+def _blocks(file: Any, at: Any) -> Any:
+    """The scales and the codes of the `ALIGN` values from `at` on."""
+    address, bits, size = file[0], file[1], file[2]
+    block = 32 * bits
+    scales = carray(_pointer(address + at // block * 4), ALIGN // block, f32)
+    codes = carray(_pointer(address + size // block * 4 + at * bits // 8), 32 * bits, np.int8)
+    return scales, codes
+
+
+@_inline
+def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
+    for index in range(len(factors)):
+        file, factor = files[index], factors[index]
+        if file[1] == 4:
+            scales, codes = _blocks(file, at)
+            for block in range(2):
+                scale = scales[block]
+                for j in range(64):
+                    both = i32(codes[64 * block + j])
+                    low, high = f32(i32(i32(both << 28) >> 28)), f32(i32(both >> 4))
+                    total[128 * block + j] += low * scale * factor
+                    total[128 * block + 64 + j] += high * scale * factor
+        elif file[1] == 8:
+            scales, codes = _blocks(file, at)
+            scale = scales[0]
+            for j in range(ALIGN):
+                total[j] += f32(codes[j]) * scale * factor
+        elif file[1] == 16:
+            halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
+            for j in range(ALIGN):
+                total[j] += _widened(halves[j]) * factor
+        else:
+            values = carray(_pointer(file[0] + 4 * at), ALIGN, f32)
+            for j in range(ALIGN):
+                total[j] += values[j] * factor
+
+
+@_inline
+def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any) -> Any:
+    """Round a block to `codes`, and replace its values with what they decode to."""
+    top = i32(0)
+    for j in range(numel):  # as integers, the largest of the bit patterns may be found in any order
+        top = i32(max(top, i32(f32(values[first + j]).view(i32) & 0x7FFFFFFF)))
+    scale = i32(top).view(f32) / f32(largest_code)
+    scale = f32(0) if scale < TINY else scale
+    divisor = f32(np.inf) if scale == 0 else scale
+    for j in range(numel):
+        code = i32(np.rint(values[first + j] / divisor))
+        codes[first + j], values[first + j] = code, f32(code) * scale
+    return scale
+
+
+@_inline
+def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
+    """Write values to a file, and replace them with what they decode to."""
+    if file[1] == 4:
+        scales, codes = _blocks(file, at)
+        for block in range(2):
+            scales[block] = _quantise(values, 128 * block, 128, 7, wide)
+            for j in range(64):
+                low, high = wide[128 * block + j], wide[128 * block + 64 + j]
+                codes[64 * block + j] = (low & 15) | (high << 4)
+    elif file[1] == 8:
+        scales, codes = _blocks(file, at)
+        scales[0] = _quantise(values, 0, ALIGN, 127, wide)
+        for j in range(ALIGN):
+            codes[j] = wide[j]
+    elif file[1] == 16:
+        halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
+        for j in range(ALIGN):
+            halves[j] = _to_bf16(values[j])
+            values[j] = _widened(halves[j])
+    else:
+        exact = carray(_pointer(file[0] + 4 * at), ALIGN, f32)
+        for j in range(ALIGN):
+            exact[j] = values[j]
+
+
+@_kernel("void(int64, int8[:, ::1], int32[::1])")
+def _code_squares(bits: int, codes: Any, out: Any) -> None:
+    for block in range(len(out)):
+        total = i32(0)
+        if bits == 4:
+            for j in range(64):
+                both = i32(codes[block, j])
+                low, high = i32(i32(both << 28) >> 28), i32(both >> 4)
+                total = i32(total + i32(low * low) + i32(high * high))
+        else:
+            for j in range(256):
+                total = i32(total + i32(codes[block, j]) * i32(codes[block, j]))
+        out[block] = total
+
+
+@_kernel("void(float32[::1], int64[:, ::1], float32[::1], int64)")
+def _add(out: Any, files: Any, factors: Any, start: int) -> None:
+    for first in range(0, len(out), ALIGN):
+        total = carray(_pointer(out.ctypes.data + 4 * first), ALIGN, f32)
+        _add_chunk(total, files, factors, start + first)
+
+
+@_kernel("void(uint16[::1], int64[:, ::1], float32[::1], float32[::1], int64[::1], int64, int64)")
+def _step(owed: Any, files: Any, factors: Any, rates: Any, out: Any, start: int, stop: int) -> None:
+    now, paid, ever = rates[0], rates[1], rates[2]
+    work, due, wide = np.empty(ALIGN, f32), np.empty(ALIGN, f32), np.empty(ALIGN, i32)
+    for at in range(start, stop, ALIGN):
+        state = carray(_pointer(owed.ctypes.data + 2 * at), ALIGN, np.uint16)
+        work[:] = 0
+        _add_chunk(work, files, factors, at)
+        for j in range(ALIGN):
+            old = _widened(state[j])
+            work[j], due[j] = work[j] * now + old * paid, work[j] * ever + old
+        _encode_chunk(work, out, at, wide)
+        for j in range(ALIGN):
+            state[j] = _to_bf16(due[j] - work[j])

@@ -1,0 +1,98 @@
+"""The three loops over a tile's values, in torch. This is the reference.
+
+`fused.py` has the same three for numba, several times as fast, and gives the same bits. That works
+because every multiplication and addition is rounded separately in fp32, in a fixed order. All other
+tensor work of a merge is built from these.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol, cast
+
+import torch
+from torch import Tensor
+
+from atoll.tensors.codecs import chunk_bounds, decode_range, encode_range, unpacked_codes
+from atoll.tensors.settings import OuterSettings
+from atoll.tensors.tile_files import TileFile
+
+Term = tuple[TileFile, float]
+"""A file, and the factor for its values."""
+
+
+class Rates(NamedTuple):
+    """The outer optimizer's step, with one number of state per value: what it still *owes* the
+    published model. D is the merged work.
+
+        increment = encode(now * D + paid * owed)
+        owed      = ever * D + owed - decode(increment)
+
+    With lr 1 and momentum 0.5, work of 1 moves the model by 2 in the end (`ever`), and by 1.5 at
+    once (`now`). So 0.5 is owed. The next merge pays half of that (`paid`), and so on. Without
+    rounding, this is exactly Nesterov momentum. What the codec rounds away stays owed too.
+    """
+
+    now: float
+    paid: float
+    ever: float
+
+    @classmethod
+    def of(cls, outer: OuterSettings) -> Rates:
+        """The rates for these settings."""
+        lr, mu = outer.lr, outer.momentum
+        return cls(lr * (1 + mu), 1 - mu, lr / (1 - mu))
+
+
+class Kernels(Protocol):
+    """This module, or `fused.py`. Ranges begin and end at multiples of `tiles.ALIGN`."""
+
+    def code_squares(self, file: TileFile) -> Tensor:
+        """For each block of an int4 or int8 file, the sum of its squared codes, in int32."""
+
+    def add_(self, out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
+        """Add each file's values from `start` on, times its factor, to `out`."""
+
+    def step_(
+        self, owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
+    ) -> None:
+        """Take the outer step for a range of a tile. D is the sum of the terms. Updates the tile's
+        `owed` (bf16), and writes the increment to `out`.
+        """
+
+
+def kernels(fast: bool) -> Kernels:
+    """The reference, or with `fast` the fused kernels if numba is installed."""
+    if fast and importlib.util.find_spec("numba"):
+        return cast(Kernels, importlib.import_module("atoll.tensors.fused"))
+    return cast(Kernels, sys.modules[__name__])
+
+
+def code_squares(file: TileFile) -> Tensor:
+    """See `Kernels`."""
+    codes = unpacked_codes(file.codec, file.parts[1]).float()
+    return codes.mul_(codes).sum(-1).int()  # whole numbers below 2^24, so any order is exact
+
+
+def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
+    """See `Kernels`."""
+    parts = [(file.codec, file.parts, factor) for file, factor in terms]
+    for first, stop in chunk_bounds(len(out)):
+        chunk = out[first:stop]
+        for codec, part, factor in parts:
+            chunk.add_(decode_range(codec, part, start + first, start + stop) * factor)
+
+
+def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:
+    """See `Kernels`."""
+    parts = out.parts
+    for first, stop in chunk_bounds(len(span)):
+        at = slice(span.start + first, span.start + stop)
+        work, old = torch.zeros(stop - first), owed[at].float()
+        add_(work, terms, at.start)
+        encode_range(out.codec, (work * rates.now).add_(old * rates.paid), parts, at.start)
+        moved = decode_range(out.codec, parts, at.start, at.stop)
+        owed[at] = work.mul_(rates.ever).add_(old).sub_(moved)

@@ -1,0 +1,112 @@
+"""A tile's values <-> its file. The same bytes go over the wire and into the store.
+
+Every file names its codec (`tiles.MAGIC`). Its size follows from the codec and the layout, so it is
+checked before anything is decoded.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from atoll.tensors.codecs import Payload, as_uint8, decode_range, encode, is_finite, split
+from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.settings import CODECS, Codec
+from atoll.tensors.tiles import HEADER_BYTES, MAGIC, Tile, file_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class TileFile:
+    """The bytes of a tile's file, which holds `size` values."""
+
+    codec: Codec
+    size: int
+    raw: Tensor
+
+    @classmethod
+    def empty(cls, codec: Codec, size: int) -> TileFile:
+        """A file whose values still have to be written."""
+        raw = torch.empty(file_bytes(codec, size), dtype=torch.uint8)
+        byte_view(raw)[:HEADER_BYTES] = MAGIC + codec.encode()
+        return cls(codec, size, raw)
+
+    @classmethod
+    def of(cls, codec: Codec, values: Tensor) -> TileFile:
+        """Encode a tile's values, zeros included. Raises ValueError if one isn't finite."""
+        file = cls.empty(codec, len(values))
+        encode(codec, values, out=file.payload)
+        return file
+
+    @classmethod
+    def exact(cls, values: Tensor) -> TileFile:
+        """Encode values without loss: in bf16 if they come from a bf16 model, or else in fp32."""
+        is_bf16 = not (values.view(torch.int32) & 0xFFFF).any()
+        return cls.of("bf16" if is_bf16 else "fp32", values)
+
+    @classmethod
+    def read(cls, body: Payload, tile: Tile) -> TileFile:
+        """A view of a file's bytes. Raises ValueError if they can't be this tile."""
+        raw = as_uint8(body)
+        codec = codec_in(bytes(byte_view(raw[:HEADER_BYTES])))
+        if (expected := file_bytes(codec, tile.size)) != len(raw):
+            raise ValueError(f"tile {tile.number} in {codec} has {expected} bytes, not {len(raw)}")
+        return cls(codec, tile.size, raw)
+
+    @property
+    def body(self) -> memoryview:
+        """The whole file."""
+        return byte_view(self.raw)
+
+    @property
+    def payload(self) -> Tensor:
+        """The file without its header."""
+        return self.raw[HEADER_BYTES:]
+
+    @property
+    def parts(self) -> tuple[Tensor, ...]:
+        """See `codecs.split`."""
+        return split(self.codec, self.payload, self.size)
+
+    def is_finite(self) -> bool:
+        """Whether every value decodes to a finite number."""
+        return is_finite(self.codec, self.payload, self.size)
+
+    def values(self) -> Tensor:
+        """All values in fp32, zeros included. May be a view of the file."""
+        return decode_range(self.codec, self.parts, 0, self.size)
+
+
+def codec_in(header: bytes) -> Codec:
+    """The codec that a file's first bytes name. Raises ValueError if there is none."""
+    for codec in CODECS:
+        if header == MAGIC + codec.encode():
+            return codec
+    raise ValueError(f"a tile's file can't begin with {header!r}")
+
+
+def packed(tile: Tile, flat: Tensor, is_blank: bool = False) -> Tensor:
+    """A tile's values in a flat fragment, with zeros between its tensors. May be a view. Say
+    `is_blank` if you only need the room, and `unpack_` what you write there.
+    """
+    if tile.spans[0].numel == tile.size:
+        return flat[tile.spans[0].in_fragment]
+    values = flat.new_zeros(tile.size)
+    for span in () if is_blank else tile.spans:
+        values[span.in_tile] = flat[span.in_fragment]
+    return values
+
+
+def unpack_(tile: Tile, values: Tensor, flat: Tensor) -> None:
+    """Write a tile's values into a flat fragment. That is free if they are a view of it."""
+    for span in tile.spans:
+        flat[span.in_fragment].copy_(values[span.in_tile])
+
+
+def checksum(tile: Tile, values: Tensor) -> int:
+    """The sum of the values' bit patterns, modulo 2^32. It notices any flipped bit, costs a tenth
+    of a sha256, and the sums of a fragment's parts add up to that of the fragment.
+    """
+    bits = values.view(torch.int32)
+    return sum(int(bits[span.in_tile].sum(dtype=torch.int32)) for span in tile.spans) % 2**32
