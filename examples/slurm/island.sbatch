@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# One learner as a Slurm job. Just before the time limit, or on preemption, it sends its remaining work and
-# requeues itself. When the run is over, it exits for good.
+# One learner as a Slurm job. Just before the time limit, it sends its remaining work and requeues itself. On
+# preemption, Slurm requeues it. When the run is over, or after `scancel`, it exits for good.
 #
 #   sbatch --job-name=site-a --time=8:00:00 --gres=gpu:8 island.sbatch run.invite
 #
 #SBATCH --nodes=1
 #SBATCH --requeue
 #SBATCH --open-mode=append
-#SBATCH --signal=B:TERM@90
+#SBATCH --signal=B:USR1@90
 set -u
 
 # One process per GPU; together they form one learner. To use your own script instead of `-m atoll learner`,
@@ -17,12 +17,12 @@ torchrun --standalone --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts
     -m atoll learner --invite "$1" --name "$SLURM_JOB_NAME" &
 island=$!
 
+# `scancel` sends SIGTERM too, so only the warning about the time limit may requeue the job.
 told=
-trap 'told=yes; kill -TERM "$island"' TERM
+trap 'told=time; kill -TERM "$island"' USR1
+trap 'told=stop; kill -TERM "$island"' TERM
 wait "$island"
 code=$?
-if [ "$told" ]; then
-    wait "$island"
-    exec scontrol requeue "$SLURM_JOB_ID"
-fi
+[ "$told" ] && wait "$island"
+[ "$told" = time ] && exec scontrol requeue "$SLURM_JOB_ID"
 exit "$code"

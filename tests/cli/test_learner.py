@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -15,6 +18,9 @@ from atoll.cli import training
 from atoll.core.settings import SettingsError
 from atoll.learner import IslandOptions, JoinError
 from atoll.run.run_file import parse
+from atoll.run.run_folder import free_port
+from atoll.run.template import run_file_text
+from cli.served import environment, served
 
 RUN = """
 [run]
@@ -99,3 +105,24 @@ def test_sharding_with_muon_is_a_user_error() -> None:
     train = parse(tomllib.loads(RUN + '[train.optimizer]\nkind = "muon"')).train
     with pytest.raises(SettingsError, match="remove --shard"):
         training.distribute(nn.Linear(1, 1), train, shard=True)
+
+
+@pytest.mark.heavy
+def test_learner_works_with_an_invite_on_a_read_only_mount(tmp_path: Path) -> None:
+    """Kubernetes mounts a Secret like this, with mode 0644."""
+    if not shutil.which("unshare") or subprocess.call(["unshare", "-rm", "true"]):
+        pytest.skip("needs mount namespaces")
+    run_file, secret = tmp_path / "reef.toml", tmp_path / "secret"
+    run_file.write_text(run_file_text("reef", free_port(), "127.0.0.1", 1, "tiny", 30_000))
+    secret.mkdir()
+    script = (
+        "mount -t tmpfs none secret && install -m644 reef/run.invite secret && "
+        f"mount -o remount,ro secret && {sys.executable} -m atoll learner --name a "
+        "--invite secret/run.invite"
+    )
+    with served(run_file, tmp_path / "reef"):
+        command = ["unshare", "-rm", "sh", "-c", script]
+        done = subprocess.run(
+            command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False
+        )
+    assert done.returncode == 0 and "saved to run.a.optimizer" in done.stderr, done.stderr

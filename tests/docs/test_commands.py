@@ -33,6 +33,7 @@ NOT_RUN = {
     "pip": "`make release` installs the package",
     "hf": "it needs an account",
     "python": "the examples have their own tests, in tests/examples",
+    "kubectl": "needs a cluster",
     "sbatch": "tests/examples/test_schedulers.py runs that script under Slurm",
 }
 """`test_pages.py` still checks the options of our own scripts and targets."""

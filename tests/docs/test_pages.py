@@ -38,7 +38,7 @@ PAGES = [
 ]
 PAGES.remove(ROOT / "docs/contributing/map.md")  # docstrings
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-OF_OTHERS = {"export", "for", "hf", "sbatch"}
+OF_OTHERS = {"export", "for", "hf", "kubectl", "sbatch"}
 """Commands whose options aren't ours."""
 
 

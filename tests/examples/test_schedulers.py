@@ -92,20 +92,42 @@ def life_of(folder: RunFolder, name: str) -> int:
     return int(learners[name]["incarnation"]) if name in learners else 0
 
 
-@pytest.mark.heavy
-@pytest.mark.skipif(
+needs_slurm = pytest.mark.skipif(
     shutil.which("slurmctld") is None or os.getuid() != 0,
     reason="needs Slurm (apt install slurm-wlm) and root",
 )
+
+
+def submitted(folder: RunFolder, log: Path) -> str:
+    """Submit the example, and wait until it trains. Returns the job's ID."""
+    script, invite = str(EXAMPLES / "slurm" / "island.sbatch"), str(folder.invite)
+    options = ["--parsable", "--job-name=site-a", f"--output={log}", f"--chdir={log.parent}"]
+    job = said("sbatch", *options, script, invite).strip()
+    wait_until(lambda: log.exists() and "step 50 " in log.read_text(), log.parent / "slurm/log")
+    return job
+
+
+@pytest.mark.heavy
+@needs_slurm
+@pytest.mark.usefixtures("slurm")
+def test_slurm_job_that_is_cancelled_stays_away(tmp_path: Path) -> None:
+    folder, log = RunFolder(tmp_path / "reef"), tmp_path / "job.log"
+    with served(run_of(folder, "tiny", 400_000_000), folder.root):
+        job = submitted(folder, log)
+        said("scancel", job)
+        wait_until(lambda: said("squeue", "-h", "-o", "%T").strip() in ("", "PENDING"), log)
+        assert "JobState=CANCELLED" in said("scontrol", "show", "job", job)
+    assert "this learner has left: it received SIGTERM" in log.read_text()
+
+
+@pytest.mark.heavy
+@needs_slurm
 @pytest.mark.usefixtures("slurm")
 def test_slurm_job_sends_its_work_and_is_requeued(tmp_path: Path) -> None:
     folder, log = RunFolder(tmp_path / "reef"), tmp_path / "job.log"
     with served(run_of(folder, "tiny", 400_000), folder.root):
-        script, invite = str(EXAMPLES / "slurm" / "island.sbatch"), str(folder.invite)
-        options = ["--parsable", "--job-name=site-a", f"--output={log}", f"--chdir={tmp_path}"]
-        job = said("sbatch", *options, script, invite).strip()
-        wait_until(lambda: log.exists() and "step 50 " in log.read_text(), tmp_path / "slurm/log")
-        said("scancel", "--batch", "--signal=TERM", job)  # as Slurm does before time is up
+        job = submitted(folder, log)
+        said("scancel", "--batch", "--signal=USR1", job)  # as Slurm does before time is up
         wait_until(lambda: "Restarts=1" in said("scontrol", "show", "job", job), log)
         assert "this learner has left: it received SIGTERM" in log.read_text()
         # Not in two minutes, as Slurm has it, nor at once: the node still ends the first life.

@@ -5,12 +5,15 @@ from __future__ import annotations
 import socket
 import threading
 from contextlib import closing
+from dataclasses import replace
+from queue import SimpleQueue
 
 from atoll.access.addresses import Address
 from atoll.access.invite import invite_to
 from atoll.access.passes import new_secret
 from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import STALL_S, endpoint_of
 
 
@@ -35,3 +38,13 @@ def test_request_on_a_half_open_connection_fails_when_control_is_back() -> None:
             bulk.reconnect()
             asking.join(STALL_S / 2)
             assert not asking.is_alive() and broke
+
+
+def test_handshake_that_never_ends_names_both_causes() -> None:
+    with closing(socket.create_server(("127.0.0.1", 0))) as silent:
+        invite = invite_to("run", (Address(*silent.getsockname()),), "", new_secret())
+        told = SimpleQueue[object]()
+        link = ControlLink(replace(endpoint_of(invite), connect_s=0.5), told.put)
+        link.connect()
+        assert "frozen, or large packets are being dropped" in str(told.get(timeout=STALL_S))
+        link.close(STALL_S)

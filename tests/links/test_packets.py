@@ -12,10 +12,12 @@ from atoll.core.causes import LOSSY, UNSENT
 from atoll.links.packets import Counted, Packets, counted
 
 
-def look(packets: Packets, found: Counted, now_s: float = 0.0) -> dict[str, bool]:
+def look(
+    packets: Packets, found: Counted, now_s: float = 0.0, is_fetching: bool = False
+) -> dict[str, bool]:
     """One connection with these counters."""
     with patch("atoll.links.packets.counted", return_value=found):
-        return packets.look([socket.SocketType], now_s)  # type: ignore[list-item]
+        return packets.look({socket.SocketType: is_fetching}, now_s)  # type: ignore[dict-item]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
@@ -24,28 +26,34 @@ def test_the_kernel_counts_what_was_sent() -> None:
     with listener, socket.create_connection(listener.getsockname()) as near:
         far, _ = listener.accept()
         with far:
-            assert counted(near) == (0, pytest.approx(0, abs=10_000), 0, 0)
+            assert counted(near) == (0, 1, 0, 0), "the SYN counts as a byte"
             for _ in range(3):
                 near.sendall(b"x")
                 assert far.recv(1) == b"x"
+            far.sendall(b"yy")
+            assert near.recv(2) == b"yy"
             found = counted(near)
-            assert found is not None and (found.again, found.sent) == (0, 3)
+            assert found is not None and found == (0, 6, 0, 3)
     assert counted(near) is None, "it is closed"
 
 
-def test_lost_packets_are_found_but_an_idle_link_is_fine() -> None:
+def test_upload_that_is_stuck_is_found_and_does_not_look_lossy() -> None:
     packets = Packets()
-    assert look(packets, Counted(waiting=0, unheard_ms=60_000, again=0, sent=9), 0.0) == {}
-    assert look(packets, Counted(waiting=5, unheard_ms=1_000, again=0, sent=20), 2.0) == {}
-    assert look(packets, Counted(waiting=5, unheard_ms=19_000, again=3, sent=20), 20.0) == {}
-    stuck = look(packets, Counted(waiting=5, unheard_ms=21_000, again=5, sent=22), 22.0)
-    assert stuck == {UNSENT: True}
+    for now_s in (0.0, 60.0):
+        assert look(packets, Counted(0, moved=9000, again=0, sent=100), now_s) == {LOSSY: False}
+    for waited_s in range(0, 20, 2):
+        found = Counted(waiting=5, moved=9300, again=20 + waited_s, sent=130 + waited_s)
+        assert look(packets, found, 62.0 + waited_s) == {LOSSY: False}
+    assert look(packets, found, 82.0) == {UNSENT: True} and not packets.cannot_fetch
+    assert look(packets, found._replace(waiting=0, moved=20_000), 84.0) == {LOSSY: False}
 
 
-def test_a_packet_that_was_just_sent_after_a_long_pause_is_not_lost() -> None:
+def test_download_that_is_stuck_is_found_but_a_slow_one_is_fine() -> None:
     packets = Packets()
-    assert look(packets, Counted(waiting=0, unheard_ms=40_000, again=0, sent=9), 40.0) == {}
-    assert look(packets, Counted(waiting=1, unheard_ms=42_000, again=0, sent=10), 42.0) == {}
+    for now_s in range(0, 100, 10):
+        assert look(packets, Counted(0, now_s, 0, 1), now_s, is_fetching=True) == {}
+    assert look(packets, Counted(0, 90, 0, 1), 110.0, is_fetching=True) == {UNSENT: True}
+    assert packets.cannot_fetch
 
 
 def test_link_that_loses_many_packets_is_reported_until_it_heals() -> None:

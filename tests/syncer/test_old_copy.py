@@ -49,9 +49,9 @@ def test_old_copy_says_so_and_leaves_the_learners_model_alone(
 
     with serving(copy, settings):
         version = learner.version
-        until(lambda: train(learner, model) or "a: the syncer has an old" in caplog.text, "the log")
+        until(lambda: train(learner, model) or "a: a saw versions" in caplog.text, "the log")
         health = fetch_status(invite)["health"]
-        assert health["state"] == "stopped" and "restart the learners" in health["why"]
+        assert health["state"] == "stopped" and "restart a" in health["why"]
         assert "missing" not in health["why"]
         assert learner.version >= version
 

@@ -47,6 +47,11 @@ def read_private(path: Path, check: Callable[[bytes], T]) -> T:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
             data = file.read(MAX_BYTES + 1)
+    except PermissionError as error:
+        raise AccessError(
+            f"can't read {path}: it belongs to another user. Use `chown`; for a Kubernetes "
+            "Secret, remove `defaultMode`"
+        ) from error
     except OSError as error:
         raise AccessError(f"can't read {path}: {error.strerror}") from error
     if len(data) > MAX_BYTES:
@@ -57,9 +62,13 @@ def read_private(path: Path, check: Callable[[bytes], T]) -> T:
 
 
 def refuse_if_open(path: Path, status: os.stat_result) -> None:
-    """Raise AccessError if the group or others have any permissions on this file."""
+    """Raise AccessError if the group or others have any permissions on this file.
+
+    On a read-only mount, such as a Kubernetes or Docker secret, the mode says nothing: whoever made
+    the mount chose who sees it, and the user couldn't change the mode anyway.
+    """
     mode = stat.S_IMODE(status.st_mode)
-    if mode & 0o077:
+    if mode & 0o077 and not os.statvfs(path).f_flag & os.ST_RDONLY:
         raise AccessError(
             f"others can read {path}, which contains a secret (mode {mode:04o}); fix: "
             f"chmod 600 {path}"

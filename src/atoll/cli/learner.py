@@ -29,7 +29,7 @@ long to serve the final versions to the other learners.
 
 
 def learner(
-    invite: Annotated[Path, typer.Option(help="The run's invite or bucket.")],
+    invite: Annotated[Path, typer.Option(help="The run's invite or bucket.", readable=False)],
     name: Annotated[
         str, typer.Option(help="A name that stays the same across restarts. Default: hostname.")
     ] = "",
@@ -55,7 +55,9 @@ def learner(
     ] = None,
     checkpoint: Annotated[
         Path | None,
-        typer.Option(help="File for the optimizer's state. Default: next to the invite."),
+        typer.Option(
+            help="File for the optimizer's state. Default: next to the invite, if possible."
+        ),
     ] = None,
     max_up_mbit_s: Annotated[
         float,
@@ -104,8 +106,9 @@ def learner(
         _stop_with_parent()
     if checkpoint is None:  # use a fixed path, so that the same command finds it after a crash
         beside = invite / INVITE if invite.is_dir() else invite
-        if is_bucket(str(invite)) or (invite / LOG).is_dir():
-            beside = Path(invite.name)  # the store is shared, so use the working directory
+        is_shared = is_bucket(str(invite)) or (invite / LOG).is_dir()
+        if is_shared or not os.access(beside.parent, os.W_OK):  # such as a Kubernetes Secret
+            beside = Path(invite.name)  # in the working directory
         checkpoint = beside.parent / f"{beside.stem}.{name or socket.gethostname()}.optimizer"
     is_first = training.is_first()
     if not is_first:

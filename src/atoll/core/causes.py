@@ -18,9 +18,11 @@ from atoll.core.syncer_state import LOST_LINK, RIVALRY_S, Fragment, Missing, Syn
 DISPUTED, STRAY, UNSENT, LOSSY = "disputed", "stray", "unsent", "lossy"
 UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
 
+SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
 CAUSES = {
-    OLD_COPY: "the syncer has an old copy of the run: {who} already saw a newer one. If the newer "
-    "copy still exists, start the syncer from it. If you restored a backup, restart the learners",
+    OLD_COPY: "{who} saw versions that this syncer doesn't have, so one of the two has an old copy "
+    "of the run. If it is the syncer, start it from the other copy. If the syncer's copy is the "
+    "one to keep, such as a restored backup, restart {who}",
     DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
     "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
     STRAY: "work from {who} is out of line with the rest, so almost none of it is merged. "
@@ -29,8 +31,7 @@ CAUSES = {
     MISCOUNTED: "no work is being merged from {who}",
     ANOTHER_MODEL: "can't join: {who}",
     UNSENT: "no work is being merged from {who}, because large packets are being dropped. The "
-    "cause is usually a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280` "
-    "there",
+    f"cause is usually {SMALL_MTU} there",
     LOSSY: "the link to {who} is losing more than one packet in ten, so work arrives late or not "
     "at all. Check the cable, Wi-Fi or VPN there",
     UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",

@@ -123,6 +123,11 @@ def credible_tokens(tokens: int, steps: int, usual_tokens: float) -> int:
     return tokens if not usual or tokens <= UNUSUAL * usual else round(usual)
 
 
+def are_steps_credible(steps: int, there_s: float, usual_s: float) -> bool:
+    """Whether a life that has lasted `there_s` can have taken this many steps."""
+    return usual_s <= 0 or steps <= UNDOUBTED_STEPS + UNUSUAL * there_s / usual_s
+
+
 def why_implausible(cut: Cut, member: Member, usual: tuple[float, float], now_s: float) -> Reason:
     """Why a learner can't have trained what this cut claims, or `ADMISSIBLE`.
 
@@ -141,7 +146,7 @@ def why_implausible(cut: Cut, member: Member, usual: tuple[float, float], now_s:
         )
         return Reason(MISCOUNTED, text)
     there_s = now_s - member.began_s
-    if usual_s > 0 and cut.at_step > UNDOUBTED_STEPS + UNUSUAL * there_s / usual_s:
+    if not are_steps_credible(cut.at_step, there_s, usual_s):
         text = (
             f"it claims {cut.at_step:,} steps in {there_s:,.0f} s, but a step takes {usual_s:.3g} "
             "s in this run: call step() once after each optimizer step"

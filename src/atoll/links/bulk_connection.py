@@ -77,6 +77,7 @@ class BulkConnection:
         self._place = 0
         """The address of this connection, as an index into `Endpoint.addresses`."""
         self.sock: socket.socket | None = None
+        self.is_fetching = False
         self._aborted = False
 
     def ask(self, request: Request) -> Answer:
@@ -124,12 +125,15 @@ class BulkConnection:
         if self._aborted:
             raise GivenUpError("this learner has left")
         connection = self._http or self._open()
+        self.is_fetching = request.method == "GET"
         try:
             broke = self._send(connection, request)
             response = connection.getresponse()
             answer = _read(response)
         except _BROKEN as error:
             raise self._broken(error) from error
+        finally:
+            self.is_fetching = False
         if broke or response.will_close or not response.isclosed():
             self.close()
         if answer.status >= 300:

@@ -12,9 +12,11 @@ in turn, with a longer pause after each full cycle.
 from __future__ import annotations
 
 import logging
+import math
 import random
 import socket
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
@@ -24,6 +26,7 @@ from websockets.sync.client import ClientConnection, connect
 
 from atoll.access.addresses import Address
 from atoll.core import events as ev
+from atoll.core.causes import SMALL_MTU
 from atoll.links import describe_failure
 from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in
 from atoll.links.endpoint import Endpoint
@@ -39,6 +42,10 @@ PING_S = 10.0
 number of addresses, because a standby may have taken over at another address."""
 PACE_S = 0.005
 """Minimum time between two frames, so that very short steps don't flood the syncer."""
+MUTE = (
+    "it accepts connections, but then nothing arrives. Either the syncer is frozen, or large "
+    f"packets are being dropped, usually by {SMALL_MTU}"
+)
 
 _websocket_log = logging.getLogger("atoll.learner.websocket")
 _websocket_log.setLevel(logging.CRITICAL)
@@ -56,6 +63,8 @@ class ControlLink:
         self._newest: deque[str] = deque(maxlen=1)
         self._has_frame = threading.Event()
         self._connection: ClientConnection | None = None
+        self._unanswered_s = math.inf
+        """When the connection was made, as long as no frame has arrived on it."""
         self._threads: list[threading.Thread] = []
 
     # ------------------------------------------------------------ called by the driver
@@ -106,6 +115,7 @@ class ControlLink:
             if is_new_round:
                 pause_s = min(LONGEST_PAUSE_S, pause_s * 2 or FIRST_PAUSE_S)
             num_failed, place = num_failed + 1, where.place
+            self._unanswered_s = math.inf
             try:
                 with self._open(addresses[place]) as connection:
                     pause_s, num_failed = FIRST_PAUSE_S, 0
@@ -116,7 +126,11 @@ class ControlLink:
                     self._tell(refusal_in(403, bytes(error.response.body or b"")))
                     continue
                 where.control_lost(place, len(addresses))
-                self._tell(ev.LinkDown(f"{addresses[place]}: {_reason(error)}"))
+                why = _reason(error)
+                is_mute = time.monotonic() > self._unanswered_s + PING_S / len(addresses)
+                if is_mute or (isinstance(error, TimeoutError) and "handshake" in why):
+                    why = MUTE
+                self._tell(ev.LinkDown(f"{addresses[place]}: {why}"))
 
     def _serve(self, connection: ClientConnection) -> None:
         """Pass incoming frames to `tell` until the connection is lost."""
@@ -127,11 +141,12 @@ class ControlLink:
         # kernel would keep backing off between retransmissions, long after the link is back.
         if option := getattr(socket, "TCP_USER_TIMEOUT", None):
             connection.socket.setsockopt(socket.IPPROTO_TCP, option, int(1500 * PING_S))
-        self._connection = connection
+        self._connection, self._unanswered_s = connection, time.monotonic()
         try:
             self._tell(ev.LinkUp())
             while True:
                 self._tell(connection.recv())
+                self._unanswered_s = math.inf
         finally:
             self._connection = None
             _drop(connection)

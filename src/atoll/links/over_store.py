@@ -29,6 +29,7 @@ class StoreConnection:
     """Sends requests as letters. All connections in a process share one conversation."""
 
     sock: socket.socket | None = None
+    is_fetching = False
 
     def __init__(self, talk: Conversation) -> None:
         self._talk = talk

@@ -1,4 +1,4 @@
-"""Detects packet loss on the way to the syncer. Works only on Linux.
+"""Detects packet loss between a learner and the syncer. Works only on Linux.
 
 If a link drops large packets, or every other packet, the learner only sees that no answers arrive,
 which looks like a slow syncer. The kernel's retransmission counters tell the two apart.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import struct
 import sys
-from collections.abc import Iterable
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -17,10 +17,10 @@ from atoll.core.causes import LOSSY, UNSENT
 
 _INFO_BYTES = 160
 """The part of `struct tcp_info` (linux/tcp.h) that is read here."""
-UNHEARD_S = 20.0
-"""If packets are in flight and none has been acknowledged for this long, they aren't getting
-through. If the whole link were down, the control connection would have noticed within 15 s. This
-has to stay below `STALL_S` (30 s), after which both ends close the connection.
+STUCK_S = 20.0
+"""If a transfer hasn't moved for this long, its packets aren't getting through. If the whole link
+were down, the control connection would have noticed within 15 s. This has to stay below `STALL_S`
+(30 s), after which both ends close the connection.
 """
 LOSSY_SHARE = 0.1
 """A link is lossy if more than this share of packets had to be retransmitted. On the internet, the
@@ -35,11 +35,23 @@ class Counted(NamedTuple):
 
     waiting: int
     """Packets that were sent, but not acknowledged yet."""
-    unheard_ms: int
-    """Time since the last acknowledgement."""
+    moved: int
+    """Bytes that were acknowledged or received in order. Acknowledgements alone mean nothing: the
+    last packet of a transfer is small, so it gets through even if all others don't."""
     again: int
     """How many of the `sent` packets were retransmissions."""
     sent: int
+
+
+_UNUSED = Counted(0, 0, 0, 0)
+
+
+class _Known(NamedTuple):
+    """A connection's last counters, those that are in the totals, and when it last moved."""
+
+    last: Counted
+    added: Counted
+    since_s: float
 
 
 @dataclass(slots=True)
@@ -48,29 +60,36 @@ class Packets:
     connection is up. If it is lost, start over with a new `Packets`.
     """
 
-    _known: dict[socket.socket, Counted] = field(default_factory=dict)
-    _waits_since_s: dict[socket.socket, float] = field(default_factory=dict)
-    """For each connection, the time since which every check has found packets in flight. The time
-    since the last acknowledgement isn't enough, because idle connections get no acknowledgements
-    either.
-    """
+    cannot_fetch: bool = False
+    """A download got stuck. The driver clears this when one succeeds."""
+    _known: dict[socket.socket, _Known] = field(default_factory=dict)
     _again: float = 0.0
     _sent: float = 0.0
 
-    def look(self, connections: Iterable[socket.socket], now_s: float) -> dict[str, bool]:
-        """Whether the link is `UNSENT` (stuck) or `LOSSY`. A key is left out if we can't tell."""
-        now = {each: found for each in connections if (found := counted(each))}
-        for each, found in now.items():
-            before = self._known.get(each, Counted(0, 0, 0, 0))
-            self._again += found.again - before.again
-            self._sent += found.sent - before.sent
-        self._known, before_s = now, self._waits_since_s
-        self._waits_since_s = {
-            each: before_s.get(each, now_s) for each, found in now.items() if found.waiting
-        }
-        for each, since_s in self._waits_since_s.items():
-            if min(now_s - since_s, now[each].unheard_ms / 1000) >= UNHEARD_S:
-                return {UNSENT: True}  # the driver clears this when an upload succeeds
+    def look(self, connections: Mapping[socket.socket, bool], now_s: float) -> dict[str, bool]:
+        """Whether the link is `UNSENT` (stuck) or `LOSSY`. A key is left out if we can't tell.
+
+        `connections` says for each one whether it is downloading.
+        """
+        before, self._known, is_stuck = self._known, {}, False
+        for each, is_fetching in connections.items():
+            if not (found := counted(each)):
+                continue
+            last, added, since_s = before.get(each) or _Known(_UNUSED, _UNUSED, now_s)
+            is_busy = found.waiting or is_fetching
+            if found.moved != last.moved or not is_busy:
+                # Count packets only once the transfer has got past them. Those of a transfer that
+                # is about to get stuck would make the link look lossy.
+                past = last if is_busy else found
+                self._again += past.again - added.again
+                self._sent += past.sent - added.sent
+                added, since_s = past, now_s
+            elif now_s - since_s >= STUCK_S:
+                added, is_stuck = found, True
+                self.cannot_fetch |= is_fetching
+            self._known[each] = _Known(found, added, since_s)
+        if is_stuck:
+            return {UNSENT: True}  # the driver clears this when transfers succeed again
         if self._sent < MIN_PACKETS:
             return {}
         if self._sent > RECENT_PACKETS:
@@ -88,7 +107,5 @@ def counted(connection: socket.socket) -> Counted | None:
         return None
     if len(info) < _INFO_BYTES:
         return None  # an old kernel
-    waiting, unheard_ms, again, sent = (
-        struct.unpack_from("=I", info, at)[0] for at in (24, 56, 100, 156)
-    )
-    return Counted(waiting, unheard_ms, again, sent)
+    waiting, again, sent = (struct.unpack_from("=I", info, at)[0] for at in (24, 100, 156))
+    return Counted(waiting, sum(struct.unpack_from("=QQ", info, 120)), again, sent)

@@ -26,7 +26,13 @@ from atoll.links.bulk_connection import Answer, Request
 class Connection(Protocol):
     """A thread's connection to the syncer, over the network or through a store."""
 
-    sock: socket.socket | None
+    @property
+    def sock(self) -> socket.socket | None:
+        """The socket that was used last."""
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether a GET request is waiting for its answer, or reading it."""
 
     def ask(self, request: Request) -> Answer:
         """Send a request and read its answer."""
@@ -119,9 +125,9 @@ class TransferThreads:
         """A transfer has moved."""
         self.moved_s = time.monotonic()
 
-    def sockets(self) -> list[socket.socket]:
-        """The sockets of all threads' connections. Some may be closed."""
-        return [each.sock for each in list(self._connections) if each.sock is not None]
+    def sockets(self) -> dict[socket.socket, bool]:
+        """The sockets of all threads, and whether each is downloading. Some may be closed."""
+        return {each.sock: each.is_fetching for each in list(self._connections) if each.sock}
 
     def reconnect(self) -> None:
         """Reconnect, because the control connection has reconnected, perhaps to another address."""
