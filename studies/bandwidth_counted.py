@@ -115,11 +115,11 @@ def decoupled_world(job: Job, bytes_s: float, spread: bool = False) -> World:
 
 def _sizes_at(sizes: BodySizes, site: int, num_sites: int) -> BodySizes:
     """The sizes for one site: 0 for the fragments that the syncer keeps there."""
-    up, down, full = (
+    kept = (
         tuple(0 if p % num_sites == site else size for p, size in enumerate(each))
-        for each in (sizes.up, sizes.down, sizes.full)
+        for each in (sizes.up, sizes.down, sizes.full, sizes.initial)
     )
-    return replace(sizes, up=up, down=down, full=full)
+    return BodySizes(*kept)
 
 
 def _count_decoupled(job: Job, bytes_s: float, spread: bool) -> Counted:

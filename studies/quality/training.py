@@ -358,6 +358,6 @@ def _world(settings: TrainingSettings, payload: TensorPayload) -> World:
         initialise_s=1_000.0 + 10 * context.model_transfer_s,
         fragment_sizes=numels,
     )
-    sizes = body_sizes(numels, settings.uplink, settings.merge.downlink_codec)
+    sizes = body_sizes(payload.layout.fragments, settings.uplink, settings.merge.downlink_codec)
     conditions = Conditions(seed=settings.train.seed, sizes=sizes, check=False)
     return World(protocol, run, islands, conditions, payload)

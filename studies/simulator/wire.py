@@ -7,45 +7,61 @@ count, because they are small and have their own connection.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
-from atoll.wire.protocol import KEPT_INCREMENTS, sends_increments
+from atoll.tensors.tiles import bytes_of, tiles_of
+from atoll.wire.protocol import KEPT_INCREMENTS
 from simulator.network import Link
 
 
 @dataclass(frozen=True, slots=True)
 class BodySizes:
-    """Bytes of a contribution, of an increment and of a full copy, by fragment."""
+    """Bytes of a contribution, an increment, a full copy and version 0, by fragment."""
 
     up: tuple[int, ...] = ()
     down: tuple[int, ...] = ()
     full: tuple[int, ...] = ()
+    initial: tuple[int, ...] = ()
+    """Without these, version 0 is as large as any full copy."""
 
     def contribution_bytes(self, fragment: int) -> int:
         """Bytes that a learner sends for one cut."""
         return self.up[fragment] if self.up else 0
 
     def news_bytes(self, fragment: int, base: int, version: int) -> int:
-        """Bytes of an update from version `base` (-1: none) to `version`."""
+        """Bytes of an update from version `base` (-1: none) to `version`. As in `NextCopy`, that
+        is the increments in between, or else a full copy that a merger adds up.
+        """
         if not self.down:
             return 0
         num_missing, full_bytes = version - base, self.full[fragment]
+        if base < 0:
+            return self.initial[fragment] if self.initial and version == 0 else full_bytes
         num_bytes = num_missing * self.down[fragment]
-        if base >= 0 and sends_increments(num_missing, KEPT_INCREMENTS, num_bytes, full_bytes):
-            return num_bytes
-        return full_bytes
+        are_cheaper = num_missing <= 2 or num_bytes <= full_bytes
+        return num_bytes if num_missing <= KEPT_INCREMENTS and are_cheaper else full_bytes
 
 
-def body_sizes(numels: tuple[int, ...], up: Codec, down: Codec) -> BodySizes:
-    """The sizes for fragments with these numbers of values."""
-    return BodySizes(
-        up=tuple(encoded_bytes(up, each) for each in numels),
-        down=tuple(encoded_bytes(down, each) for each in numels),
-        full=tuple(encoded_bytes("fp32", each) for each in numels),
-    )
+def body_sizes(
+    fragments: Sequence[FragmentLayout | int], up: Codec, down: Codec, initial: Codec = "fp32"
+) -> BodySizes:
+    """The sizes of these fragments' tiles. `initial` is the model's dtype.
+
+    For a large fragment its number of values will do, because the tiles' headers and zeros hardly
+    count there.
+    """
+
+    def sizes(codec: Codec) -> tuple[int, ...]:
+        return tuple(
+            encoded_bytes(codec, each) if isinstance(each, int) else bytes_of(tiles_of(each), codec)
+            for each in fragments
+        )
+
+    return BodySizes(sizes(up), sizes(down), sizes("fp32"), sizes(initial))
 
 
 @dataclass(slots=True)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
+from atoll.tensors.layout import Layout
 from atoll.wire.protocol import KEPT_INCREMENTS
 from simulator.network import Link
-from simulator.wire import BodySizes, Lane, Wire
+from simulator.wire import BodySizes, Lane, Wire, body_sizes
 
 SIZES = BodySizes(up=(10, 20), down=(30, 60), full=(100, 200))
 
@@ -36,3 +38,14 @@ def test_late_learner_gets_increments_unless_a_full_copy_is_smaller() -> None:
     tiny = BodySizes(down=(1,), full=(100,))
     assert tiny.news_bytes(0, 0, KEPT_INCREMENTS + 1) == 100, "increments that are no longer kept"
     assert BodySizes().news_bytes(0, -1, 5) == 0, "sizes that nobody told weigh nothing"
+    exact = BodySizes(down=(100,), full=(100,))
+    assert exact.news_bytes(0, 3, 5) == 200, "a merger doesn't add up two increments"
+
+
+def test_sizes_are_those_of_the_tiles_and_version_0_has_the_dtype_of_the_model() -> None:
+    fragments = Layout.from_module(torch.nn.Linear(30, 10), 1).fragments
+    sizes = body_sizes(fragments, "int4", "int8", initial="bf16")
+    padded = 512 + 256  # the weight's 300 values, and the 10 of the bias
+    assert sizes.contribution_bytes(0) == 8 + padded // 128 * 68
+    assert sizes.news_bytes(0, -1, 0) == 8 + 2 * padded
+    assert sizes.news_bytes(0, -1, 1) == 8 + 4 * padded
