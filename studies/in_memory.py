@@ -47,11 +47,10 @@ class Displacement:
     scale: float = 1.0
     rounds: float = 1.0
     is_guest: bool = False
-    is_backed: bool = True
 
     @property
     def claim(self) -> Claim:
-        return Claim(self.name, self.weight, self.scale, self.rounds, self.is_guest, self.is_backed)
+        return Claim(self.name, self.weight, self.scale, self.rounds, self.is_guest)
 
 
 @dataclass(frozen=True, slots=True)

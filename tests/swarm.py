@@ -91,6 +91,8 @@ def _draw_world(dice: random.Random, seed: int) -> World:
     guests = random.Random(f"guests {seed}")
     share = guests.choice([0.0, 0.5, 1.0]) if seed >= FIRST_WITH_GUESTS else 0.0
     islands = [replace(each, is_guest=guests.random() < share) for each in islands]
+    if all(each.is_guest for each in islands):  # a run needs a trusted learner
+        islands[-1] = replace(islands[-1], is_guest=False)
     conditions = Conditions(seed=seed, merge_s=dice.choice([0.01, 0.3]))
     world = World(settings, run, islands, conditions)
     lies = random.Random(f"lies {seed}")  # its own seed, so that the rest of the run stays the same

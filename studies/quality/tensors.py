@@ -246,7 +246,6 @@ class TensorPayload(Payload):
                 part.weight,
                 part.scale,
                 is_guest=part.is_guest,
-                is_backed=part.is_backed,
             )
             for part in order.parts
         ]
@@ -254,6 +253,7 @@ class TensorPayload(Payload):
             self.merged[order.fragment] += self.trained_in.pop(name_of(part.cut))
         merged = self.mergers[order.fragment].merge(self.states[order.fragment], parts)
         self._keep(order.fragment, merged.state)
+        self.strays = tuple(name.partition(".")[0] for name in merged.strays)
         return merged.state.published.digest
 
     def published(self) -> nn.Module:

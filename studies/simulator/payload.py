@@ -11,6 +11,8 @@ class Payload:
 
     def __init__(self, tokens_per_step: int = 100):
         self.tokens_per_step = tokens_per_step
+        self.strays: tuple[str, ...] = ()
+        """The learners whose work broke a rule in the last merge."""
 
     def start(self, learner: str) -> None:
         """A process of this learner starts, with new parameters."""

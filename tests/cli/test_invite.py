@@ -45,6 +45,14 @@ def test_revoked_invite_can_be_replaced(
         assert read_invite(run / "gpu-any.invite").pass_.learners == 3
 
 
+def test_invite_says_who_is_a_guest(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for name, options in (("lender", ()), ("partner", ("--role", "trusted"))):
+        assert command("invite", run, name, *options) == 0
+        is_guest = read_invite(run / f"{name}.invite").pass_.is_guest
+        assert is_guest == ("will be a guest" in capsys.readouterr().err) == (not options)
+    assert command("invite", run, "*") == 2, "it would be trusted"
+
+
 def test_next_syncer_knows_what_was_revoked_without_one(
     run: Path, port: int, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -14,10 +14,9 @@ import pytest
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.causes import causes_of
-from atoll.core.guests import are_backed, highest_backed
 from atoll.core.messages import Position
 from atoll.core.roster import LEFT
-from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from simulator import learner_node
 from simulator.network import Island, Link
 from simulator.world import World
@@ -30,9 +29,12 @@ FAST = replace(X, step_s=0.05, link=Link(delay_s=0.001))
 class Run:
     """Honest learners and x. `influence` adds up each learner's share of every merge."""
 
-    def __init__(self, x: Island, others: str = "abc", are_guests: bool = False, **run: int):
-        islands = [Island(name, link=LINK, is_guest=are_guests) for name in others]
-        settings = ProtocolSettings(M=len(others) + 1, P=4)
+    def __init__(
+        self, x: Island, others: str = "abc", copies: int = 0, share: float = 0.2, **run: int
+    ):
+        islands = [Island(name, link=LINK) for name in others]
+        islands += [replace(x, name=f"x{number}") for number in range(copies)]
+        settings = ProtocolSettings(M=len(islands) + 1, P=4, guest_share=share)
         self.world = World(settings, RunSettings("run", "layout", 10**12, **run), [*islands, x])
         self.x, self.state = self.world.learners["x"], self.world.syncer.core.state
         self.influence = Counter[str]()
@@ -71,12 +73,12 @@ def leaves_and_joins(run: Run) -> None:
 
 
 @pytest.mark.parametrize("lie", [claims_speed, claims_tokens, claims_both, leaves_and_joins])
-@pytest.mark.parametrize(("others", "are_guests"), [("abc", False), ("a", False), ("ab", True)])
-def test_lying_guest_gets_only_its_share(
-    lie: Callable[[Run], None], others: str, are_guests: bool
+@pytest.mark.parametrize("others", ["abc", "a"])
+def test_lying_guest_counts_at_most_like_a_trusted_learner(
+    lie: Callable[[Run], None], others: str
 ) -> None:
-    fair, guest = Run(X, others, are_guests), Run(X, others, are_guests)
-    trusted = Run(replace(X, is_guest=False), others, are_guests)
+    fair, guest = Run(X, others, share=0.9), Run(X, others, share=0.9)
+    trusted = Run(replace(X, is_guest=False), others)
     lie(guest)
     lie(trusted)
     trusted.world.run_for(100.0)
@@ -85,7 +87,33 @@ def test_lying_guest_gets_only_its_share(
     guest.world.run_for(300.0)
     assert guest.influence["x"] < 1.4 * guest.influence["a"]
     assert guest.merged_of("a") > 0.98 * fair.merged_of("a")
-    assert guest.state.spent < 1.15 * fair.state.spent
+    assert guest.state.merged < 1.15 * fair.state.merged
+
+
+@pytest.mark.parametrize("share", [0.0, 0.2, 0.7])
+def test_guests_together_get_their_share_and_none_of_the_budget(share: float) -> None:
+    alone, run = (
+        Run(replace(X, joins_at_s=1e9), "ab"),
+        Run(replace(X, joins_at_s=0.0), "ab", 5, share),
+    )
+    for each in (alone, run):
+        each.world.run_for(200.0)
+    ours = run.influence["a"] + run.influence["b"]
+    assert 1 - ours / run.influence.total() == pytest.approx(share, abs=0.01)
+    assert run.state.spent == pytest.approx(alone.state.spent, rel=0.03)
+    assert ("guest_share" in run.world.syncer.core.status()["remark"]) == (share < 0.5)
+    with pytest.raises(SettingsError, match="guest_share"):
+        ProtocolSettings(guest_share=1.0)
+
+
+@pytest.mark.parametrize("link", [Link(bulk_s=8.0), Link(bulk_s=40.0), Link(delay_s=0.001)])
+def test_guests_cannot_delay_hurry_or_scale_down_the_trusted_learners(link: Link) -> None:
+    alone = Run(replace(X, joins_at_s=1e9), "ab")
+    run = Run(replace(X, link=link, step_s=0.5), "ab", copies=5, share=0.0)
+    for each in (alone, run):
+        each.world.run_for(300.0)
+    assert run.influence["a"] == pytest.approx(alone.influence["a"], rel=0.03)
+    assert run.merged_of("a") > 0.95 * alone.merged_of("a")
 
 
 def leaving_out_x(run: Run, monkeypatch: pytest.MonkeyPatch) -> Run:
@@ -99,36 +127,21 @@ def leaving_out_x(run: Run, monkeypatch: pytest.MonkeyPatch) -> Run:
     return run
 
 
-def test_work_that_is_left_out_does_not_use_up_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    without, run = Run(replace(X, joins_at_s=1e9)), leaving_out_x(Run(X), monkeypatch)
-    for each in (without, run):
-        each.world.run_for(600.0)
-    assert run.state.spent == pytest.approx(without.state.spent, rel=0.02)
-
-
-def test_rounds_do_not_wait_for_a_guest_whose_work_is_left_out(
+def test_guest_that_is_left_out_takes_nothing_from_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    slow = replace(X, link=Link(bulk_s=2.0))
-    waits, ignores = Run(slow), leaving_out_x(Run(slow), monkeypatch)
-    for run in (waits, ignores):
-        run.world.run_for(300.0)
-    assert ignores.merged_of("a") > waits.merged_of("a") + 0.03
-
-
-def test_equal_guests_lose_nothing() -> None:
-    trusted, guests = Run(replace(X, is_guest=False)), Run(X, are_guests=True)
-    for run in (trusted, guests):
-        run.world.run_for(600.0)
-    assert guests.state.spent == pytest.approx(trusted.state.spent, rel=0.02)
-    assert not guests.world.syncer.core.status()["remark"]
+    run = leaving_out_x(Run(X, copies=1), monkeypatch)
+    run.world.run_for(100.0)
+    run.influence.clear()
+    run.world.run_for(100.0)
+    assert run.influence["x0"] / run.influence.total() == pytest.approx(0.2, abs=0.01)
 
 
 def test_guest_with_eight_gpus_counts_in_full_if_its_invite_says_so() -> None:
-    run = Run(X)
+    run = Run(X, share=0.99)
     run.x.boast = 8
     run.world.run_for(100.0)
-    assert "than the others: x" in run.world.syncer.core.status()["remark"]
+    assert "guests counts: x" in run.world.syncer.core.status()["remark"]
     run.world.syncer.tell(ev.Invited("x", is_guest=True, step_tokens=800))
     run.influence.clear()
     run.world.run_for(200.0)
@@ -136,18 +149,34 @@ def test_guest_with_eight_gpus_counts_in_full_if_its_invite_says_so() -> None:
     assert not run.world.syncer.core.status()["remark"]
 
 
-@pytest.mark.parametrize("hides_its_pace", [False, True])
-def test_guest_goes_on_at_the_usual_pace_while_the_trusted_learner_hangs(
-    hides_its_pace: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run = Run(FAST, "a")
-    if hides_its_pace:
-        monkeypatch.setattr(run.x, "_pace", lambda: None)
-    run.world.run_for(60.0)
-    before = run.state.fragments[0].version
-    run.world.learners["a"].stall(250.0)
-    run.world.run_for(250.0)
-    assert 9 <= run.state.fragments[0].version - before <= 11
+@pytest.mark.parametrize("fault", ["stall", "kill", "leave"])
+def test_nothing_is_merged_without_a_trusted_learner(fault: str) -> None:
+    run = Run(replace(X, step_s=0.5), "a", copies=2)
+    a, parts = run.world.learners["a"], list[set[str]]()
+    run.world.recorders.append(
+        lambda *told: parts.extend(
+            {p.cut.id.learner for p in each.parts}
+            for each in told[-1]
+            if isinstance(each, fx.Merge)
+        )
+    )
+    for _ in range(3):
+        assert run.world.run_until(lambda: any(f.round for f in run.state.fragments), 100.0)
+        a.stall(150.0) if fault == "stall" else getattr(a, fault)()
+        run.world.run_for(140.0)
+        assert "--role trusted" in run.world.syncer.core.status()["waiting"]
+        a.revive()
+        parts.append({"a"})
+        run.world.run_for(80.0)
+        assert parts[-1] == {"a", "x", "x0", "x1"}
+    assert all("a" in each for each in parts)
+
+
+def test_guest_is_not_asked_for_the_initial_weights() -> None:
+    run = Run(replace(X, joins_at_s=0.0), "")
+    run.world.run_for(30.0)
+    assert not run.state.initialiser
+    assert "--role trusted" in run.world.syncer.core.status()["waiting"]
 
 
 def test_guest_with_tiny_steps_does_not_make_others_look_like_liars() -> None:
@@ -174,9 +203,12 @@ def test_guest_with_tiny_steps_does_not_lock_out_later_guests() -> None:
 
 
 def test_guest_that_read_alone_still_gets_data_when_others_join() -> None:
-    late = replace(X, joins_at_s=300.0)
-    run = Run(late, "a", are_guests=True, dataset_items=10**6, lease_items=40)
+    run = Run(X, "ab", dataset_items=10**6, lease_items=40)
+    run.world.run_for(30.0)
+    for name in "ab":
+        run.world.learners[name].leave()
     run.world.run_for(300.0)
+    run.world.learners["a"].revive()
     before = run.state.leases.next_index
     run.world.run_for(100.0)
     assert run.state.leases.next_index - before > 1.9 * 100 * learner_node.ITEMS_PER_STEP
@@ -211,13 +243,6 @@ def test_guests_position_in_a_stream_is_not_passed_on(is_guest: bool, has_left: 
     assert any(each.start == "poison" for each in book.free) != is_guest
 
 
-def test_trusted_learners_win_a_tie() -> None:
-    assert not are_backed("x", "ax", guests="x") and are_backed("a", "axy", guests="xy")
-    assert are_backed("x", "xy", guests="xy") and not are_backed("x", "xyz", guests="xyz")
-    assert highest_backed({"a": 2, "b": 1, "c": 1, "x": 50}, guests="bcx") == 2
-    assert highest_backed({"a": 3, "b": 2, "c": 1, "x": 50}, guests="abcx") == 3
-
-
 @pytest.mark.parametrize("is_guest", [True, False])
 def test_guest_is_not_merged_alone_while_the_others_evaluate(is_guest: bool) -> None:
     run = Run(replace(X, is_guest=is_guest), "ab")
@@ -231,12 +256,6 @@ def test_guest_is_not_merged_alone_while_the_others_evaluate(is_guest: bool) -> 
     assert ("evaluate" in run.world.syncer.core.status()["remark"]) == is_guest
     run.world.run_for(300.0)
     assert run.merged_of("x") > 0.8
-
-
-def test_status_says_that_two_guests_cannot_check_each_other() -> None:
-    run = Run(X, "a", are_guests=True)
-    run.world.run_for(30.0)
-    assert "--role trusted" in run.world.syncer.core.status()["remark"]
 
 
 @pytest.mark.parametrize("is_guest", [True, False])

@@ -48,7 +48,6 @@ from syncer.client import (
     layout_of,
     serving,
     settings_of,
-    thetas,
     until,
 )
 
@@ -319,14 +318,15 @@ def test_guest_can_send_large_parts_and_many_messages(tmp_path: Path) -> None:
     """Much more than a connection has room for at first."""
     layout = layout_of(rows=100_000)
     with serving(tmp_path, settings_of(), new=True) as service:
+        trusted = begun(service.address.port, layout=layout)
         guest = Client(service.address.port, "guest", layout=layout, pass_=issue(SECRET, "guest"))
-        guest.bring_layout()
         guest.hello()
-        guest.expect(words.Initialise)
-        guest.initial(thetas(layout))
         for _ in range(25):
             guest.socket.send(frames.encode(guest.voice.now) + " " * 50_000)
-        Merger(guest).round()
+        guest.train(1)
+        cut = guest.cut(None, 0, 0, 0)
+        assert guest.contribute(cut, torch.ones(layout.fragments[0].numel)).status == 202
+        trusted.leave()
         guest.leave()
 
 

@@ -149,8 +149,8 @@ def test_guest_cannot_ruin_a_buffer(fragment_of: MakeFragment, lie: float) -> No
         for name, variance in (("a", 0.5), ("x", lie))
     ]
     state = merger.merge(merger.initial(torch.ones(10)), both).state
-    assert 0.5 <= state.published.values[-1] <= 1.0
-    alone = merger.merge(state, [replace(both[1], is_backed=False)]).state
+    assert state.published.values[-1] == 0.5
+    alone = merger.merge(state, both[1:]).state
     assert alone.theta[-1] == state.theta[-1]
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import torch
 from hypothesis import given, settings
@@ -54,8 +52,14 @@ def mean_of(num: int, *strays: str, num_left_out: int = 0) -> Verdict:
     return Verdict(shares, shares, strays)
 
 
-def guest(name: str = "x", weight: float = 1.0) -> Claim:
-    return Claim(name, weight, is_guest=True)
+def guests(works: dict[str, Tensor], num_trusted: int) -> list[Claim]:
+    """Together they have a fifth of the weight, and claim many rounds to excuse any strength."""
+    return [Claim(name, num_trusted / 4 / len(works), 1.0, 1000.0, True) for name in works]
+
+
+def merged(works: dict[str, Tensor], verdict: Verdict) -> Tensor:
+    pairs = zip(verdict.parameters, works.values(), strict=True)
+    return sum((share * each for share, each in pairs if share), torch.zeros(NUMEL))
 
 
 def test_sums_of_parts_add_up() -> None:
@@ -131,35 +135,56 @@ def test_work_whose_strength_overflows_is_left_out_even_as_the_majority() -> Non
     assert judged({"a": work(0), "x": huge, "y": huge, "z": huge}) == mean_of(1, "x", "y", "z")
 
 
-@pytest.mark.parametrize(("num_honest", "strength"), [(7, 8.0), (1, 8.0), (1, 500.0)])
-def test_guest_that_agrees_on_purpose_is_limited(num_honest: int, strength: float) -> None:
-    """It also claims many rounds, which would excuse any strength."""
-    works = {**honest(num_honest), "x": work(99, strength, agreement=0.8)}
-    claim, share = Claim("x", 1.0, rounds=1000.0), 1 / len(works)
-    assert judged(works, claim).parameters[-1] >= share
-    assert judged(works, replace(claim, is_guest=True)).parameters[-1] * strength < 1.7 * share
+# ---------------------------------------------------------------- guests
 
 
-@pytest.mark.parametrize("is_guest", [True, False])
-def test_guest_that_never_agrees_is_left_out_until_it_does(is_guest: bool) -> None:
-    history, claim = WorkHistory(), Claim("x", 1.0, is_guest=is_guest)
+@settings(max_examples=100, deadline=None)
+@given(
+    st.sampled_from([1, 2, 6]),
+    st.integers(1, 20),
+    st.sampled_from([0.0, 1e-3, 0.5, 1.0, 3.0, 1e6, 1e30]),
+    st.floats(-1.0, 1.0),
+)
+def test_guests_that_act_together_get_only_their_share(
+    num_trusted: int, num_guests: int, strength: float, agreement: float
+) -> None:
+    ours = honest(num_trusted)
+    theirs = {f"x{number}": work(99, strength, agreement) for number in range(num_guests)}
+    alone, verdict = judged(ours), judged(ours | theirs, *guests(theirs, num_trusted))
+    assert not {*verdict.strays} & {*ours}
+    assert verdict.buffers == alone.buffers + (0.0,) * num_guests
+    assert min(verdict.parameters[:num_trusted]) > 0.799 / num_trusted
+    own, whole = merged(ours, alone), merged(ours | theirs, verdict)
+    assert (whole - verdict.parameters[0] * num_trusted * own).norm() < 0.21
+    assert whole @ own > 0.8 * own @ own
+    if agreement < 0.05 or strength < 0.01:
+        assert (whole - own).norm() < 0.01, "useless work doesn't even dilute"
 
-    def is_left_out(agreement: float) -> bool:
-        works = {**honest(4), "x": work(99, agreement=agreement)}
-        return judged(works, claim, history=history).strays == ("x",)
 
-    assert [is_left_out(0.0) for _ in range(8)] == [is_guest] * 8
-    assert not [is_left_out(0.5) for _ in range(4)][-1]
-
-
-def test_guest_that_sends_zeros_is_reported() -> None:
-    works = {**honest(3), "x": 0 * work(9)}
-    assert judged(works) == mean_of(3, num_left_out=1)
-    assert judged(works, guest()) == mean_of(3, "x")
+@pytest.mark.parametrize("num_trusted", [1, 2, 6])
+def test_honest_guests_get_their_share(num_trusted: int) -> None:
+    ours = {f"site-{number}": work(number, agreement=0.6) for number in range(num_trusted)}
+    theirs = {f"x{number}": work(50 + number, agreement=0.6) for number in range(8)}
+    verdict = judged(ours | theirs, *guests(theirs, num_trusted))
+    assert not verdict.strays and 0.18 < sum(verdict.parameters[num_trusted:]) < 0.201
 
 
-@pytest.mark.parametrize("against", [0.3, 0.6, 0.7, 1.0])
-def test_guest_cannot_undo_the_work_of_the_only_trusted_learner(against: float) -> None:
-    own, lie = work(1, agreement=1.0), work(2, 1.4, agreement=-against)
-    ours, theirs = judged({"a": own, "x": lie}, guest()).parameters
-    assert float((own + theirs / ours * lie) @ own) > 0.49 * float(own @ own)
+def test_guests_alone_change_nothing() -> None:
+    works = {"x": work(0), "y": work(1)}
+    assert judged(works, *guests(works, 1)) == Verdict((0.0, 0.0), (0.0, 0.0))
+    verdict = judged({"a": 0 * work(2), **works}, *guests(works, 1))
+    assert verdict.parameters[1:] == (0.0, 0.0) and not verdict.strays
+
+
+def test_guest_that_turns_is_left_out_at_once_and_has_to_earn_its_way_back() -> None:
+    history = WorkHistory()
+
+    def verdict_for(agreement: float) -> Verdict:
+        theirs = {"x": work(99, agreement=agreement)}
+        return judged(honest(2) | theirs, *guests(theirs, 2), history=history)
+
+    assert min(verdict_for(0.5).parameters[2] for _ in range(8)) > 0.15
+    lies = [verdict_for(-0.5) for _ in range(8)]
+    assert not any(each.parameters[2] for each in lies) and lies[-1].strays == ("x",)
+    back = [verdict_for(0.5).parameters[2] for _ in range(8)]
+    assert back[0] == 0 and back[-1] > 0.15

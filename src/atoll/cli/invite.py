@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from atoll.access.invite import INVITE, read_invite, write_invite
-from atoll.access.passes import Role
+from atoll.access.passes import ANYBODY, Role
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.core.settings import SettingsError
 from atoll.run.run_folder import RunFolder
@@ -19,14 +19,14 @@ from atoll.run.run_folder import RunFolder
 DAY_S = 86_400
 LEARNERS = 8
 """The default limit for an invite with a pattern. Without a limit, one site could start so many
-learners that it would control what the model learns.
+learners that it would crowd out the others.
 """
 
 
 class RoleName(StrEnum):
     """The values of `--role`."""
 
-    LEARNER = "learner"
+    GUEST = "guest"
     TRUSTED = "trusted"
     OBSERVER = "observer"
     OPERATOR = "operator"
@@ -38,10 +38,10 @@ def invite(
     role: Annotated[
         RoleName,
         typer.Option(
-            help="learner: trains as a guest. trusted: trains without a guest's limits. "
+            help="guest: its work is checked, and gets a small share. trusted: counts in full. "
             "observer: can only watch. operator: can also end the run."
         ),
-    ] = RoleName.LEARNER,
+    ] = RoleName.GUEST,
     days: Annotated[float, typer.Option(help="Days until it expires; 0: never.")] = 0,
     step_tokens: Annotated[
         int,
@@ -58,16 +58,26 @@ def invite(
 ) -> None:
     """Write an invite for a single learner.
 
-    Use this for sites that you don't fully trust, because `run.invite` lets anyone join under any
-    name. A learner with its own invite is a guest: Atoll doesn't trust the speed it reports. Its
-    weight is capped at that of your best trusted learner, or at the weight that most learners
-    reach, whichever is higher. `atoll revoke` cancels an invite.
+    Unlike `run.invite`, it only admits this name, and `atoll revoke` cancels it. Choose its role:
+
+    `--role trusted` is for your own sites, and for partners with data of their own. Their work
+    counts in full, so they could also ruin the model. A run needs at least one trusted learner.
+
+    `--role guest` is for somebody who lends compute and trains on the same data as you. A guest's
+    work is only merged as far as it agrees with that of the trusted learners, and all guests
+    together get at most a fifth of each merge (`guest_share` in the run file).
     """
+    if name == ANYBODY and role is RoleName.GUEST:
+        raise SettingsError(
+            f"an invite for any name is always trusted, like {INVITE}: add --role trusted, or give "
+            "guests a pattern such as 'guest-*'"
+        )
     folder = RunFolder(run)
     expires = int(time.time() + days * DAY_S) if days else 0
     limit = learners if "*" in name else 0
+    granted = Role.LEARNER if role is RoleName.GUEST else Role[role.name]
     new_invite = read_invite(folder.invite).with_pass(
-        folder.own_secret(), name, Role[role.name], expires, step_tokens, limit
+        folder.own_secret(), name, granted, expires, step_tokens, limit
     )
     file = out or folder.invite_made_for(name)
     if out is None and file.exists():
@@ -83,3 +93,10 @@ def invite(
     print(file)
     note = f". Up to {limit} learners can use it at once (--learners)" if limit else ""
     print(f"give it to {name} instead of {INVITE}, and keep it private{note}", file=sys.stderr)
+    if role is RoleName.GUEST:
+        print(
+            f"{name} will be a guest: its work is only merged as far as it agrees with that of "
+            "trusted learners, so the model won't learn data that only this site has. For a "
+            "partner or a site of your own, use --role trusted",
+            file=sys.stderr,
+        )

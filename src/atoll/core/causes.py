@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from atoll.core.contributions import MISCOUNTED
-from atoll.core.guests import are_backed
+from atoll.core.guests import has_trusted
 from atoll.core.reasons import OLD_COPY, Reason
 from atoll.core.roster import AWAY, LIVE
 from atoll.core.syncer_state import LOST_LINK, RIVALRY_S, Fragment, Missing, SyncerState
@@ -94,7 +94,7 @@ def causes_of(
         [name for name, each in refused.items() if now_s <= each.refused_s + RIVALRY_S]
         for refused in (state.from_newer_copy, state.rivals)
     )
-    if not are_backed(newer, {*newer, *here}, state.guests):
+    if not has_trusted(state, newer):
         newer = []  # a guest may be lying. An honest one is reported as missing instead
     missing = {
         name: f"{name} (since {clock(each.since_s)}: {_printable(each.why)})"

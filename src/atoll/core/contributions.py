@@ -186,8 +186,11 @@ def weight_of(steps: float, tokens_per_step: float) -> float:
 
 
 def with_room_left(parts: list[Contribution], weight_to_come: float) -> tuple[Contribution, ...]:
-    """Scale the parts by their share of the total weight, which includes work still to come."""
-    inside = math.fsum(part.weight for part in parts)
+    """Scale the parts by their share of the total weight, which includes work still to come.
+
+    Guests count on neither side. Otherwise they could scale down the others' work by staying away.
+    """
+    inside = math.fsum(part.weight for part in parts if not part.is_guest)
     share = inside / (inside + weight_to_come)
     return tuple(replace(part, scale=part.scale * share) for part in parts)
 

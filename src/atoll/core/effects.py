@@ -52,7 +52,6 @@ class Contribution:
     weight: float
     scale: float
     is_guest: bool = False
-    is_backed: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,116 +8,61 @@ contain only x's work, with nothing to compare it to.
 A learner that really is fifty times as fast sends the same messages. So the invite decides: a
 learner with an invite of its own is a guest, unless its role is "trusted". There is one rule:
 
-    **Guests need backing: from one trusted learner, or from the majority.**
+    **The trusted learners run the run. Guests add to their merges, up to a fixed share.**
 
-The rule applies to what guests do (`are_backed`). Without backing they can't
+Only trusted learners supply version 0, make a fragment due (`may_call`) and decide how long a round
+lasts. Every merge has the work of one, so while none is there the model doesn't change. Guests are
+never compared with each other, so it doesn't matter how many there are, or whether they agree.
 
-    make a fragment due early, or while the others evaluate    `may_call`
-    close a round while others are still sending               `must_wait`, `waited_for`
-    have a merge to themselves at full strength                `contributions`
+A guest's claims are capped twice. Each guest counts at most like the best trusted learner
+(`counted_cuts`). And together they get at most `guest_share` of a merge's weight
+(`within_share`). With a share of 0.2:
 
-It also applies to what they claim (`highest_backed`):
+                       trusted a, b   guests x, y, z
+    claimed weight     100, 100       100, 100, 5000
+    each is capped     100, 100       100, 100, 120
+    together           100, 100       16, 16, 18
 
-    steps per second   a   b   c   x    x counts as
-    a is trusted       2   1   1   50   2, like a
-    all are guests     3   2   1   50   3, which half of them reach
-
-A guest's work is merged like anyone else's. But only its backed claims count towards its weight and
-the budget (`counted_cuts`), and it gets a limited share of the data (`has_had_its_share`).
-`tensors/trust.py` limits the values that guests send in the same way.
-
-In a run without guests, nothing here has any effect.
+Guests use up none of the budget, so they can't shorten the trusted learners' training.
+`tensors/trust.py` compares the values that they send with those of the trusted learners. In a run
+without guests, nothing here has any effect.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 
-from atoll.core.contributions import contribution_of, usual_step
+from atoll.core.contributions import contribution_of
 from atoll.core.effects import Contribution
 from atoll.core.ids import Cut
 from atoll.core.leases import LEASES_AHEAD
-from atoll.core.quorum import Round
-from atoll.core.roster import LIVE, Member
+from atoll.core.roster import Member
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer_state import Fragment, SyncerState
 
 LONGER_TEXTS = 1.1
-"""A guest may exceed the backed tokens per step by this factor, because texts vary in length."""
+"""A guest may exceed the trusted tokens per step by this factor, as texts vary in length."""
 STRAYS_IN_A_ROW = 4
 """If this many consecutive contributions disagree with the others, somebody should check the
 learner. A single one may be a fluke, such as the first one after a restart.
 """
 
-# ---------------------------------------------------------------- the rule
+
+def has_trusted(state: SyncerState, names: Iterable[str]) -> bool:
+    """Whether one of these learners is trusted."""
+    return any(name not in state.guests for name in names)
 
 
-def are_backed(names: Collection[str], among: Collection[str], guests: Container[str]) -> bool:
-    """Whether these learners include a trusted one, or are the majority."""
-    return any(name not in guests for name in names) or len(names) >= _majority(among, guests)
-
-
-def highest_backed(claims: Mapping[str, float], guests: Container[str]) -> float:
-    """The highest value that a trusted learner or the majority reaches."""
-    if not claims:
-        return math.inf
-    of_majority = sorted(claims.values())[-_majority(claims, guests)]
-    return max([of_majority, *(value for name, value in claims.items() if name not in guests)])
-
-
-def _majority(among: Collection[str], guests: Container[str]) -> int:
-    """How many learners make a majority. Trusted learners win a tie. If there are none, half is
-    enough: otherwise either of two guests could block the other by doing nothing.
-    """
-    has_trusted = any(name not in guests for name in among)
-    return (len(among) + 1 + has_trusted) // 2
-
-
-# ---------------------------------------------------------------- what guests can't do alone
+def trusted_live(state: SyncerState) -> list[Member]:
+    """The live learners that aren't guests."""
+    return [each for each in state.roster.live() if each.name not in state.guests]
 
 
 def may_call(state: SyncerState, fragment: Fragment) -> bool:
-    """Whether to call a fragment that the reported steps have made due.
-
-    Guests without backing have to wait until the fragment would be due anyway (`Fragment.due_s`).
-    """
-    if not state.guests:
-        return True
-    if waits_for_backing(state):
-        return False
-    due_for = state.schedule.due_for(fragment.number)
-    return state.now_s >= fragment.due_s or are_backed(due_for, state.schedule.tracks, state.guests)
-
-
-def waits_for_backing(state: SyncerState) -> bool:
-    """Whether only unbacked guests are training, while the others have announced a pause.
-
-    No fragment is called until the pause ends. Otherwise, during every evaluation, those guests
-    would have sole control of the model. What they train in the meantime goes into their next cuts.
-    """
-    live, pausing = state.roster.names(LIVE), state.roster.pausing()
-    return bool(pausing) and not are_backed(live, [*live, *pausing], state.guests)
-
-
-def must_wait(state: SyncerState, round: Round) -> bool:
-    """Whether a round stays open, because it only has cuts from guests without backing."""
-    if not state.guests or not round.missing or state.now_s >= round.deadline_s:
-        return False
-    return not are_backed(round.arrived, [*round.arrived, *round.missing], state.guests)
-
-
-def waited_for(state: SyncerState, regulars: set[str], live: Collection[str]) -> set[str]:
-    """The learners that a round waits for: those that were merged lately (`regulars`), and all
-    trusted ones if the regulars lack backing.
-
-    Otherwise a trusted learner on a slow link that has missed a few rounds would never be waited
-    for again, and the guests would keep the fragment to themselves.
-    """
-    if not state.guests or are_backed(regulars, live, state.guests):
-        return regulars
-    return regulars | {name for name in live if name not in state.guests}
+    """Whether to call a fragment that the reported steps have made due."""
+    return not state.guests or has_trusted(state, state.schedule.due_for(fragment.number))
 
 
 def is_left_out(state: SyncerState, member: Member) -> bool:
@@ -128,30 +73,19 @@ def is_left_out(state: SyncerState, member: Member) -> bool:
 # ---------------------------------------------------------------- what their claims count for
 
 
-def believed(state: SyncerState) -> dict[str, Member]:
-    """The members, with each guest replaced by a copy whose speed and tokens are capped. Don't
-    modify the result.
-
-    Busy and away learners also count towards the caps. Otherwise a guest could inflate its claims
-    while they evaluate.
-    """
-    found = dict(state.roster.members)
-    speed = _backed_speed(found, state.guests)
-    for name, limit in _token_limits(state).items():
-        each = found[name]
-        found[name] = replace(
-            each,
-            pace_s=each.pace_s and max(each.pace_s, 1 / speed),
-            tokens=each.step and round(min(each.tokens, limit * each.step)),
-            step_tokens=min(each.step_tokens, limit),
-        )
-    return found
+def within_share(
+    amounts: Mapping[str, float], guests: Container[str], share: float
+) -> dict[str, float]:
+    """The amounts, with those of the guests scaled down to at most this share of the sum."""
+    theirs = math.fsum(amount for name, amount in amounts.items() if name in guests)
+    ours = math.fsum(amount for name, amount in amounts.items() if name not in guests)
+    factor = min(1.0, share / (1 - share) * ours / theirs) if theirs else 1.0
+    return {name: each * factor if name in guests else each for name, each in amounts.items()}
 
 
-def _backed_speed(members: Mapping[str, Member], guests: Container[str]) -> float:
-    return highest_backed(
-        {name: 1 / each.pace_s for name, each in members.items() if each.pace_s}, guests
-    )
+def _highest_trusted(claims: Mapping[str, float], guests: Container[str]) -> float:
+    """The highest claim of a trusted learner; 0 if there is none."""
+    return max((value for name, value in claims.items() if name not in guests), default=0.0)
 
 
 def _token_limits(state: SyncerState) -> dict[str, float]:
@@ -162,50 +96,37 @@ def _token_limits(state: SyncerState) -> dict[str, float]:
         for name, each in members.items()
         if each.step > 0
     }
-    usual = max(1.0, LONGER_TEXTS * highest_backed(claims, guests))
+    usual = max(1.0, LONGER_TEXTS * _highest_trusted(claims, guests))
     return {name: guests[name] or usual for name in members if name in guests}
 
 
-def backed_step(state: SyncerState) -> tuple[float, float] | None:
-    """The usual tokens and seconds per step; None until a guest has been merged.
-
-    A median won't do: a guest could pull it down, and make newcomers look like liars.
-    """
-    merged = {name: each for name, each in state.roster.members.items() if each.step_tokens > 0}
-    if not any(name in state.guests for name in merged):
-        return None
-    tokens = highest_backed({name: each.step_tokens for name, each in merged.items()}, state.guests)
-    return tokens, 1 / _backed_speed(merged, state.guests)
-
-
-def usual_step_for(state: SyncerState, name: str) -> tuple[float, float]:
-    """The usual tokens and seconds per step to check this learner against (`why_implausible`).
-
-    `backed_step` believes any trusted learner, even one that miscounts. So trusted learners are
-    compared with the median of the trusted learners instead.
-    """
-    if not state.guests or name in state.guests:
-        return state.usual_step
-    return usual_step([each for each in state.roster.live() if each.name not in state.guests])
+def limited(state: SyncerState, share: float) -> list[str]:
+    """The guests that claim over 1.5 times the work they are credited with. They may be honest."""
+    known = {name: m for name, m in state.roster.members.items() if m.step and m.pace_s}
+    speeds = {name: 1 / each.pace_s for name, each in known.items()}
+    claimed = {name: each.tokens / each.step * speeds[name] for name, each in known.items()}
+    speed, limits = _highest_trusted(speeds, state.guests), _token_limits(state)
+    each_capped = {
+        name: min(rate, speed * limits[name]) if name in limits else rate
+        for name, rate in claimed.items()
+    }
+    credited = within_share(each_capped, state.guests, share)
+    return sorted(name for name in known if speed and claimed[name] > 1.5 * credited[name])
 
 
 def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -> dict[str, Cut]:
-    """The cuts, with guests' steps and tokens capped for the weights and the budget.
+    """The cuts, with each guest's steps and tokens capped.
 
-    For each version since its last merge, a guest is credited with at most the highest backed step
-    count in this merge (`highest_backed`), or with H steps if that count is 0.
+    For each version since its last merge, a guest is credited with at most as many steps as a
+    trusted learner has in this merge.
     """
     found = dict(cuts)
-    steps_of = {name: cuts[name].steps if name in cuts else 0 for name in state.roster.members}
-    backed_steps, period = (
-        highest_backed(steps_of, state.guests),
-        state.schedule.periods[fragment.number],
-    )
+    most = _highest_trusted({name: cut.steps for name, cut in cuts.items()}, state.guests)
     for name, limit in _token_limits(state).items():
         if cut := cuts.get(name):
             mark = fragment.marks.get(name)
             num_versions = fragment.version + 1 - (mark.version if mark else cut.base)
-            steps = int(min(cut.steps, num_versions * (backed_steps or period)))
+            steps = int(min(cut.steps, num_versions * most))
             tokens = max(1, round(steps * min(cut.tokens / cut.steps, limit)))
             found[name] = replace(cut, steps=steps, end_token=cut.first_token + tokens)
     return found
@@ -218,17 +139,21 @@ def contributions(
     cuts: dict[str, Cut],
     counted: dict[str, Cut],
 ) -> list[Contribution]:
-    """The parts of a merge, sorted by learner. A guest's part gets the weight of its `counted` cut,
-    and is flagged so that `tensors/trust.py` applies the rules for guests.
+    """The parts of a merge, sorted by learner, with the weights of the `counted` cuts.
+
+    A guest that keeps being left out gets no weight, so that it takes none from the other guests.
+    Its work is still judged, and counts again once it agrees.
     """
-    parts, is_backed = [], are_backed(cuts, state.roster.members, state.guests)
-    for name, cut in sorted(cuts.items()):
-        part = contribution_of(cut, fragment.version, settings)
-        if name in state.guests:
-            weight = contribution_of(counted[name], fragment.version, settings).weight
-            part = replace(part, weight=weight, is_guest=True, is_backed=is_backed)
-        parts.append(part)
-    return parts
+    version, members, weights = fragment.version, state.roster.members, {}
+    for name, cut in counted.items():
+        is_out = is_left_out(state, members[name])
+        weights[name] = 0.0 if is_out else contribution_of(cut, version, settings).weight
+    weights = within_share(weights, state.guests, settings.guest_share)
+    parts = {name: contribution_of(cut, version, settings) for name, cut in sorted(cuts.items())}
+    return [
+        replace(part, weight=weights[name], is_guest=name in state.guests)
+        for name, part in parts.items()
+    ]
 
 
 def has_had_its_share(state: SyncerState, member: Member, num_expected: int) -> bool:

@@ -69,6 +69,8 @@ class ProtocolSettings:
     overwrite it for new models, otherwise keep it."""
     unmerged: Literal["carry", "drop"] = "carry"
     """What happens to work that missed a merge."""
+    guest_share: float = 0.2
+    """The most that all guests together get of each merge."""
     gamma: float = field(default=0.8, metadata=INTERNAL)
     """Share of the spare time that a round may spend waiting for slow learners. The rest is a
     reserve, because the measured times may be too short."""
@@ -268,6 +270,8 @@ def _check_protocol(s: ProtocolSettings) -> None:
                 f"K = {s.K} exceeds the expected number of learners, M = {s.M}: set K "
                 f"to at most {s.M}, or M to at least {s.K}"
             )
+    if type(s.guest_share) not in (int, float) or not 0 <= s.guest_share < 1:
+        raise SettingsError(f"guest_share = {s.guest_share!r} must be at least 0 and less than 1")
     _one_of("on_quorum_loss", s.on_quorum_loss, ("wait", "degrade"))
     _one_of("receipt", s.receipt, ("auto", "overwrite", "keep"), also="'paper'")
     _one_of("unmerged", s.unmerged, ("carry", "drop"))

@@ -6,7 +6,7 @@ from typing import Any
 
 from atoll.core.causes import enumerated
 from atoll.core.events import NEVER
-from atoll.core.guests import believed, waits_for_backing
+from atoll.core.guests import has_trusted, limited, trusted_live
 from atoll.core.quorum import Round
 from atoll.core.reasons import ENDED
 from atoll.core.roster import AWAY, BUSY, LIVE
@@ -34,15 +34,16 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "why": state.why,
         "waiting": waiting,
         "pause": pause,
-        "remark": pause or away or _limited_guests(state) or too_few,
+        "remark": pause or away or _limited_guests(state, settings) or too_few,
         "registered": len(roster.everybody()),
         "live": roster.count(LIVE),
         "busy": roster.count(BUSY),
         "away": roster.count(AWAY),
         "trained": state.trained,
         "merged": state.merged,
-        # In tokens. A budget in steps is converted using the average tokens per step so far.
-        "budget": run.budget_tokens or run.budget * state.merged // max(1, state.spent),
+        # The merged tokens at which the run will end, if it goes on as so far. They differ from the
+        # budget if that counts steps, or if guests add work.
+        "budget": run.budget * state.merged // state.spent if state.spent else run.budget_tokens,
         # Both are 0 if the budget is in tokens.
         "merged_steps": state.spent if run.budget_steps else 0,
         "budget_steps": run.budget_steps,
@@ -54,26 +55,15 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     }
 
 
-def _limited_guests(state: SyncerState) -> str:
-    """A remark about guests, if needed: that nobody can check them, or that some claim over 1.5
-    times the work they are credited with. Such guests may well be honest.
-    """
-    claimed = state.roster.members
-    names = [
-        name
-        for name, each in sorted(believed(state).items())
-        if claimed[name].tokens * each.pace_s > 1.5 * each.tokens * claimed[name].pace_s
-    ]
-    if len(claimed) == 2 and all(name in state.guests for name in claimed):
-        return (
-            "both learners are guests, so neither can be checked: invite your own site with "
-            "`--role trusted`"
-        )
+def _limited_guests(state: SyncerState, settings: ProtocolSettings) -> str:
+    """A remark if much of some guests' work doesn't count."""
+    names = limited(state, settings.guest_share) if state.guests else []
     if not names:
         return ""
     return (
-        f"guests reporting more work than the others: {enumerated(names)}. The extra work "
-        "doesn't count. If you trust them, invite them with `--role trusted`"
+        f"only part of the work of these guests counts: {enumerated(names)}. Each counts at most "
+        f"like a trusted learner, and together they get {settings.guest_share:.0%} of a merge "
+        "([protocol] guest_share). If you trust them, invite them with `--role trusted`"
     )
 
 
@@ -81,7 +71,7 @@ def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
     """A note if merging is paused only because learners are evaluating or saving."""
     live, pausing = state.roster.count(LIVE), state.roster.pausing()
     are_too_few = live < settings.quorum <= live + len(pausing)
-    are_guests = live >= settings.quorum and waits_for_backing(state)
+    are_guests = live >= settings.quorum and not trusted_live(state) and has_trusted(state, pausing)
     if state.phase != TRAINING or not (are_too_few or are_guests):
         return ""
     return f"no merges while learners evaluate or save: {enumerated(pausing)}"
@@ -94,6 +84,11 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     if state.phase == FINISHING:
         final = len([1 for fragment in state.fragments if fragment.final])
         return f"{state.why}; {final} of {len(state.fragments)} fragments are finished"
+    if state.roster.count(LIVE) and not trusted_live(state):
+        return (
+            "only guests are live, and their work is only merged with that of a trusted learner: "
+            "start one with run.invite, or with an invite for `--role trusted`"
+        )
     if state.phase == INITIAL:
         durable = len([1 for fragment in state.fragments if fragment.version >= 0])
         ready = f"{durable} of {len(state.fragments)} fragments are saved"

@@ -57,6 +57,8 @@ from atoll.tensors import Layout
 if TYPE_CHECKING:
     from atoll.syncer.service import SyncerOptions
 
+MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
+"""The keys of [protocol] that may change when a run is resumed."""
 LOOPBACK = "127.0.0.1"
 
 
@@ -251,8 +253,8 @@ class RunFolder:
         """Continue the run in this folder. Raises SettingsError if the settings have changed.
 
         Some changes are allowed. The budget may be raised, even after the run has ended. `K`,
-        `on_quorum_loss` and [service] may change too, but the syncer keeps its addresses because
-        they are in the invites.
+        `on_quorum_loss`, `guest_share` and [service] may change too, but the syncer keeps its
+        addresses because they are in the invites.
         """
         if self.invite.exists():
             invite_at(self.invite)  # raises if another version of Atoll created this run
@@ -262,7 +264,7 @@ class RunFolder:
         changes = [
             change
             for change in differences(kept, asked, fixed)
-            if change.key not in ("protocol.K", "protocol.on_quorum_loss")
+            if change.key.removeprefix("protocol.") not in MAY_CHANGE
             and not (change.key.removeprefix("run.") in BUDGET_KEYS and change.new > change.old > 0)
         ]
         if changes:
@@ -280,8 +282,8 @@ class RunFolder:
         run = replace(
             kept.syncer.run, budget_tokens=wanted.budget_tokens, budget_steps=wanted.budget_steps
         )
-        needs = asked.syncer.protocol
-        protocol = replace(kept.syncer.protocol, K=needs.K, on_quorum_loss=needs.on_quorum_loss)
+        needs = {key: getattr(asked.syncer.protocol, key) for key in MAY_CHANGE}
+        protocol = replace(kept.syncer.protocol, **needs)
         syncer = replace(kept.syncer, service=service, run=run, protocol=protocol)
         train = replace(kept.train, budget_tokens=tokens_of(run, kept.train))
         changed = replace(kept, syncer=syncer, train=train)

@@ -56,8 +56,8 @@ TEXT = """\
 # the rest, and run.toml lists them all once the run has started. Don't edit run.toml.
 #
 # The syncer reads this file and passes it on to the learners. Once the run has started, you can
-# still raise the budget and change K, on_quorum_loss and [service] (except host, port and standby),
-# but nothing else. Changes take effect when you restart the syncer.
+# still raise the budget and change K, on_quorum_loss, guest_share and [service] (except host, port
+# and standby), but nothing else. Changes take effect when you restart the syncer.
 
 # How learners encode what they send: int4 (smallest), int8, bf16 or fp32.
 # uplink = "int4"

@@ -21,31 +21,30 @@ It applies these rules in order:
    - Its learner changes other fragments less than usual. A site with Greek texts changes the
      embeddings of Greek letters, and nobody else does.
 
-These rules are enough to handle accidents. Guests (`core/guests.py`) may lie on purpose, so three
-more rules apply to them:
+So a trusted learner that sends nonsense only changes the model by about its share.
 
-6. A guest is left out if its recent work is unrelated to the others'. This would also exclude the
-   Greek site if it were a guest, because its work looks just like noise. The status then advises
-   inviting the site as trusted.
-7. A liar can agree with the others, and add something of its own. So however well a guest agrees,
-   its work may be only slightly stronger than that of a trusted learner or the majority. This
-   applies even if there are only two learners.
-8. If a merge has one trusted learner and one guest, the trusted learner is assumed to be right. The
-   guest may cancel at most half of that learner's work, and is left out if it sends roughly the
-   opposite.
+These rules handle accidents, and only trusted learners take part in them. **Guests**
+(`core/guests.py`) may lie on purpose, and in any number. So each is compared with the trusted work
+in its merge, and with nothing else:
 
-So a learner that sends nonsense, or lies, only changes the model by about its share.
+* Its work is scaled down to the strength of the trusted work.
+* It gets its full share if it agrees with the trusted learners as well as they do with each other,
+  both now and lately. With half of that agreement, it gets half. Below a third lately, it is left
+  out. That also hits an honest guest with data of its own, whose work looks just like noise.
+* The trusted work only gives way by as much as the guests add, so weak work doesn't dilute it.
+
+A liar can still agree just enough, and add something of its own. Only the share limits that, and
+the core has already capped the guests' weights.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import fsum, inf
+from math import fsum, sqrt
 from operator import add, mul
 from statistics import median_high, median_low
 
-from atoll.core.guests import highest_backed
 from atoll.tensors.settings import OuterSettings
 
 IDLE = 0.01
@@ -60,12 +59,14 @@ opposite of honest work scores 1. The highest score that we saw from an honest l
 """
 ROOM = 20.0
 """Work that agrees completely with the others may be 1 + ROOM times the usual strength."""
-GUEST_ROOM = 1.5
-"""Agreement lets a guest's work reach at most this many times the backed strength. It is above 1
-because late work contains two rounds of steps.
+RECENT = 8
+"""A guest's agreement is averaged over this many merges, because a single one is noisy."""
+MIN_AGREEMENT = 1 / 3
+"""A guest needs this much of the agreement that trusted learners have with each other."""
+ALIKE = 0.3
+"""The agreement to expect of a guest if there is only one trusted learner. It is typical for two
+learners with the same kind of data.
 """
-RECENT, MIN_AGREEMENT = 8, 1 / 3
-"""Averaged over its last 8 merges, a guest needs a third of the usual agreement."""
 ABSURD = 1e15
 """Work stronger than this is left out even if most learners send it: its squares would overflow."""
 MAX_GUESTS = 4096
@@ -89,8 +90,6 @@ class Claim:
     rounds: float = 1.0
     """How many rounds' worth of steps it contains."""
     is_guest: bool = False
-    is_backed: bool = True
-    """False if the merge has only guests, and they are a minority of the run."""
 
     @property
     def learner(self) -> str:
@@ -143,16 +142,15 @@ class WorkHistory:
 
     def __init__(self) -> None:
         self._merges: dict[int, tuple[int, float, dict[str, float]]] = {}
-        self._agreements: dict[str, list[tuple[float, float]]] = {}
+        self._agreements: dict[str, list[float]] = {}
 
-    def is_unrelated(self, guest: str, agreement: float, expected: float) -> bool:
-        """Note a guest's agreement, and say whether it was too low in its recent merges."""
-        recent = [*self._agreements.pop(guest, ()), (agreement, expected)][-RECENT:]
+    def lately(self, guest: str, agreement: float) -> float:
+        """Note a guest's agreement, and return its mean over the recent merges."""
+        recent = [*self._agreements.pop(guest, ()), agreement][-RECENT:]
         self._agreements[guest] = recent
         if len(self._agreements) > MAX_GUESTS:  # an invite for a pattern allows any number of names
             del self._agreements[next(iter(self._agreements))]
-        own, usual = (fsum(each) / len(recent) for each in zip(*recent, strict=True))
-        return usual > NOISE and own < MIN_AGREEMENT * usual
+        return fsum(recent) / len(recent)
 
     def keep(self, fragment: int, numel: int, usual: float, sizes: dict[str, float]) -> None:
         """Remember a merge's usual strength, and each learner's strength after capping."""
@@ -164,11 +162,6 @@ class WorkHistory:
         merges = self._merges.values()
         whole, known = fsum(usual**2 for _, usual, _ in merges), sum(n for n, _, _ in merges)
         return (whole / known * numel) ** 0.5 if known else 0.0
-
-    def last(self, fragment: int, numel: int) -> float:
-        """The usual strength in the fragment's last merge; infinity before the first merge."""
-        _, usual, _ = self._merges.get(fragment, (0, 0.0, {}))
-        return max(usual, self.typical(numel)) or inf
 
     def spared(self, learner: str, fragment: int) -> float:
         """How much less than usual a learner changed the other fragments, as a sum of squares."""
@@ -188,148 +181,123 @@ def judge(
     """Decide how much of each contribution to merge, and note this merge in `history`. `outer` has
     the settings for this version.
     """
-    kept, strays = _believed(fragment, numel, claims, sums, history, outer)
-    found, names = as_claimed(kept), [each.name for each in kept]
-    parameters, buffers = (
-        tuple(values[names.index(each.name)] if each.name in names else 0.0 for each in claims)
-        for values in (found.parameters, found.buffers)
-    )
-    return Verdict(parameters, buffers, strays)
+    rows = {each.name: row for row, each in enumerate(claims)}
+    trusted = [each for each in claims if not each.is_guest]
+    kept, strays = _judge_trusted(fragment, numel, trusted, rows, sums, history, outer)
+    total = fsum(each.weight for each in kept)
+    ours = {rows[each.name]: each.weight / total * each.scale for each in kept}
+    # Buffers may change by any factor, so they can't be judged. Guests have no say in them.
+    buffers = tuple(ours.get(row, 0.0) for row in range(len(claims)))
+    parameters, whole, given = list(buffers), fsum(each.weight for each in claims), 0.0
+    guests = [each for each in claims if each.is_guest]
+    # If the trusted learners changed nothing, there is nothing to compare with.
+    ours = {row: share for row, share in ours.items() if share * sums.squares[row]}
+    if guests and ours:
+        standard = _Standard(ours, sums)
+        for guest in guests:
+            row = rows[guest.name]
+            agreement = standard.agreement(row)
+            lately = history.lately(guest.learner, agreement)
+            if lately < MIN_AGREEMENT:
+                strays += (guest.name,)
+            elif agreement > 0:
+                share = guest.weight / whole * min(1.0, agreement, lately)
+                strength = sqrt(sums.squares[row]) / standard.strength
+                parameters[row] = share * min(guest.scale, 1 / strength)
+                given += parameters[row] * strength
+    for row in ours:
+        parameters[row] *= 1 - given
+    return Verdict(tuple(parameters), buffers, strays)
 
 
 def as_claimed(claims: Sequence[Claim]) -> Verdict:
-    """The weighted mean, without any checks.
-
-    Buffers may change by any factor, so they can't be judged, and one variance of 1e30 ruins a
-    model. So guests have no say in them.
-    """
+    """The weighted mean, without any checks."""
     total = fsum(each.weight for each in claims)
-    trusted = fsum(each.weight for each in claims if not each.is_guest)
-    return Verdict(
-        tuple(each.weight / total * each.scale for each in claims),
-        tuple(0.0 if each.is_guest else each.weight / trusted * each.scale for each in claims),
-    )
+    shares = tuple(each.weight / total * each.scale for each in claims)
+    return Verdict(shares, shares)
 
 
-def _believed(
+class _Standard:
+    """The trusted work of a merge, as the standard for guests. `shares` has its coefficients, by
+    row of the sums.
+    """
+
+    def __init__(self, shares: dict[int, float], sums: Sums) -> None:
+        self._shares, self._sums = shares, sums
+        self.strength = fsum(share * sums.squares[row] ** 0.5 for row, share in shares.items())
+        among = [share * self._cosine(row) for row, share in shares.items() if len(shares) > 1]
+        self._expected = max(NOISE, fsum(among) / fsum(shares.values())) if among else ALIKE
+
+    def agreement(self, row: int) -> float:
+        """1 if this work agrees with the trusted learners as well as they do with each other."""
+        is_usable = 0 < self._sums.squares[row] < ABSURD**2
+        return self._cosine(row) / self._expected if is_usable else 0.0
+
+    def _cosine(self, row: int) -> float:
+        """The weighted mean of the cosines between this work and each other trusted one."""
+        squares, products = self._sums.squares, self._sums.products[row]
+        others = {each: share for each, share in self._shares.items() if each != row}
+        along = fsum(share * products[each] / sqrt(squares[each]) for each, share in others.items())
+        return along / fsum(others.values()) / sqrt(squares[row])
+
+
+def _judge_trusted(
     fragment: int,
     numel: int,
     claims: Sequence[Claim],
+    rows: dict[str, int],
     sums: Sums,
-    lately: WorkHistory,
+    history: WorkHistory,
     outer: OuterSettings,
 ) -> tuple[list[Claim], tuple[str, ...]]:
-    """The contributions to merge, and the names of those that broke a rule."""
-    typical = lately.typical(numel)
-    rows = {each.name: row for row, each in enumerate(claims)}
-    strays = _far_too_strong(claims, sums, typical)  # rule 1
+    """The trusted contributions to merge, and the names of those that broke a rule."""
+    if not claims:
+        return [], ()
+    typical = history.typical(numel)
+    sizes = {each.learner: sums.squares[rows[each.name]] ** 0.5 for each in claims}
+    strays = _far_too_strong(claims, sizes, sums, typical)  # rule 1
     kept = [each for each in claims if each.name not in strays]
     if not kept:
-        return [_like_earlier_merges(claims[0], sums, outer)], strays
+        # Scale it to the strength of earlier merges. Noise then cancels out over many merges, while
+        # real work adds up.
+        before = (1 - outer.momentum**2) * sums.momentum_squares**0.5
+        scale = before / sizes[claims[0].learner]
+        return [replace(claims[0], scale=scale)] if scale else [], strays
 
     usual_weight = median_low([each.weight for each in kept])
-    guests = {each.learner for each in kept if each.is_guest}
-    sizes = {each.learner: sums.squares[rows[each.name]] ** 0.5 for each in kept}
-    backed = highest_backed(sizes, guests)
+    sizes = {each.learner: sizes[each.learner] for each in kept}
 
-    # Rule 2. Idle work is only suspicious if it comes from a guest, or claims many tokens.
-    least = IDLE * min(backed, median_high(sizes.values()))  # with two, use the stronger
+    # Rule 2. Idle work is only suspicious if it claims many tokens.
+    least = IDLE * median_high(sizes.values())  # with two, use the stronger
     idle = [each for each in kept if sizes[each.learner] < least]
-    strays += tuple(e.name for e in idle if e.is_guest or e.weight > BOLD * usual_weight)
-    kept = [each for each in kept if not sizes[each.learner] < least]
+    strays += tuple(each.name for each in idle if each.weight > BOLD * usual_weight)
+    kept = [each for each in kept if each not in idle]
     strengths = [sizes[each.learner] for each in kept]
     usual = median_low(strengths)
     if not (usual or typical):
-        lately.keep(fragment, numel, usual, sizes)
+        history.keep(fragment, numel, usual, sizes)
         return kept, strays
 
-    # With nobody to compare to, a guest could double its strength at every merge.
-    ceiling = inf if kept[0].is_backed else lately.last(fragment, numel)
-    products = [[sums.products[rows[a.name]][rows[b.name]] for b in kept] for a in kept]
-    others = _Others(fragment, kept, strengths, products, usual_weight, backed, typical, lately)
-    found = []
-    for each, size in zip(kept, strengths, strict=True):
-        if others.is_contradicted(each):
+    are_enough, agreements = len(kept) >= MIN_LEARNERS, [0.0] * len(kept)
+    if are_enough:
+        products = [[sums.products[rows[a.name]][rows[b.name]] for b in kept] for a in kept]
+        agreements = _agreements(products, strengths, usual)
+    usual_agreement, found = median_low(agreements), []
+    for each, size, agreement in zip(kept, strengths, agreements, strict=True):
+        if usual_agreement > NOISE and agreement < -AGAINST * usual_agreement:  # rule 3
             strays += (each.name,)
             continue
-        if others.claims_too_much(each):
+        is_bold = each.weight > BOLD * usual_weight
+        if usual_agreement > NOISE and is_bold and agreement < usual_agreement / 2:  # rule 4
             strays += (each.name,)
             each = replace(each, weight=usual_weight)
-        limit = min(others.strongest(each, size), GUEST_ROOM * ceiling)
+        earned = usual * (1 + ROOM * max(0.0, agreement)) if are_enough else size  # rule 5
+        spared = history.spared(each.learner, fragment)
+        limit = max((max(usual, typical) ** 2 + spared) ** 0.5, earned)
         sizes[each.learner] = min(size, limit)
         found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
-    if ceiling == inf:  # unbacked guests must not define the usual strength
-        lately.keep(fragment, numel, usual, sizes)
-    return found or [replace(kept[0], scale=0.0)], strays
-
-
-class _Others:
-    """Rules 3 to 8, which compare a contribution with the others in its merge."""
-
-    def __init__(
-        self,
-        fragment: int,
-        kept: list[Claim],
-        strengths: list[float],
-        products: list[list[float]],
-        usual_weight: float,
-        backed: float,
-        typical: float,
-        lately: WorkHistory,
-    ) -> None:
-        self._fragment, self._lately = fragment, lately
-        self._usual, self._typical, self._backed = median_low(strengths), typical, backed
-        self._usual_weight = usual_weight
-        self._are_enough = len(kept) >= MIN_LEARNERS
-        trusted = [each for each in kept if not each.is_guest]
-        self._partner = trusted[0] if len(kept) == 2 and len(trusted) == 1 else None
-        """The trusted learner, if the merge has just that one and a guest."""
-        agreements = [0.0] * len(kept)
-        if self._are_enough or self._partner:
-            agreements = _agreements(products, strengths, self._usual)
-        self._agreement = {each.name: a for each, a in zip(kept, agreements, strict=True)}
-        self._usual_agreement = median_low(agreements)
-        self._do_agree = self._are_enough and self._usual_agreement > NOISE
-
-    def is_contradicted(self, each: Claim) -> bool:
-        """Whether to leave a contribution out: rules 6, 8 and 3."""
-        agreement = self._agreement[each.name]
-        if each.is_guest and self._are_enough:
-            # Less data means more noise, so a slow guest isn't expected to agree as well.
-            expected = self._usual_agreement * min(1.0, each.weight / self._usual_weight) ** 0.5
-            if self._lately.is_unrelated(each.learner, agreement, expected):
-                return True
-        if each.is_guest and self._partner:
-            return agreement < -AGAINST
-        return self._do_agree and agreement < -AGAINST * self._usual_agreement
-
-    def claims_too_much(self, each: Claim) -> bool:
-        """Rule 4."""
-        is_bold = each.weight > BOLD * self._usual_weight
-        return self._do_agree and is_bold and self._agreement[each.name] < self._usual_agreement / 2
-
-    def strongest(self, each: Claim, size: float) -> float:
-        """The maximum strength allowed for a contribution: rules 5, 7 and 8."""
-        agreement = self._agreement[each.name]
-        earned = self._usual * (1 + ROOM * max(0.0, agreement)) if self._are_enough else size
-        if each.is_guest:
-            earned = min(earned, GUEST_ROOM * self._backed)
-        spared = self._lately.spared(each.learner, self._fragment)
-        limit: float = max((max(self._usual, self._typical) ** 2 + spared) ** 0.5, earned)
-        if each.is_guest and self._partner and agreement < 0:
-            pull = self._backed * self._partner.weight * self._partner.scale
-            limit = min(limit, pull / 2 / (-agreement * each.weight * each.scale))
-        return limit
-
-
-def _like_earlier_merges(lone: Claim, sums: Sums, outer: OuterSettings) -> Claim:
-    """A merge's only contribution is far too strong: scale it to the strength of earlier merges.
-
-    Noise then cancels out over many merges, while real work adds up. A liar's work would add up
-    too, so an unbacked guest's work is scaled to zero.
-    """
-    usual = (1 - outer.momentum**2) * sums.momentum_squares**0.5
-    return replace(lone, scale=usual / sums.squares[0] ** 0.5 if lone.is_backed else 0.0)
+    history.keep(fragment, numel, usual, sizes)
+    return found, strays
 
 
 def _agreements(products: list[list[float]], strengths: list[float], usual: float) -> list[float]:
@@ -348,12 +316,13 @@ def _agreements(products: list[list[float]], strengths: list[float], usual: floa
     return cosines
 
 
-def _far_too_strong(claims: Sequence[Claim], sums: Sums, typical: float) -> tuple[str, ...]:
+def _far_too_strong(
+    claims: Sequence[Claim], sizes: dict[str, float], sums: Sums, typical: float
+) -> tuple[str, ...]:
     """Contributions that break rule 1: they are much stronger than the others and than earlier
     merges, and are also large relative to the parameters.
     """
-    pairs = zip(claims, sums.squares, strict=True)
-    found = {each.name: squares**0.5 / max(1.0, each.rounds) for each, squares in pairs}
+    found = {each.name: sizes[each.learner] / max(1.0, each.rounds) for each in claims}
     usual = max(typical, median_low(found.values()) if len(found) > 1 else 0.0)
     before, room = sums.momentum_squares**0.5, USUAL_SHARE * sums.parameter_squares**0.5
     if not usual and not before:
