@@ -26,7 +26,7 @@ def options() -> Iterator[str]:
 
 
 def test_messages_name_only_options_that_exist() -> None:
-    known = set(options())
+    known = {*options(), "--head"}  # of `ray start`
     for path in SOURCE.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             text = node.value if isinstance(node, ast.Constant) else ""

@@ -61,11 +61,11 @@ def test_resumed_run_keeps_its_leases_but_takes_new_service_settings(
     folder = RunFolder(tmp_path / "run")
     begun = folder.prepare(with_leases(run_of(text)))
     text.write_text("the data is another one now")
-    again = folder.prepare(run_of(text, service={"merge_threads": 5, "port": 1}))
+    again = folder.prepare(run_of(text, service={"keep_snapshots": 5, "port": 1}))
     assert again.syncer.run == begun.syncer.run
-    service = replace(begun.syncer.service, merge_threads=5)
+    service = replace(begun.syncer.service, keep_snapshots=5)
     assert again.syncer.service == service, "where it listens was told to learners"
-    assert read_run_file(folder.run_file).syncer.service.merge_threads == 5
+    assert read_run_file(folder.run_file).syncer.service.keep_snapshots == 5
     assert folder.prepare(again) == again
     with pytest.raises(SettingsError, match="budget_tokens: 1,000 in the run, 999 in the file"):
         folder.prepare(run_of(text, run={"budget_tokens": 999}))

@@ -238,6 +238,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "run/watcher.py": "shown: whether a syncer still writes; by its changes, too",
         "run/processes.py": "shown: the same in the terminal",
         "syncer/driver.py": "shown: when each phase began",
+        "syncer/threads.py": "a jump only adds a check that the store still has this run",
         "syncer/status.py": "shown: since when a site is missing",
     }
     reads = re.compile(r"time\.time\(|datetime\.(now|today|utcnow)|localtime|gmtime|time_ns\(")

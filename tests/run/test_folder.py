@@ -97,7 +97,7 @@ def test_all_commands_refuse_a_folder_of_another_version(
     """This is checked before the settings are read, because these may have other names."""
     folder, _ = prepared
     own, root = folder.root.parent / "small.toml", folder.root
-    folder.run_file.write_text(folder.run_file.read_text().replace("merge_threads", "threads"))
+    folder.run_file.write_text(folder.run_file.read_text().replace("keep_snapshots", "threads"))
     plain = json.loads(folder.invite.read_text())
     folder.invite.write_text(json.dumps({**plain, "format": 1, "shards": 2}))
     for command in (
@@ -118,7 +118,7 @@ def test_settings_stay_unchanged_if_the_disk_is_full(
     prepared: tuple[RunFolder, RunFile],
 ) -> None:
     folder, run_file = prepared
-    service = replace(run_file.syncer.service, merge_threads=3)
+    service = replace(run_file.syncer.service, keep_snapshots=3)
     changed = replace(run_file, syncer=replace(run_file.syncer, service=service))
     with pytest.raises(OSError, match="too large"), no_room():
         folder.resume(changed)

@@ -53,7 +53,7 @@ def test_last_version_is_evaluated_even_if_the_syncer_is_gone(tmp_path: Path) ->
                 ask_to_stop(invite)
                 merger.client.leave()
                 until(lambda: run.has_ended, "the thread beside has fetched it")
-                last = from_syncer(invite).tensors
+                last = dict(from_syncer(invite).tensors)
                 stack.close()
         assert len(judged) == 2
         assert all(torch.equal(judged[1][name], last[name].double()) for name in last)

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from atoll.run_log.names import ALL, VersionName
 
 from atoll.blobs import DiskFailed, DiskFull, StoreError
 from atoll.blobs.folder import FolderBlobs
 from atoll.run_log import Fenced, LogDamaged, RunNotFound
+from atoll.run_log.chain import ALL, Chain, Stored, tile_name, version_name
 from atoll.run_log.entries import Decided
 from atoll.run_log.reader import read_run
 from atoll.run_log.retention import Retention, remove_unneeded
-from atoll.run_log.snapshots import Kept, Snapshot, Version, write_snapshot
+from atoll.run_log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.run_log.writer import Writer, begin_run, take_over
 from faulty_disk import Crashed, Faults, FaultyDisk
 from run_log.test_owners import facts_of
@@ -28,13 +28,13 @@ def snapshot_of(
     blobs: FolderBlobs, writer: Writer, facts: list[int], before: Snapshot | None
 ) -> Snapshot:
     """Write a snapshot with the run's state and one version of one fragment."""
-    blob = str(VersionName(0, len(facts), writer.epoch, writer.number, "0", ALL))
-    blobs.create(blob, b"all values")
-    kept = KEEP.kept([*(before.kept if before else ()), Kept(writer.number, 0, 0, "", (blob,))])
-    versions = {0: Version(len(facts), "", blob)}
+    name = version_name(0, len(facts), writer.epoch, writer.number, ALL)
+    blobs.create(tile_name(name, 0), b"all values")
+    kept = KEEP.kept([*(before.kept if before else ()), Kept(writer.number, 0, 0, "")])
+    chains = {0: Chain(Stored(name, "", ("",), 0, 0, 0.0))}
     at = (writer.number, writer.digest, writer.epoch, writer.owners)
     core = repr(facts).encode()
-    found = Snapshot(*at, {}, None, {}, versions, core, kept)
+    found = Snapshot(*at, {}, None, {}, chains, core, kept)
     write_snapshot(blobs, found)
     remove_unneeded(blobs, found)
     return found

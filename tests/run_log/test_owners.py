@@ -64,7 +64,7 @@ class Owner:
             state.append(number)
             self.told.append(number)
             if number % 4 == 3:
-                kept = KEEP.kept([*kept, Kept(writer.number, 0, 0, "", ())])
+                kept = KEEP.kept([*kept, Kept(writer.number, 0, 0, "")])
                 core = json.dumps(state).encode()
                 at = (writer.number, writer.digest, writer.epoch, writer.owners)
                 snapshot = Snapshot(*at, {}, None, {}, {}, core, kept)

@@ -24,7 +24,7 @@ def test_newest_snapshots_and_one_per_share_of_the_budget_are_kept() -> None:
     kept: tuple[Kept, ...] = ()
     for entry, spent in enumerate([40, 90, 130, 170, 210, 250, 290], start=1):
         before = kept[-1].spent if kept else 0
-        kept = keep.kept([*kept, Kept(entry, 9 * spent, spent, keep.mark(before, spent), ())])
+        kept = keep.kept([*kept, Kept(entry, 9 * spent, spent, keep.mark(before, spent))])
     assert [each.spent for each in kept] == [130, 210, 250, 290]
     assert keep.reason(kept[0], kept) == "the first after 25% of the budget"
 
@@ -52,7 +52,7 @@ def test_snapshot_without_room_replaces_the_older_one(tmp_path: Path) -> None:
         writer.append([Decided(number, "number", ())])
         snapshot = snapshot_of(blobs, writer, list(range(number + 1)), snapshot)
     assert snapshot is not None
-    assert make_room(blobs, snapshot)
+    assert make_room(blobs, snapshot).kept == snapshot.kept[-1:]
     assert len(blobs.names("snap")) == len(blobs.names("f")) == 1
     assert facts_of(read_run(blobs)) == [0, 1]
 

@@ -17,7 +17,7 @@ from atoll.run_log.entries import Revoked
 from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.rollback import roll_back
 from atoll.run_log.snapshots import read_snapshot, snapshot_name
-from atoll.run_log.versions import read_full, read_parameters
+from atoll.run_log.versions import stored_model
 from atoll.syncer.service import SyncerOptions, SyncerService
 from syncer.client import (
     RUN,
@@ -31,18 +31,16 @@ from syncer.client import (
     settings_of,
     until,
 )
+from tiled import copy_of
 
 
 def values(root: Path, number: int = 0) -> list[torch.Tensor]:
     """The newest values of each fragment, or those of a snapshot."""
     blobs = blobs_of(root, RUN)
-    _, found = read_parameters(blobs, read_run(blobs))
+    found, snapshot = stored_model(read_run(blobs)), read_snapshot(blobs, snapshot_name(number))
     assert found is not None
-    snapshot = read_snapshot(blobs, snapshot_name(number))
-    if snapshot is None:
-        return [found.held[fragment].published.values for fragment in sorted(found.held)]
-    full = sorted(snapshot.versions.items())
-    return [read_full(blobs, found.layout, *each).published.values for each in full]
+    chains = sorted((snapshot or found).chains.items())
+    return [copy_of(blobs.get, found.layout.tiles[p], chain).values for p, chain in chains]
 
 
 def merger_of(port: int) -> Merger:
@@ -100,7 +98,7 @@ def test_work_on_the_abandoned_model_is_not_merged_after_a_rollback(tmp_path: Pa
     roll_back(blobs_of(tmp_path, RUN), snapshot.entry)
     with serving(tmp_path, settings_of()) as service, closing(Http(service.address.port)) as http:
         cut = client.cut(None, published.fragment, published.version, client.tokens)
-        assert http.ask("GET", f"{place(cut)}/parts").status == 409
+        assert http.commit(place(cut), [b""], cut).status == 409
         assert http.status()["missing"] == ["a"], "until it has joined again"
 
 
@@ -115,9 +113,9 @@ def test_rollback_stops_a_running_syncer(tmp_path: Path, monkeypatch: pytest.Mon
     def read_slowly(*run: Any) -> Any:
         with suppress(TimeoutError, CancelledError, StoreError):  # the syncer writes meanwhile
             service.driver.context.log.write([Revoked("x", 1)], list).result(2.0)
-        return read_parameters(*run)
+        return stored_model(*run)
 
-    monkeypatch.setattr(rollback, "read_parameters", read_slowly)
+    monkeypatch.setattr(rollback, "stored_model", read_slowly)
     roll_back(blobs, snapshot.entry)
     assert service.wait(20.0) and isinstance(service.error, Fenced)
     client.close()

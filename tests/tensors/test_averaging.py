@@ -1,4 +1,4 @@
-"""The averaged difference, compared with its formula in float64."""
+"""The mean and the radial-directional average, compared with their formulas in float64."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from atoll.tensors import FragmentLayout
-from atoll.tensors.codecs import decode, encode
-from atoll.tensors.merge import Displacement, average
+from atoll.tensors import FragmentLayout, Layout, TensorSpec
 from atoll.tensors.settings import CODECS, Codec
+from atoll.tensors.tiles import tiles_of
+from averaged import averaged
+from tiled import files_of, values_in
 
 MakeFragment = Callable[..., FragmentLayout]
-BF16_TOLERANCE = 2**-8
-"""The allowed error relative to the largest value: that of bf16, plus rounding in fp32."""
+TOLERANCE = 1e-6
+"""The allowed error relative to the largest value: rounding in fp32."""
 
 
 def run(
@@ -28,13 +29,8 @@ def run(
     codec: Codec = "fp32",
     scales: list[float] | None = None,
 ) -> Tensor:
-    given = [
-        Displacement(str(index), codec, encode(codec, vector), weight, scale)
-        for index, (vector, weight, scale) in enumerate(
-            zip(vectors, weights, scales or [1.0] * len(vectors), strict=True)
-        )
-    ]
-    return average(fragment, torch.zeros(fragment.numel), given, "mean")
+    shares = [w * s / sum(weights) for w, s in zip(weights, scales or [1.0] * 9, strict=False)]
+    return averaged(fragment, "mean", vectors, shares, codec)
 
 
 def reference(vectors: list[Tensor], weights: list[float]) -> Tensor:
@@ -44,7 +40,7 @@ def reference(vectors: list[Tensor], weights: list[float]) -> Tensor:
 
 def assert_close(found: Tensor, expected: Tensor) -> None:
     error = (found.double() - expected).abs().max()
-    assert float(error) <= BF16_TOLERANCE * float(expected.abs().max()) + 1e-38
+    assert float(error) <= TOLERANCE * float(expected.abs().max()) + 1e-38
 
 
 def randoms(num: int, numel: int, seed: int = 0) -> list[Tensor]:
@@ -88,7 +84,8 @@ def one_thread_after() -> Iterator[None]:
 @pytest.mark.parametrize("codec", CODECS)
 def test_agrees_with_the_reference_over_several_chunks(large: FragmentLayout, codec: Codec) -> None:
     vectors, weights = randoms(4, large.numel, seed=7), [1.0, 3.0, 2.0, 5.0]
-    decoded = [decode(codec, encode(codec, vector), large.numel) for vector in vectors]
+    tiles = tiles_of(large)
+    decoded = [values_in(tiles, files_of(tiles, codec, vector)) for vector in vectors]
     assert_close(run(large, vectors, weights, codec=codec), reference(decoded, weights))
 
 
@@ -98,3 +95,49 @@ def test_threads_do_not_change_bits(large: FragmentLayout, one_thread_after: Non
         torch.set_num_threads(num_threads)
         means.append(run(large, vectors, [1.0, 1.0, 2.0]))
     assert torch.equal(means[0], means[1]) and torch.equal(means[0], means[2])
+
+
+def radial(vectors: list[Tensor], shares: list[float]) -> Tensor:
+    """The paper's formula: the mean of the lengths, in the mean of the directions."""
+    pairs = [(share, each.double()) for share, each in zip(shares, vectors, strict=True)]
+    direction = sum(share * each / each.norm() for share, each in pairs)
+    return sum(share * each.norm() for share, each in pairs) * direction / direction.norm()
+
+
+@pytest.mark.parametrize("tile_numel", [256, 1024, 1 << 22])
+def test_rda_follows_the_paper_for_each_tensor_and_averages_embeddings(tile_numel: int) -> None:
+    shapes = {"matrix": (40, 33), "vector": (700,), "embedding": (30, 20)}
+    specs = [TensorSpec(kind, shape, kind) for kind, shape in shapes.items()]
+    specs += [TensorSpec("few", (3, 4), "embedding"), TensorSpec("bias", (5,), "vector")]
+    (fragment,) = Layout.from_specs(specs, 1).fragments
+    vectors, shares = randoms(3, fragment.numel), [0.2, 0.3, 0.5]
+    found = averaged(fragment, "rda", vectors, shares, tile_numel=tile_numel)
+    for piece in fragment.pieces:
+        formula = reference if piece.kind == "embedding" else radial
+        part = slice(piece.offset, piece.stop)
+        assert_close(found[part], formula([each[part] for each in vectors], shares))
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "expected"),
+    [
+        ([1, 0], [0, 1], [0.5**0.5] * 2),
+        ([3, 4], [3, 4], [3, 4]),
+        ([3, 4], [-6, -8], [0, 0]),
+        ([3, 4], [0, 0], [1.5, 2]),
+        ([0, 0], [0, 0], [0, 0]),
+    ],
+    ids=["orthogonal", "equal", "opposite", "one is zero", "both are zero"],
+)
+def test_rda_of_two_changes(
+    fragment_of: MakeFragment, one: list[float], other: list[float], expected: list[float]
+) -> None:
+    vectors = [torch.tensor(each, dtype=torch.float32) for each in (one, other)]
+    found = averaged(fragment_of(("matrix", 2)), "rda", vectors, [0.5, 0.5])
+    assert found.tolist() == pytest.approx(expected)
+
+
+def test_tiny_change_of_a_guest_cannot_turn_the_rda(fragment_of: MakeFragment) -> None:
+    vectors = [torch.tensor([1.0, 0.0]), torch.tensor([0.0, 1e-6])]
+    found = averaged(fragment_of(("matrix", 2)), "rda", vectors, [0.5, 0.5], guests=(1,))
+    assert found.tolist() == pytest.approx([0.5, 0.5e-6])

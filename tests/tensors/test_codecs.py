@@ -14,11 +14,11 @@ from atoll.tensors.codecs import (
     decode,
     decode_range,
     encode,
-    encoded_bytes,
     is_finite,
     split,
 )
 from atoll.tensors.settings import CODECS, Codec
+from atoll.tensors.sizes import encoded_bytes
 
 TINY = torch.finfo(torch.float32).tiny
 LARGE = 2.0**126

@@ -1,4 +1,4 @@
-"""Merging contributions into the next version: errors, order and replay."""
+"""Merging contributions into the next version: errors, order and trust."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ import torch
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout
-from atoll.tensors.codecs import encode, is_finite
-from atoll.tensors.merge import Displacement, FragmentMerger, FragmentState, MergeError, average
-from atoll.tensors.published import Update, apply_update
-from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.codecs import decode, encode
+from atoll.tensors.merge import MergeError
 from atoll.tensors.settings import CODECS, Codec, MergeSettings, OuterSettings
-from atoll.tensors.sizes import encoded_bytes
+from averaged import averaged
+from in_memory import Displacement, FragmentMerger, FragmentState
 
 MakeFragment = Callable[..., FragmentLayout]
 PLAIN = OuterSettings(0.7, 0.0, 0)
@@ -33,7 +32,7 @@ def contribution(
 ) -> Displacement:
     generator = torch.Generator().manual_seed(seed)
     values = size * torch.randn(fragment.numel, generator=generator)
-    payload = encode(codec, values, fragment.num_exact)
+    payload = encode(codec, values)
     return Displacement(name, codec, payload, weight=1.0 + seed)
 
 
@@ -55,31 +54,13 @@ def start(merger: FragmentMerger) -> FragmentState:
 
 
 def tensors_in(state: FragmentState) -> list[Tensor]:
-    return [state.theta, state.published.values, state.momentum]
+    return [state.published.values, *state.owed]
 
 
 def assert_same(mine: FragmentState, theirs: FragmentState) -> None:
     assert mine.published.digest == theirs.published.digest and mine.version == theirs.version
     for one, other in zip(tensors_in(mine), tensors_in(theirs), strict=True):
         assert torch.equal(one, other)
-
-
-@pytest.mark.parametrize("downlink", CODECS)
-def test_increments_give_a_follower_identical_versions(
-    fragment: FragmentLayout, downlink: Codec
-) -> None:
-    merger = merger_of(fragment, downlink=downlink)
-    state, updates = start(merger), []
-    for round_number in range(4):
-        each = [contribution(f"l{i}", fragment, "int8", 10 * round_number + i) for i in (1, 2)]
-        result = merger.merge(state, each)
-        state = result.state
-        published, body = state.published, (byte_view(result.increment),)
-        updates.append(Update(published.version, published.digest, "increments", body))
-    follower = start(merger).published
-    for each_update in updates:
-        follower = apply_update(follower, each_update, downlink, fragment.numel, fragment.num_exact)
-    assert torch.equal(follower.values, state.published.values)
 
 
 def test_order_of_arrival_does_not_change_bits(fragment: FragmentLayout) -> None:
@@ -91,13 +72,13 @@ def test_order_of_arrival_does_not_change_bits(fragment: FragmentLayout) -> None
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_merges_follow_the_formula_with_every_codec(fragment: FragmentLayout, codec: Codec) -> None:
-    merger = merger_of(fragment, PLAIN)
+    merger = merger_of(fragment, PLAIN, "fp32")
     state = start(merger)
-    arrived = contributions(fragment, codec, num=1)
-    result = merger.merge(state, arrived)
-    delta = average(fragment, state.theta, arrived, merger.settings.rule)
-    expected = state.theta + 0.7 * delta.float()
-    assert torch.allclose(result.state.theta[:-6], expected[:-6])
+    (arrived,) = contributions(fragment, codec, num=1)
+    result = merger.merge(state, [arrived])
+    delta = averaged(fragment, "isotropic", [decode(codec, arrived.payload, fragment.numel)])
+    expected = state.published.values + 0.7 * delta
+    assert torch.allclose(result.state.published.values[:-6], expected[:-6], atol=1e-7)
     assert delta.abs().max() > 1e-3
     assert result.state.version == 1
 
@@ -112,9 +93,7 @@ def test_variances_are_merged_exactly_and_never_become_negative(
     for found in (variances, variances.flip(0), 1e-4 * variances, variances):
         before = state.published.values[100:]
         handed_in = torch.cat((torch.full((100,), 1e-3), found))
-        payload = encode(codec, handed_in, fragment.num_exact)
-        assert len(payload) == encoded_bytes(codec, fragment.numel, fragment.num_exact)
-        result = merger.merge(state, [Displacement("a", codec, payload, 1.0)])
+        result = merger.merge(state, [Displacement("a", "fp32", handed_in, 1.0)])
         state = result.state
         published = state.published.values[100:]
         assert ((published - found).abs() <= (found - before).abs() / 100).all()
@@ -151,16 +130,7 @@ def test_guest_cannot_ruin_a_buffer(fragment_of: MakeFragment, lie: float) -> No
     state = merger.merge(merger.initial(torch.ones(10)), both).state
     assert state.published.values[-1] == 0.5
     alone = merger.merge(state, both[1:]).state
-    assert alone.theta[-1] == state.theta[-1]
-
-
-def test_codecs_may_be_mixed(fragment: FragmentLayout) -> None:
-    merger = merger_of(fragment)
-    mixed = [contribution(f"l{i}", fragment, codec, 1) for i, codec in enumerate(CODECS)]
-    same = [contribution(f"l{i}", fragment, "fp32", 1) for i in range(4)]
-    theta, rule = start(merger).theta, merger.settings.rule
-    one, other = (average(fragment, theta, each, rule).float() for each in (mixed, same))
-    assert float((one - other).norm() / other.norm()) < 0.06
+    assert alone.published.values[-1] == state.published.values[-1]
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -185,14 +155,14 @@ def test_single_broken_learner_does_not_ruin_the_model(fragment: FragmentLayout)
     state = start(merger)
     for _ in range(5):
         state = merger.merge(state, contributions(fragment)).state
-    before, usual = state.theta, float(state.momentum.norm())
+    before, usual = state.published.values, float(state.owed[0].norm())
     for seed in range(10):
         broken = contribution("broken", fragment, "int4", seed, size=1e3)
         result = merger.merge(state, [broken])
         assert result.strays == ("broken",)
         state = result.state
-    assert state.momentum.norm() < 2 * usual
-    assert (state.theta - before).norm() < 50 * usual
+    assert state.owed[0].norm() < 2 * usual
+    assert (state.published.values - before)[:-6].norm() < 10 * usual
 
 
 def test_strong_work_after_a_long_absence_is_accepted(fragment: FragmentLayout) -> None:
@@ -217,35 +187,14 @@ def test_learner_that_hardly_trains_does_not_exclude_the_others(
     assert strays == [(), (), ()]
 
 
-@pytest.mark.parametrize("codec", CODECS)
-@pytest.mark.parametrize("where", [slice(4), slice(-4, None)], ids=["parameters", "buffers"])
-def test_a_contribution_that_is_not_finite_changes_nothing(
-    fragment: FragmentLayout, codec: Codec, where: slice
-) -> None:
-    merger = merger_of(fragment)
-    state, arrived = start(merger), contributions(fragment)
-    before = [tensor.clone() for tensor in tensors_in(state)]
-    arrived[1] = contribution("ruined", fragment, codec)
-    body = codec, _tensor(arrived[1]), fragment.numel, fragment.num_exact
-    assert is_finite(*body)
-    body[1][where] = 255
-    assert not is_finite(*body)
-    with pytest.raises(MergeError, match="infinite"):
-        merger.merge(state, arrived)
-    for tensor, copy in zip(tensors_in(state), before, strict=True):
-        assert torch.equal(tensor, copy)
-
-
 def test_merge_with_an_infinite_result_is_refused(fragment_of: MakeFragment) -> None:
     merger = merger_of(fragment_of(("vector", 4)), PLAIN)
     state = merger.initial(torch.full((4,), 3e38))
     huge = Displacement("a", "bf16", encode("bf16", torch.full((4,), 3e38)), 1.0)
-    with pytest.raises(MergeError, match="aren't finite"):
+    with pytest.raises(MergeError, match="huge, infinite or NaN"):
         merger.merge(state, [huge])
-    with pytest.raises(MergeError, match="work has infinite"):
+    with pytest.raises(MergeError, match="huge, infinite or NaN"):
         merger.merge(state, [replace(huge, scale=10.0)])
-    with pytest.raises(ValueError, match="bytes, not"):
-        merger.apply(state, torch.zeros(7, dtype=torch.bfloat16))
 
 
 def test_version_zero_is_checked(fragment: FragmentLayout) -> None:
@@ -254,21 +203,8 @@ def test_version_zero_is_checked(fragment: FragmentLayout) -> None:
         merger.initial(torch.full((fragment.numel,), float("nan")))
 
 
-def test_merge_accepts_payloads_as_received(fragment: FragmentLayout) -> None:
-    merger = merger_of(fragment)
-    arrived = contributions(fragment)
-    raw = [replace(each, payload=bytearray(_tensor(each).tolist())) for each in arrived]
-    assert_same(merger.merge(start(merger), raw).state, merger.merge(start(merger), arrived).state)
-
-
-def _tensor(each: Displacement) -> Tensor:
-    assert isinstance(each.payload, Tensor)
-    return each.payload
-
-
 def test_settings_are_checked() -> None:
     with pytest.raises(ValueError, match="use one of fp32, bf16, int8, int4"):
         MergeSettings(downlink_codec="fp8")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="use 'isotropic' or 'mean'"):
+    with pytest.raises(ValueError, match="use one of isotropic, rda, mean"):
         MergeSettings("median")  # type: ignore[arg-type]
-    assert encoded_bytes("bf16", 3) == 6

@@ -11,7 +11,9 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout, Layout, Piece
-from atoll.tensors.merge import Displacement, average, isotropic
+from atoll.tensors.isotropic import isotropic
+from atoll.tensors.merge import MergeError
+from averaged import averaged
 
 MakeFragment = Callable[..., FragmentLayout]
 
@@ -86,40 +88,41 @@ def test_zeros_stay_zeros_and_rounding_errors_stay_small() -> None:
     assert torch.allclose(isotropic(single).float(), single.float(), rtol=0.02)
 
 
-def test_isotropic_changes_each_piece_of_a_matrix_separately() -> None:
-    matrix = displacement(48, 32)
-    kinds = ("matrix", "embedding", "matrix", "matrix")
+@pytest.mark.parametrize("tile_numel", [256, 1 << 22])
+def test_isotropic_changes_each_piece_of_a_matrix_separately(tile_numel: int) -> None:
+    """A piece is one matrix, however many tiles it has."""
+    matrix = displacement(48, 33).float()
+    kinds = ("matrix", "embedding", "matrix", "vector")
     pieces = [
-        Piece(f"t{number}", kind, number == 3, 10, 58, number * 1536, 1536)  # type: ignore[arg-type]
+        Piece(f"t{number}", kind, False, 10, 58, number * 1584, 1584)  # type: ignore[arg-type]
         for number, kind in enumerate(kinds)
     ]
-    fragment = FragmentLayout(tuple(pieces))
-    values = matrix.float().reshape(-1).repeat(4)
-    found = average(
-        fragment, torch.zeros_like(values), [Displacement("a", "fp32", values, 1.0)], "isotropic"
-    )
+    values = matrix.reshape(-1).repeat(4)
+    found = averaged(FragmentLayout(tuple(pieces)), "isotropic", [values], tile_numel=tile_numel)
     changed, same = isotropic(matrix), matrix
-    for part, expected in zip(found.view(4, 48, 32), (changed, same, changed, same), strict=True):
-        assert torch.equal(part, expected)
+    for part, expected in zip(found.view(4, 48, 33), (changed, same, changed, same), strict=True):
+        assert torch.allclose(part, expected, rtol=0, atol=1e-8)
+    assert not torch.allclose(changed, same, rtol=0, atol=1e-4)
 
 
-def test_isotropic_changes_each_expert_separately() -> None:
+@pytest.mark.parametrize("tile_numel", [256, 1 << 22])
+def test_isotropic_changes_each_expert_separately(tile_numel: int) -> None:
     """Many libraries have one tensor for all experts of a layer."""
-    experts = [displacement(48, 32, seed) * 4.0**seed for seed in range(6)]
-    tensors = {"experts": torch.stack(experts).float(), "kernel": torch.randn(48, 16, 3)}
+    experts = [displacement(48, 32, seed).float() * 4.0**seed for seed in range(6)]
+    tensors = {"experts": torch.stack(experts), "kernel": torch.randn(48, 16, 3)}
     fragment = Layout.from_tensors(tensors, 1).fragments[0]
     values = torch.cat([each.reshape(-1) for each in tensors.values()])
-    found = average(fragment, values, [Displacement("a", "fp32", values, 1.0)], "isotropic")
+    found = averaged(fragment, "isotropic", [values], tile_numel=tile_numel)
     for part, expert in zip(found[: 6 * 1536].view(6, 48, 32), experts, strict=True):
         assert torch.equal(part, isotropic(expert))
-    kernel = tensors["kernel"].view(48, 48).bfloat16()
+    kernel = tensors["kernel"].view(48, 48)
     assert torch.equal(found[6 * 1536 :].view(48, 48), isotropic(kernel))
 
 
-def test_isotropic_keeps_nan_values(fragment_of: MakeFragment) -> None:
-    values = torch.tensor([1.0, float("nan"), 2.0])
-    given = [Displacement("a", "fp32", values, 1.0)]
-    assert average(fragment_of(("matrix", 3)), values, given, "isotropic").isnan().any()
+def test_isotropic_does_not_hide_infinite_values(fragment_of: MakeFragment) -> None:
+    values = torch.tensor([1.0, 3e38, 2.0])
+    with pytest.raises(MergeError, match="infinite"):
+        averaged(fragment_of(("matrix", 3)), "isotropic", [values], [10.0])
 
 
 def test_mean_is_used_if_the_directions_cannot_be_found(
@@ -130,7 +133,6 @@ def test_mean_is_used_if_the_directions_cannot_be_found(
     def fail(_: Tensor) -> None:
         raise torch.linalg.LinAlgError("failed to converge")
 
-    fragment, theta = fragment_of(("matrix", 100)), torch.zeros(100)
-    given = [Displacement("a", "fp32", torch.randn(100).view(torch.uint8), 1.0)]
+    values = 1e-3 * torch.randn(100)
     monkeypatch.setattr(torch.linalg, "eigh", fail)
-    assert torch.equal(*(average(fragment, theta, given, rule) for rule in ("isotropic", "mean")))
+    assert torch.equal(averaged(fragment_of(("matrix", 100)), "isotropic", [values]), values)

@@ -2,54 +2,58 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 import torch
 from torch import Tensor
 
-from atoll.tensors import FragmentLayout
-from atoll.tensors.merge import Displacement, FragmentMerger, outer_step
-from atoll.tensors.settings import MergeSettings, OuterSettings
+from atoll.tensors.kernels import Rates, kernels
+from atoll.tensors.merge import owed_after
+from atoll.tensors.settings import CODECS, Codec, OuterSettings
+from atoll.tensors.tile_files import TileFile
 
-MakeFragment = Callable[..., FragmentLayout]
-NUMEL = (1 << 18) + 33
+USE = kernels(fast=False)
+SIZE = 1024
 RAMP = OuterSettings(lr=0.4, momentum=0.8, ramp_merges=4)
 
 
-def deltas(num: int, numel: int) -> list[Tensor]:
+def deltas(num: int, size: int = SIZE) -> list[Tensor]:
+    """Work that partly keeps its direction."""
     generator = torch.Generator().manual_seed(0)
-    return [torch.randn(numel, generator=generator).bfloat16() for _ in range(num)]
+    drift = torch.randn(size, generator=generator)
+    return [drift + torch.randn(size, generator=generator) for _ in range(num)]
 
 
-def test_nesterov(fragment_of: MakeFragment) -> None:
-    exact, exact_momentum = torch.ones(NUMEL).double(), torch.zeros(NUMEL).double()
-    theta, momentum = torch.ones(NUMEL), torch.zeros(NUMEL)
-    for delta in deltas(3, NUMEL):
-        exact_momentum = 0.9 * exact_momentum + delta.double()
-        exact = exact + 0.7 * (delta.double() + 0.9 * exact_momentum)
-        fragment, outer = fragment_of(("matrix", NUMEL)), OuterSettings(0.7, 0.9)
-        theta, momentum = outer_step(outer, fragment, theta, momentum, delta)
-    assert torch.allclose(theta.double(), exact, atol=1e-5)
+def step_(owed: Tensor, delta: Tensor, outer: OuterSettings, codec: Codec) -> TileFile:
+    out, work = TileFile.empty(codec, len(owed)), TileFile.of("fp32", delta)
+    USE.step_(owed, [(work, 1.0)], Rates.of(outer), out, range(len(owed)))
+    assert torch.equal(work.values(), delta), "the contribution isn't changed"
+    return out
 
 
-def test_buffers_are_plainly_averaged(fragment_of: MakeFragment) -> None:
-    fragment = fragment_of(("matrix", 10), ("vector", 6), buffers=(1,))
-    theta, momentum = torch.ones(16), torch.zeros(16)
-    for delta in deltas(3, 16):
-        before = theta.clone()
-        theta, momentum = outer_step(OuterSettings(), fragment, theta, momentum, delta)
-        assert torch.equal(theta[10:], before[10:] + delta[10:].float())
-        assert not torch.equal(theta[:10], before[:10] + delta[:10].float())
-    assert not momentum[10:].any()
+def errors(owed: Tensor, codec: Codec, num_steps: int) -> list[float]:
+    """After each step: the distance from Nesterov momentum in float64, relative to that step."""
+    exact = momentum = published = torch.zeros(len(owed), dtype=torch.float64)
+    found = []
+    for delta in deltas(num_steps, len(owed)):
+        momentum = 0.9 * momentum + delta.double()
+        exact = exact + (step := 0.7 * (delta.double() + 0.9 * momentum))
+        published = published + step_(owed, delta, OuterSettings(0.7, 0.9), codec).values()
+        found.append(float((published - exact).norm() / step.norm()))
+    return found
 
 
-def test_outer_step_does_not_change_its_inputs(fragment_of: MakeFragment) -> None:
-    fragment, (delta,) = fragment_of(("matrix", 50)), deltas(1, 50)
-    given = [torch.ones(50), torch.ones(50), delta]
-    copies = [tensor.clone() for tensor in given]
-    outer_step(OuterSettings(), fragment, *given)
-    assert all(map(torch.equal, given, copies))
+def test_without_rounding_it_is_nesterov() -> None:
+    assert max(errors(torch.zeros((1 << 18) + 256), "fp32", 5)) < 1e-6
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_rounding_errors_do_not_add_up(codec: Codec) -> None:
+    """The codec's errors are paid later. Those of the state add up, but only like a random walk:
+    after 400 steps the model is less than half a step away.
+    """
+    found = errors(torch.zeros(SIZE, dtype=torch.bfloat16), codec, 400)
+    assert max(found) < 0.5
+    assert max(errors(torch.zeros(SIZE), codec, 400)) < (0.35 if codec == "int4" else 0.02)
 
 
 @pytest.mark.parametrize(
@@ -90,20 +94,14 @@ def test_in_a_long_run_the_rate_falls_to_1() -> None:
     assert short.at(999) is short, "below 1 it stays"
 
 
-def test_recovery_uses_the_learning_rate_of_each_version(fragment_of: MakeFragment) -> None:
-    """The version is enough to know the learning rate, so a snapshot and the log are too."""
+@pytest.mark.parametrize(("codec", "tolerance"), [("fp32", 0.01), ("int4", 0.15)])
+@pytest.mark.parametrize("num_steps", [3, 6, 30])
+def test_state_is_rebuilt_with_the_settings_of_each_version(
+    codec: Codec, tolerance: float, num_steps: int
+) -> None:
     outer = OuterSettings(lr=2.4, momentum=0.8, ramp_merges=3, steady_merges=4)
-    fragment = fragment_of(("matrix", 64))
-    merger = FragmentMerger(fragment, MergeSettings(outer=outer, downlink_codec="fp32"))
-    generator = torch.Generator().manual_seed(1)
-    state = merger.initial(torch.zeros(64))
-    states, log = [state], []
-    for _ in range(6):
-        body = torch.randn(64, generator=generator).bfloat16()
-        merged = merger.merge(states[-1], [Displacement("a", "bf16", body, 1.0)])
-        states.append(merged.state)
-        log.append(merged.increment)
-    recovered = merger.resumed(states[-1].published, log)
-    assert recovered.version == 6
-    assert torch.allclose(recovered.theta, states[-1].theta, atol=1e-4)
-    assert torch.allclose(recovered.momentum, states[-1].momentum, atol=1e-4)
+    owed, steps = torch.zeros(SIZE, dtype=torch.bfloat16), []
+    for version, delta in enumerate(deltas(num_steps), 1):
+        steps.append((step_(owed, delta, outer.at(version), codec), outer.at(version)))
+    error = owed_after(USE, SIZE, steps[-8:]).float() - owed
+    assert error.norm() < tolerance * (owed + steps[-1][0].values()).norm()

@@ -1,48 +1,68 @@
-"""Published versions: all learners get the same bytes, with every codec and in every way."""
+"""Published versions: all readers get the same bytes, with every codec and in every way."""
 
 from __future__ import annotations
 
 import hashlib
-import struct
 from dataclasses import replace
 
 import pytest
 import torch
 from torch import Tensor
 
-from atoll.tensors.codecs import decode, encode
-from atoll.tensors.published import (
-    Chain,
-    DigestMismatchError,
-    Published,
-    apply_update,
-    digest_of,
-    first_version,
-    next_version,
-)
-from atoll.tensors.raw_bytes import byte_view
+from atoll.run_log import TileDamaged
+from atoll.run_log.chain import ALL, Chain, tile_name, version_name
+from atoll.run_log.values import CopyDiffers, NextCopy, TileReader, write_full
+from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.published import Published
 from atoll.tensors.settings import CODECS, Codec
-from atoll.wire.protocol import KEPT_INCREMENTS
+from atoll.tensors.tile_files import packed
+from tiled import Versions, copy_of
 
-NUMEL = 5_001
+SPECS = [
+    TensorSpec("w", (30, 70), "matrix"),
+    TensorSpec("bias", (30,), "vector"),
+    TensorSpec("scalar", (), "vector"),
+    TensorSpec("variance", (5,), "vector", is_buffer=True),
+]
+LAYOUT = replace(Layout.from_specs(SPECS, 1), tile_numel=1024)
+TILES = LAYOUT.tiles[0]
 
 
-def thetas(num: int) -> list[Tensor]:
-    generator = torch.Generator().manual_seed(0)
-    values = [torch.randn(NUMEL, generator=generator)]
-    while len(values) < num:
-        values.append(values[-1] + 1e-3 * torch.randn(NUMEL, generator=generator))
-    return values
+class History(Versions):
+    """Keeps every version, and the names of the files that were read."""
 
+    def __init__(self, codec: Codec, num_steps: int, first: Tensor | None = None) -> None:
+        self.asked: list[str] = []
+        self.dice, self.codec = torch.Generator().manual_seed(0), codec
+        self.theta = torch.randn(LAYOUT.numel, generator=self.dice) if first is None else first
+        super().__init__(0, TILES, self.theta)
+        self.copies = [self.published]
+        self.walk(num_steps)
 
-def chain_of(codec: Codec, num_versions: int) -> tuple[Chain, list[Published]]:
-    path = thetas(num_versions + 1)
-    chain = Chain(first_version(path[0]))
-    history = [chain.published]
-    for theta in path[1:]:
-        chain.append(*next_version(chain.published, theta, codec))
-        history.append(chain.published)
-    return chain, history
+    def get(self, name: str, max_bytes: int = 0) -> bytes | None:
+        self.asked.append(name)
+        return super().get(name)
+
+    def walk(self, num_steps: int) -> None:
+        for _ in range(num_steps):
+            self.theta = self.theta + 1e-3 * torch.randn(LAYOUT.numel, generator=self.dice)
+            self.copies.append(self.move_to(self.theta, self.codec))
+
+    def fold(self) -> None:
+        name = version_name(0, self.chain.version, 1, 0, ALL)
+        saved = write_full(self, name, TILES, lambda tile: packed(tile, self.published.values))
+        self.chain = self.chain.folded(saved.stored(name, 1, self.chain.newest))
+
+    def read(
+        self, base: Published | None, is_served: bool = False, own: Tensor | None = None
+    ) -> Published:
+        """As a learner does, which only gets a part of the chain from a syncer."""
+        chain = self.chain.for_reader(base.version if base else -1) if is_served else self.chain
+        copy = NextCopy(chain, TILES, base, None if own is None else own.clone, is_served)
+        self.asked = []
+        for tile in reversed(TILES):
+            copy.read(TileReader(self.get, TILES), tile.number)
+        return copy.result()
 
 
 def assert_same_bytes(mine: Published, theirs: Published) -> None:
@@ -50,103 +70,125 @@ def assert_same_bytes(mine: Published, theirs: Published) -> None:
     assert torch.equal(mine.values.view(torch.int32), theirs.values.view(torch.int32))
 
 
+@pytest.mark.parametrize("is_served", [False, True])
 @pytest.mark.parametrize("codec", CODECS)
-def test_every_holder_has_the_same_bytes(codec: Codec) -> None:
-    """Learners that get every version, skip some, or start from nothing."""
-    path = thetas(13)
-    chain = Chain(first_version(path[0]))
-    history = [chain.published]
-    each = chain.published
-    for theta in path[1:]:
-        chain.append(*next_version(chain.published, theta, codec))
-        each = apply_update(each, chain.update_from(each.version), codec, NUMEL)
-        assert_same_bytes(each, chain.published)
-        history.append(each)
-    for since in [*range(13), None]:
-        base = None if since is None else history[since]
-        assert_same_bytes(
-            apply_update(base, chain.update_from(since), codec, NUMEL), chain.published
-        )
-
-
-@pytest.mark.parametrize("codec", CODECS)
-def test_coding_errors_do_not_add_up(codec: Codec) -> None:
-    chain, _ = chain_of(codec, 12)
-    error = (chain.published.values - thetas(13)[-1]).abs().max()
-    assert float(error) < 2e-3
+def test_every_holder_has_the_same_bytes(codec: Codec, is_served: bool) -> None:
+    """Learners that have the newest version, have missed some, or start from nothing."""
+    history = History(codec, 0)
+    for happens in ("nothing", "steps", "fold", "steps"):
+        history.walk(10 * (happens == "steps"))
+        if happens == "fold":
+            history.fold()
+        for base in [*history.copies, None]:
+            assert_same_bytes(history.read(base, is_served), history.published)
 
 
 def test_step_rounds_after_the_product_and_after_the_sum() -> None:
     """Compared with float32 arithmetic on single values, with rounding after each operation."""
-    base, theta = thetas(2)
-    published, payload = next_version(first_version(base), theta, "int8")
-    num_blocks = -(-NUMEL // 256)
-    scales = payload[: 4 * num_blocks].view(torch.float32).double()
-    codes = payload[4 * num_blocks :].view(torch.int8).double()
-    for index in range(0, NUMEL, 7):
-        product = (codes[index] * scales[index // 256]).float()
-        total = (product.double() + base[index].double()).float()
-        assert published.values[index] == total
+    history = History("int8", 1)
+    base, published = (packed(TILES[0], each.values) for each in history.copies)
+    scales, codes = TileReader(history.get, TILES).file(history.chain.newest, TILES[0]).parts
+    product = (codes.double() * scales.double().unsqueeze(-1)).float().view(-1)
+    assert torch.equal(published, (product.double() + base.double()).float())
 
 
-def test_digest_is_sha256_of_little_endian_fp32() -> None:
-    values = [1.5, -2.25, 0.0]
-    expected = hashlib.sha256(struct.pack("<3f", *values)).hexdigest()
-    assert digest_of(torch.tensor(values)) == expected
+def test_digest_is_sha256_of_the_last_digest_and_those_of_the_files() -> None:
+    history, digest = History("int4", 1), ""
+    for stored in history.chain.needed:
+        files = [history.files[tile_name(stored.name, tile.number)] for tile in TILES]
+        text = " ".join([digest, *(hashlib.sha256(each).hexdigest()[:32] for each in files)])
+        digest = hashlib.sha256(text.encode()).hexdigest()
+        assert stored.digest == digest
 
 
-def test_update_is_the_smaller_of_increments_and_full_copy() -> None:
-    chain, _ = chain_of("bf16", 12)
-    assert chain.update_from(12).body == ()
-    assert (chain.update_from(11).form, len(chain.update_from(11).body)) == ("increments", 1)
-    assert chain.update_from(10).form == "full"  # two of two bytes are no fewer than four
-    chain, _ = chain_of("int4", 12)
-    assert (chain.update_from(12 - 7).form, len(chain.update_from(12 - 7).body)) == (
-        "increments",
-        7,
-    )
-    assert chain.update_from(12 - KEPT_INCREMENTS - 1).form == "full"
-    assert chain.update_from(None).form == "full"
+@pytest.mark.parametrize(
+    ("codec", "behind", "form"),
+    [
+        ("bf16", 2, "step"),
+        ("bf16", 3, "folded"),
+        ("int4", 4, "step"),
+        ("int4", 8, "folded"),
+        ("int4", None, "folded"),
+    ],
+)
+def test_reader_gets_the_smaller_of_steps_and_folded_tiles(
+    codec: Codec, behind: int | None, form: str
+) -> None:
+    history = History(codec, 12)
+    history.read(None if behind is None else history.copies[12 - behind], is_served=True)
+    assert all((".folded" in name) == (form == "folded") for name in history.asked)
+    assert form == "step" or len(history.asked) == len(TILES)
 
 
-@pytest.mark.parametrize("version", [-1, 13])
-def test_unknown_versions_are_refused(version: int) -> None:
-    chain, _ = chain_of("int8", 12)
-    with pytest.raises(ValueError, match="never published"):
-        chain.update_from(version)
+def test_bf16_model_is_stored_in_bf16() -> None:
+    values = torch.randn(LAYOUT.numel)
+    exact, half = History("int4", 0, values), History("int4", 0, values.bfloat16().float())
+    assert half.chain.full.num_bytes < 0.51 * exact.chain.full.num_bytes
+    assert torch.equal(exact.published.values, values)
+    assert torch.equal(half.published.values, values.bfloat16().float())
 
 
-def test_a_wrong_base_or_a_flipped_bit_is_a_digest_mismatch() -> None:
-    chain, history = chain_of("int8", 3)
-    update = chain.update_from(1)
-    wrong = history[1].values.clone()
-    wrong[17] += 1e-3
-    with pytest.raises(DigestMismatchError, match="should have digest"):
-        apply_update(replace(history[1], values=wrong), update, "int8", NUMEL)
-    flipped = bytearray(update.body[0])
-    flipped[-200] ^= 1 << 6
-    spoiled = replace(update, body=(memoryview(flipped), update.body[1]))
-    with pytest.raises(DigestMismatchError):
-        apply_update(history[1], spoiled, "int8", NUMEL)
-    older = replace(chain.update_from(None), body=(byte_view(history[2].values),))
-    with pytest.raises(DigestMismatchError):
-        apply_update(None, older, "int8", NUMEL)
-    another = replace(history[2], version=3)
-    with pytest.raises(DigestMismatchError):
-        apply_update(another, chain.update_from(3), "int8", NUMEL)
+@pytest.mark.parametrize("is_served", [False, True])
+@pytest.mark.parametrize("num_steps", [0, 3])
+def test_site_with_the_same_model_only_downloads_the_tiles_that_differ(
+    num_steps: int, is_served: bool
+) -> None:
+    history = History("int4", num_steps)
+    own = history.copies[0].values.clone()
+    own[TILES[1].spans[0].start] = float("nan")
+    assert_same_bytes(history.read(None, is_served, own), history.published)
+    whole = [name for name in history.asked if ".all." in name or ".folded" in name]
+    assert [name[-4:] for name in whole] == ["0001"]
 
 
-def test_update_does_not_change_the_base() -> None:
-    chain, history = chain_of("int4", 2)
-    before = history[0].values.clone()
-    assert chain.update_from(0).form == "increments"
-    apply_update(history[0], chain.update_from(0), "int4", NUMEL)
-    assert torch.equal(history[0].values, before)
-    assert digest_of(history[1].values) == history[1].digest
+@pytest.mark.parametrize("is_served", [False, True])
+def test_flipped_bit_in_a_copy_is_noticed_at_the_next_snapshot(is_served: bool) -> None:
+    history = History("int8", 2)
+    mine = history.read(None)
+    mine.values.view(torch.int32)[17] ^= 1 << 20
+    for _ in range(2):
+        history.walk(1)
+        mine = history.read(mine, is_served)
+    history.fold()
+    history.walk(1)
+    with pytest.raises(CopyDiffers, match="test this machine's memory"):
+        history.read(mine, is_served)
 
 
-def test_a_step_that_is_not_finite_is_refused() -> None:
-    base = first_version(torch.zeros(4))
-    with pytest.raises(ValueError, match="infinite"):
-        next_version(base, torch.tensor([1.0, float("inf"), 0.0, 0.0]), "int8")
-    assert torch.equal(decode("fp32", encode("fp32", base.values), 4), base.values)
+def test_base_from_another_history_is_refused() -> None:
+    history = History("int8", 3)
+    for version in (1, 3):
+        with pytest.raises(CopyDiffers, match=f"version {version} isn't the one that we have"):
+            history.read(replace(history.copies[2], version=version))
+
+
+@pytest.mark.parametrize("how", ["flipped", "cut", "empty", "gone"])
+def test_any_one_damaged_file_is_restored_and_two_are_refused(how: str) -> None:
+    history = History("int4", 1)
+
+    def damaged(*names: str) -> Published:
+        def get(name: str, _: int) -> bytes | None:
+            body = history.files[name]
+            harmed = {"flipped": body[:-1] + bytes([body[-1] ^ 4]), "cut": body[:99], "empty": b""}
+            return harmed.get(how) if name in names else body
+
+        return copy_of(get, TILES, history.chain)
+
+    for stored in history.chain.needed:
+        for name in stored.files:
+            assert_same_bytes(damaged(name), history.published)
+    with pytest.raises(TileDamaged, match=r"step\.0000 is damaged.*backup.*atoll rollback"):
+        damaged(*history.chain.newest.files[:2])
+
+
+def test_reading_does_not_change_the_base() -> None:
+    history = History("int4", 2)
+    before = history.copies[0].values.clone()
+    history.read(history.copies[0])
+    assert torch.equal(history.copies[0].values, before)
+
+
+def test_chain_with_a_gap_gives_no_values() -> None:
+    history = History("int4", 3)
+    with pytest.raises(ValueError, match="aren't listed"):
+        copy_of(history.get, TILES, Chain(history.chain.full, history.chain.steps[1:]))

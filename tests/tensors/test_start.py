@@ -13,12 +13,15 @@ from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
 from atoll.tensors.settings import Start
 from atoll.tensors.start import start_of
+from tiled import Versions
 
 
 def told(model: nn.Module, num_fragments: int = 3) -> Start:
     layout, tensors = Layout.from_module(model, num_fragments), tensors_of(model)
-    version_0 = {p: gather(layout, p, tensors) for p in range(num_fragments)}
-    return start_of(layout, version_0)[0]
+    stored = [
+        Versions(p, tiles, gather(layout, p, tensors)) for p, tiles in enumerate(layout.tiles)
+    ]
+    return start_of(layout, {name for each in stored for name in each.chain.full.varied})[0]
 
 
 def trained(model: nn.Module) -> nn.Module:

@@ -1,10 +1,10 @@
-"""Upgrades since 0.2.0 don't end a run: new versions read its files and understand its messages.
+"""Upgrades since 0.3.0 don't end a run: new versions read its files and understand its messages.
 
-`kept/0.2.0/` has a small run of version 0.2.0, its run file, and the schemas of its messages. If a
+`kept/0.3.0/` has a small run of version 0.3.0, its run file, and the schemas of its messages. If a
 version has to break compatibility, raise FORMAT or PROTOCOL, say so in the changelog, and make a
 new folder:
 
-    PYTHONPATH=src:tests python tests/upgrades/test_upgrades.py 0.3.0
+    PYTHONPATH=src:tests python tests/upgrades/test_upgrades.py 0.4.0
 """
 
 from __future__ import annotations
@@ -24,10 +24,13 @@ import torch
 from atoll.core.messages import News, Standing
 from atoll.run.run_file import parse, read_run_file, write_resolved
 from atoll.run.template import run_file_text
+from atoll.run_log import OtherVersion
+from atoll.run_log.entries import seal
 from atoll.run_log.reader import blobs_of, read_run
-from atoll.run_log.versions import read_parameters
-from atoll.wire.protocol import FORMAT, PROTOCOL
+from atoll.run_log.versions import stored_model
+from atoll.wire.protocol import FORMAT, PROTOCOL, Formatted
 from syncer.client import RUN, Client, Merger, begun, serving, settings_of
+from tiled import copy_of
 
 KEPT = Path(__file__).with_name("kept")
 VERSIONS = sorted(each.name for each in KEPT.iterdir()) if KEPT.exists() else []
@@ -43,9 +46,10 @@ def schemas() -> dict[str, Any]:
 @pytest.mark.parametrize("version", VERSIONS)
 def test_run_of_an_older_version_continues(tmp_path: Path, version: str) -> None:
     shutil.copytree(KEPT / version / "state", tmp_path / RUN)
-    _, found = read_parameters(blobs_of(tmp_path, RUN), read_run(blobs_of(tmp_path, RUN)))
+    blobs = blobs_of(tmp_path, RUN)
+    found = stored_model(read_run(blobs))
     assert found is not None
-    before = {fragment: held.published for fragment, held in found.held.items()}
+    before = {p: copy_of(blobs.get, found.layout.tiles[p], e) for p, e in found.chains.items()}
     with serving(tmp_path, SETTINGS) as service:
         client = Client(service.address.port)
         client.hello()
@@ -53,7 +57,19 @@ def test_run_of_an_older_version_continues(tmp_path: Path, version: str) -> None
         assert min(versions.values()) > 1
         published = Merger(client, versions={**versions}).round()
         assert published.version == versions[published.fragment] + 1
+        p = published.fragment
+        assert torch.equal(client.download(p, before[p]).values, client.download(p).values)
         client.leave()
+
+
+@pytest.mark.parametrize("file", ["log/000000000001", "snap/000000000001"])
+def test_run_of_an_unpublished_format_is_refused_by_name(tmp_path: Path, file: str) -> None:
+    blobs_of(tmp_path, RUN).create(file, seal(Formatted(12))[1])
+    before = sorted(tmp_path.rglob("*"))
+    fix = "another version of Atoll .format 12.*: continue with that version, or start a new run"
+    with pytest.raises(OtherVersion, match=f"{file}.*{fix}"), serving(tmp_path, SETTINGS):
+        pass
+    assert sorted(tmp_path.rglob("*")) == before
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -83,7 +99,7 @@ def keep(version: str) -> None:
     socket.gethostname = lambda: "laptop"  # the log names the machine of its owner
     with serving(folder, SETTINGS, new=True) as service:
         merger = Merger(begun(service.address.port))
-        for _ in range(9):
+        for _ in range(13):
             merger.round()
         merger.client.leave()
     (folder / RUN).rename(folder / "state")

@@ -33,7 +33,7 @@ from atoll.run.watcher import fetch_status, store_of
 from atoll.run_log import TileDamaged
 from atoll.run_log.chain import Chain
 from atoll.run_log.reader import read_run, read_run_in
-from atoll.run_log.snapshots import read_snapshot, snapshot_name
+from atoll.run_log.snapshots import SNAPSHOTS, read_snapshot, snapshot_name
 from atoll.run_log.versions import stored_model
 from atoll.syncer.model_files import load_model_files
 from atoll.syncer.settings import SyncerSettings
@@ -128,12 +128,13 @@ def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
     settings = _settings(folder)
     name, retention = settings.run.run, settings.retention
     try:
-        _, run = read_run_in(folder.place, name)
+        blobs, run = read_run_in(folder.place, name)
+        names = blobs.names(SNAPSHOTS)  # on a full disk, some were deleted early
     except StoreError as error:
         raise NotPublishedError(f"can't read run {name!r} in {folder.root}: {error}") from error
     kept = () if run.snapshot is None else run.snapshot.kept
     found = []
-    for each in kept:
+    for each in (each for each in kept if snapshot_name(each.entry) in names):
         why = retention.reason(each, kept) or "will be deleted at the next snapshot"
         found.append(KeptSnapshot(each.entry, each.tokens, each.written_s, each.num_bytes, why))
     return found

@@ -22,6 +22,8 @@ from atoll.wire.protocol import KEPT_INCREMENTS
 
 VERSIONS = "f"
 STEP, ALL = "step", "all"
+FEW_STEPS = 2
+"""A reader that is at most this far behind always reads the steps, and never a full copy."""
 
 
 class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -113,7 +115,9 @@ class Chain(msgspec.Struct, frozen=True):
     @property
     def needed(self) -> tuple[Stored, ...]:
         """What the newest values are made of: the full copy, and the steps after it."""
-        return (self.full, *(self.after(self.full.version) or ()))
+        if (steps := self.after(self.full.version)) is None:
+            raise ValueError(f"the steps after version {self.full.version} aren't listed")
+        return (self.full, *steps)
 
     def until(self, version: int) -> Chain:
         """This chain as it was at a version, which mustn't be older than the full copy."""
@@ -124,7 +128,9 @@ class Chain(msgspec.Struct, frozen=True):
         model's chain can be larger than its steps.
         """
         steps = self.after(base)
-        return Chain(replace(self.full, varied=()), self.needed[1:] if steps is None else steps)
+        if steps is None or len(steps) > FEW_STEPS:  # it may read the full copy
+            steps = max(steps or (), self.needed[1:], key=len)
+        return Chain(replace(self.full, varied=()), steps or self.steps[-1:])
 
     def folded(self, full: Stored) -> Chain:
         """With a newer full copy of a version that this chain already has."""

@@ -7,14 +7,16 @@ rollback takes over the run. A running syncer waits for it to finish, and then t
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
+from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.core.effects import Merge
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import SyncerState
 from atoll.run_log import RunNotFound
-from atoll.run_log.chain import ALL, version_name
+from atoll.run_log.chain import ALL, files_of, version_name
 from atoll.run_log.entries import NewVersion, Stopped
 from atoll.run_log.reader import read_run
 from atoll.run_log.snapshots import Snapshot, read_snapshot, snapshot_name
@@ -42,18 +44,25 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
     then: SyncerState = unpack("SyncerState", snapshot.core)
     found = stored_model(read_run(blobs))
     assert found is not None, "a run with a snapshot has a layout"
-    facts = []
-    for fragment, old in snapshot.chains.items():
-        tiles, following = found.layout.tiles[fragment], found.chains[fragment].version + 1
-        name = version_name(fragment, following, writer.epoch, 0, ALL)
-        saved = write_full(blobs, name, tiles, partial(TileReader(blobs.get, tiles).values, old))
-        state = then.fragments[fragment]
-        merge = Merge(
-            fragment,
-            following,
-            merged_tokens=state.merged_tokens,
-            reason=Reason("rollback", f"back to snapshot {snapshot.entry}"),
-            spent=state.spent,
-        )
-        facts.append(NewVersion(merge, saved.stored(name, 1, old.newest)))
+    facts, written = [], []
+    try:
+        for fragment, old in snapshot.chains.items():
+            tiles, following = found.layout.tiles[fragment], found.chains[fragment].version + 1
+            name = version_name(fragment, following, writer.epoch, 0, ALL)
+            written += files_of(name, len(tiles), 1)
+            values_of = partial(TileReader(blobs.get, tiles).values, old)
+            stored = write_full(blobs, name, tiles, values_of).stored(name, 1, old.newest)
+            state = then.fragments[fragment]
+            merge = Merge(
+                fragment,
+                following,
+                merged_tokens=state.merged_tokens,
+                reason=Reason("rollback", f"back to snapshot {snapshot.entry}"),
+                spent=state.spent,
+            )
+            facts.append(NewVersion(merge, stored))
+    except BaseException:
+        with suppress(StoreError):  # they may have filled the disk, and then the run would stall
+            blobs.delete(written)
+        raise
     return facts

@@ -20,9 +20,11 @@ from math import fsum
 import torch
 from torch import Tensor
 
+from atoll.blobs import DiskFailed, StoreError
 from atoll.blobs.interface import Blobs, Body
 from atoll.run_log import TileDamaged
 from atoll.run_log.chain import (
+    FEW_STEPS,
     Chain,
     Saved,
     Stored,
@@ -64,9 +66,12 @@ class TileReader:
     def file(self, stored: Stored, tile: Tile) -> TileFile:
         """One file of a version, restored from its spare if necessary."""
         name = tile_name(stored.name, tile.number)
-        body = self.get(name, tile.file_bytes("fp32"))
-        if body is None or tile_digest(body) != stored.tiles[tile.number]:
+        try:
+            body = self.get(name, tile.file_bytes("fp32"))
             what = "it is missing" if body is None else "its content doesn't match its digest"
+        except DiskFailed as error:  # such as a bad sector
+            body, what = None, f"it can't be read: {error.__cause__}"
+        if body is None or tile_digest(body) != stored.tiles[tile.number]:
             body = self._restored(stored, tile)
             if body is None or tile_digest(body) != stored.tiles[tile.number]:
                 raise TileDamaged(name, what)
@@ -154,13 +159,15 @@ class NextCopy:
         )
 
     def _are_cheaper(self, steps: Sequence[Stored]) -> bool:
-        """Whether these steps take fewer bytes than a full copy. Two always do: a merger would have
-        to compute that copy.
+        """Whether these steps take fewer bytes than a full copy. A few always count as cheaper: a
+        merger would have to compute that copy.
         """
+        if len(steps) <= FEW_STEPS:
+            return True
         full_bytes = sum(each.num_bytes for each in self._chain.needed)
         if self._is_served:
             full_bytes = bytes_of(self._tiles, "fp32")
-        return len(steps) <= 2 or sum(e.num_bytes for e in steps) <= full_bytes
+        return sum(each.num_bytes for each in steps) <= full_bytes
 
     def read(self, reader: TileReader, number: int) -> None:
         """Read one tile."""
@@ -224,18 +231,23 @@ class TileWriter:
 
     def step(self, tile: Tile, step: Measured) -> None:
         """Write a tile's step."""
-        self._blobs.create(tile_name(self._name, tile.number), step.file.body)
+        self._create(tile_name(self._name, tile.number), step.file.body)
         self._note(tile, step)
 
     def full(self, tile: Tile, file: TileFile) -> None:
         """Write all values of a tile. If it was written before, the first file stays."""
-        name = tile_name(self._name, tile.number)
-        if not self._blobs.create(name, file.body):
-            file = TileFile.read(self._blobs.get(name) or b"", tile)
+        if tile.number in self._saved:
+            return
+        self._create(tile_name(self._name, tile.number), file.body)
         values = file.values()
         bounds = ((span.piece.name, *values[span.in_tile].aminmax()) for span in tile.spans)
         varied = tuple(name for name, low, high in bounds if low != high)
         self._note(tile, measured(self._use, tile, file), checksum(tile, values), varied)
+
+    def _create(self, name: str, body: memoryview) -> None:
+        # After a part of the log was lost, the next owner uses the same names as the lost one.
+        if not self._blobs.create(name, body) and self._blobs.get(name) != bytes(body):
+            raise StoreError(f"{name} is left over from an earlier attempt: try again")
 
     def _note(self, tile: Tile, new: Measured, sum_: int = 0, varied: tuple[str, ...] = ()) -> None:
         digest, squares = tile_digest(new.file.body), 0.0 if tile.is_buffer else fsum(new.squares)
@@ -247,7 +259,7 @@ class TileWriter:
     def finish(self, merger: int) -> Saved:
         """Write the spare, once all tiles are written."""
         if self._saved:
-            self._blobs.create(spare_name(self._name, merger), self._spare.body)
+            self._create(spare_name(self._name, merger), self._spare.body)
         return sum(self._saved.values(), Saved())
 
 

@@ -7,6 +7,9 @@ worker writes the copy while the run continues.
 Before that, the mergers *fold* each fragment: they add its steps to its last full copy, and write a
 new one. Then the old steps can be deleted. A snapshot is valid without this, since it lists each
 fragment's files. So nothing is folded when the syncer stops, or when the disk has no room.
+
+The log gets the full copies before the snapshot is written. Otherwise a syncer that has just been
+replaced could delete the old copies, while the new owner has never heard of any others.
 """
 
 from __future__ import annotations
@@ -15,9 +18,9 @@ import logging
 import sys
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from atoll.blobs import DiskFull, StoreError
@@ -50,8 +53,7 @@ LEFT_S = 3600.0
 """An uploaded tile that has been in a bucket for this long will never be committed."""
 
 
-@dataclass(frozen=True)
-class _Taken:
+class _Taken(Struct, frozen=True):
     """The run as of one entry."""
 
     snapshot: Snapshot
@@ -59,6 +61,8 @@ class _Taken:
     merged: int
     spent: int
     learners: list[str]
+    trouble: str = ""
+    """Why a fragment couldn't be folded."""
 
 
 class Snapshots:
@@ -74,6 +78,9 @@ class Snapshots:
         self._run: OpenRun | None = None
         self._num_merges = 0
         self._under_way = False
+        self._trimmed: Snapshot | None = None
+        self._ready: _Taken | None = None
+        """A snapshot whose full copies are in the log, and which has to be written next."""
         self._last_s = 0.0
         self._last_entry = 0 if newest is None else newest.entry
         self._left_s: dict[str, float] = {}
@@ -103,11 +110,14 @@ class Snapshots:
             or settings.retention.mark(self._last_spent, state.spent) != ""
             or (state.spent < self._last_spent and not self.trouble)  # after a rollback
         )
-        if is_due and not self._under_way:
+        workers = self._context.workers
+        if self._ready is not None:
+            workers.submit(workers.snapshot, self._write, self._ready)
+            self._ready = None
+        elif is_due and not self._under_way:
             self._under_way, self._num_merges = True, 0
             self._last_s, self._last_entry = state.now_s, place.entry
-            workers = self._context.workers
-            workers.submit(workers.snapshot, self._write, self._taken(self._run, place))
+            workers.submit(workers.snapshot, self._fold_all, self._taken(self._run, place))
 
     @property
     def _last_spent(self) -> int:
@@ -138,23 +148,52 @@ class Snapshots:
 
     # ------------------------------------------------------------ on a worker
 
-    def _write(self, taken: _Taken) -> None:
+    def _fold_all(self, taken: _Taken) -> None:
+        """Fold the fragments with enough new steps. If not all fit, those with most go first."""
         chains, folded, trouble = dict(taken.snapshot.chains), list[Stored](), ""
-        try:
-            for fragment in self._to_fold(chains):
+        due = [fragment for fragment, chain in chains.items() if len(chain.needed) > MIN_FOLDED]
+        for fragment in sorted(due, key=lambda each: -len(chains[each].needed)):
+            try:
                 if not self._context.workers.stopping.is_set():
-                    folded.append(self._fold(fragment, chains[fragment]))
+                    folded.append(self._fold(fragment, chains))
                     chains[fragment] = chains[fragment].folded(folded[-1])
-        except (MergerFailed, StoreError) as error:
-            trouble = f"can't write a full copy of the model, so the run's files grow: {error}"
+            except (MergerFailed, StoreError) as error:
+                trouble = f"can't write a full copy of the model, so the run's files grow: {error}"
+        taken = replace(taken, snapshot=replace(taken.snapshot, chains=chains), trouble=trouble)
+        if folded:
+            then = partial(self._folded, folded, taken)
+            self._context.log.write([Folded(each) for each in folded], then)
+        else:
+            self._write(taken)
+
+    def _fold(self, fragment: int, chains: dict[int, Chain]) -> Stored:
+        """Raises DiskFull if the copy would take the room that the next steps need."""
+        chain = chains[fragment]
+        if not self._has_room([fragment], chains):
+            self.make_room()
+            if not self._has_room([fragment], chains):
+                assert isinstance(self._blobs, FolderBlobs), "a bucket always has room"
+                needed_bytes = self._room_bytes([fragment], chains)
+                raise DiskFull(self._blobs.root, needed_bytes, self._free_bytes())
+        new_name = partial(self._context.log.new_name, fragment, chain.version, ALL)
         try:
-            snapshot = self._with_kept(replace(taken.snapshot, chains=chains), taken)
+            return self._mergers.fold(fragment, chain, new_name())
+        except MergerFailed as error:
+            if error.code != FULL:
+                raise
+        self.make_room()
+        return self._mergers.fold(fragment, chain, new_name())
+
+    def _write(self, taken: _Taken) -> None:
+        trouble = taken.trouble
+        try:
+            snapshot = self._with_kept(taken)
             try:
                 write_snapshot(self._blobs, snapshot)
             except DiskFull:
                 # Without new snapshots the log can't be cleaned up, and would fill the disk.
-                self._make_room()
-                write_snapshot(self._blobs, snapshot := self._with_kept(snapshot, taken))
+                self.make_room()
+                write_snapshot(self._blobs, snapshot := self._with_kept(taken))
             self.newest = snapshot
             self._context.counts.snapshots += 1
             remove_unneeded(self._blobs, snapshot)
@@ -166,23 +205,7 @@ class Snapshots:
             )
         if trouble:
             log.error("%s", trouble)
-        finished = partial(self._finished, folded, trouble)
-        if folded:
-            self._context.log.write([Folded(each) for each in folded], finished)
-        else:
-            self._context.control.ask(finished)
-
-    def _to_fold(self, chains: dict[int, Chain]) -> list[int]:
-        """The fragments with enough new steps. Raises DiskFull if their copies would take the room
-        that the next steps need.
-        """
-        due = [fragment for fragment, chain in chains.items() if len(chain.needed) > MIN_FOLDED]
-        if due and not self._has_room(due, chains):
-            self._make_room()
-            if not self._has_room(due, chains):
-                assert isinstance(self._blobs, FolderBlobs), "a bucket always has room"
-                raise DiskFull(self._blobs.root, self._room_bytes(due, chains), self._free_bytes())
-        return due
+        self._context.control.ask(self._finished, trouble)
 
     def _room_bytes(self, copied: list[int], chains: dict[int, Chain]) -> int:
         """The size of full copies of these fragments with their spares, and of two more rounds."""
@@ -197,23 +220,16 @@ class Snapshots:
     def _free_bytes(self) -> int:
         return self._blobs.free_bytes() if isinstance(self._blobs, FolderBlobs) else sys.maxsize
 
-    def _make_room(self) -> None:
-        if self.newest is not None:
-            self.newest = make_room(self._blobs, self.newest)
+    def make_room(self) -> None:
+        """The disk is short: keep only the newest snapshot, and the permanent ones."""
+        if self.newest is not None and self.newest is not self._trimmed:
+            with suppress(StoreError):  # the write that needs the room reports the trouble
+                self.newest = self._trimmed = make_room(self._blobs, self.newest)
 
-    def _fold(self, fragment: int, chain: Chain) -> Stored:
-        new_name = partial(self._context.log.new_name, fragment, chain.version, ALL)
-        try:
-            return self._mergers.fold(fragment, chain, new_name())
-        except MergerFailed as error:
-            if error.code != FULL:
-                raise
-        self._make_room()
-        return self._mergers.fold(fragment, chain, new_name())
-
-    def _with_kept(self, snapshot: Snapshot, taken: _Taken) -> Snapshot:
+    def _with_kept(self, taken: _Taken) -> Snapshot:
         """The snapshot with the list of those to keep, including itself."""
-        retention, chains = self._context.settings.retention, snapshot.chains
+        retention, snapshot = self._context.settings.retention, taken.snapshot
+        chains = snapshot.chains
         mark = retention.mark(self._last_spent, taken.spent)
         if mark and not self._has_room(2 * list(chains), chains):
             # Later snapshots need room for two copies, and they matter more.
@@ -239,12 +255,16 @@ class Snapshots:
 
     # ------------------------------------------------------------ on the control thread again
 
-    def _finished(self, folded: list[Stored], trouble: str) -> None:
-        """The worker has finished. After a failure, the next snapshot is due soon."""
+    def _folded(self, folded: list[Stored], taken: _Taken) -> None:
+        """The log has the full copies. `reached` comes next, unless the syncer is stopping."""
         assert self._run is not None, "a snapshot is of a run"
         parameters = self._run.parameters
         for full in folded:
             fragment = place_of(full.name)[0]
             parameters.put(fragment, parameters.chains[fragment].folded(full))
+        self._ready = taken
+
+    def _finished(self, trouble: str) -> None:
+        """The worker has finished. After a failure, the next snapshot is due soon."""
         self.trouble, self._under_way = trouble, False
         self._num_merges += int(bool(trouble))

@@ -51,7 +51,7 @@ def isotropic(matrix: Tensor, num_leading: int = 0) -> Tensor:
         return matrix
     # Scale by a power of two, which is exact, so that no product can overflow.
     unit = 2.0 ** max(-100, frexp(largest)[1] - 1)
-    dtype, matrix = matrix.dtype, matrix.float().div_(unit)
+    dtype, matrix = matrix.dtype, matrix.float() / unit
     count = num_leading or min(num_rows, max(CHEAP, num_rows // ONE_IN))
     sample = matrix[torch.arange(count) * num_rows // count]
     basis = torch.linalg.qr(matrix @ sample.T).Q  # [num_rows, count]

@@ -205,8 +205,8 @@ def owed_after(
 
         owed' = mu / (1 + mu) * owed + mu^2 / (1 - mu^2) * increment
 
-    The first `owed` is unknown, but each increment at least halves its influence. Only the last
-    rounding error is lost for good.
+    The first `owed` is unknown, but each increment at least halves its influence. The last
+    increments' rounding errors are lost for good: in int4, the estimate is off by about a seventh.
     """
     terms: list[Term] = []
     for file, outer in increments:
