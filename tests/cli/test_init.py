@@ -117,6 +117,18 @@ def test_commented_settings_are_the_defaults(preset):
     assert parse(tomllib.loads(spelled)) == parse(tomllib.loads(text))
 
 
+def test_the_papers_recipe_has_every_setting_that_the_paper_states(tmp_path, capsys):
+    assert init(tmp_path / "reef", "--learners", "8", "--recipe", "paper") == 0
+    settings = read_run_file(tmp_path / "reef/reef.toml").syncer
+    protocol, merge = settings.protocol, settings.merge
+    assert (protocol.P, protocol.period_steps(0), protocol.H, protocol.tau) == (24, 24, 24, 2)
+    assert (protocol.K, protocol.receipt, protocol.unmerged) == (1, "overwrite", "drop")
+    assert (merge.rule, settings.left_open, settings.strategy) == ("rda", (), "balanced")
+    assert settings.uplink == merge.downlink_codec == "bf16"
+    assert init(tmp_path / "other", "--recipe", "papr") == 2
+    assert "use default or paper" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_run_can_have_the_name_run(tmp_path):
     """The syncer writes `run.toml`, so `atoll init` must use another name for its run file."""

@@ -28,12 +28,14 @@ def test_printed_settings_are_a_valid_run_file(capsys):
     settings = json.loads(capsys.readouterr().out)["settings"]
     protocol = run.syncer.protocol
     assert protocol.M == 4 and settings["P"] == protocol.P and settings["H"] == protocol.H
-    assert (run.syncer.uplink, run.syncer.merge.downlink_codec) == ("int8", "int8")
+    assert settings["first_H"] == protocol.first_H > protocol.shortest_H
+    assert (run.syncer.uplink, run.syncer.merge.downlink_codec) == ("int4", "int4")
 
 
 def test_options_describe_equal_sites(capsys):
-    assert plan(*SMALL, "--bucket", 0.09, "--json") == 0
+    assert plan(*SMALL, "--bucket", 0.09, "--pretrained", "--json") == 0
     document = json.loads(capsys.readouterr().out)
+    assert document["rule"] == "mean"
     assert document["settings"]["M"] == 2 and not document["trouble"]
     assert document["cost"]["egress"] > 0 and document["cost"]["requests"] > 0
 

@@ -6,14 +6,22 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import torch
 
 from atoll.core.settings import SettingsError
-from atoll.run.plan import Plan, Setup, Site, SyncerPlace, choose, read_setup, setup_from
+from atoll.run import costs
+from atoll.run.plan import (
+    MIN_SNAPSHOT_ROUNDS,
+    Bucket,
+    Plan,
+    Setup,
+    Site,
+    SyncerPlace,
+    choose,
+    read_setup,
+    setup_from,
+)
+from atoll.syncer.snapshots import MIN_FOLDED
 from atoll.tape.record import KEPT_BYTES
-from atoll.tensors.layout import Layout
-from atoll.tensors.merge import FragmentMerger
-from atoll.tensors.settings import MergeSettings
 from atoll.tensors.sizes import encoded_bytes
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"
@@ -31,12 +39,51 @@ def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
     ring_s = 2 * 3 / 4 * 2 * 12e9 * 8 / 2e9 + 6 * 0.04
     assert plan.data_parallel_step_s == pytest.approx(3 + ring_s - 2)
     assert plan.times_data_parallel > 20
-    assert choose(regions(5000.0)).times_data_parallel > 19
-    assert (plan.P, plan.H, plan.uplink) == (24, 24, "int8") and not plan.trouble
+    assert (plan.P, plan.H, plan.uplink, plan.rule) == (8, 24, "int4", "rda") and not plan.trouble
+
+
+def test_first_rounds_are_as_short_as_the_links_allow() -> None:
+    plan = choose(regions(2000.0))
+    site = plan.setup.sites[0]
+    assert plan.at_first.fullness(site) <= 0.7 < replace(plan, H=plan.first_H - 1).fullness(site)
+    assert "link would be at 142% of capacity at first" in replace(plan, first_H=6).trouble
+    assert choose(regions(2000.0, params=10**9)).first_H == 6
+
+
+def test_short_first_rounds_cost_traffic() -> None:
+    site = Site("a", 1.0, step_tokens=1, egress_per_gb=1.0)
+    steady = Plan(Setup(10**9, (site,), tokens=2400, pretrained=True), 8, 24, 24, "bf16", "bf16")
+    assert steady.cost["egress"] == pytest.approx(100 * 2)
+    # The first 80 rounds grow from 6 steps to 24, and take 1,152 steps. 52 more rounds follow.
+    assert replace(steady, first_H=6).cost["egress"] == pytest.approx(132 * 2)
+
+
+@pytest.mark.parametrize(
+    ("params", "pretrained", "rule"),
+    [(10**8, False, "isotropic"), (10**9, False, "rda"), (10**9, True, "mean")],
+)
+def test_plan_assumes_the_rule_that_auto_takes(params: int, pretrained: bool, rule: str) -> None:
+    assert choose(regions(2000.0, params=params, pretrained=pretrained)).rule == rule
+
+
+@pytest.mark.parametrize(
+    ("syncer", "trouble"),
+    [
+        (SyncerPlace(cores=1), "the syncer has 1 cores, and would need"),
+        (SyncerPlace(memory_gb=16), "uploads would take"),
+        (SyncerPlace(disk_mb_s=100), "the syncer's disk"),
+        (SyncerPlace(down_mbit_s=2000), "the syncer's link"),
+    ],
+)
+def test_a_syncer_that_is_too_small_is_named(syncer: SyncerPlace, trouble: str) -> None:
+    assert trouble in Plan(regions(5000.0, syncer=syncer), 8, 24, 24, "int4", "int4").trouble
 
 
 def test_slower_links_get_fewer_bits_then_longer_rounds() -> None:
-    found = [choose(regions(rate)) for rate in (10_000.0, 2000.0, 1300.0, 900.0, 300.0)]
+    found = [
+        choose(regions(rate / 4, params=3 * 10**9))
+        for rate in (100_000.0, 10_000.0, 2000.0, 1300.0, 300.0)
+    ]
     bits = [encoded_bytes(each.uplink, 1024) + encoded_bytes(each.downlink, 1024) for each in found]
     assert bits[:4] == sorted(bits[:4], reverse=True) and found[0].uplink == "bf16"
     assert [each.H for each in found] == sorted(each.H for each in found)
@@ -54,7 +101,7 @@ def test_site_with_a_hopeless_link_is_left_out_by_name() -> None:
 
 
 def test_expensive_egress_leads_to_fewer_bits() -> None:
-    free = regions(20_000.0)
+    free = regions(20_000.0, params=3 * 10**9)
     dear = tuple(replace(s, price_per_hour=10.0, egress_per_gb=0.01) for s in free.sites)
     assert choose(free).uplink == "bf16"
     assert choose(replace(free, sites=dear)).uplink != "bf16"
@@ -63,41 +110,49 @@ def test_expensive_egress_leads_to_fewer_bits() -> None:
 def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:
     setup = regions(2000.0)
     slow = replace(setup.sites[1], step_s=6.0)
-    plan = Plan(replace(setup, sites=(setup.sites[0], slow)), 24, 24, "int4", "int8")
+    plan = Plan(replace(setup, sites=(setup.sites[0], slow)), 24, 24, 24, "int4", "int8")
     assert plan.up_bytes_s == pytest.approx(encoded_bytes("int4", 12_000_000_000) / 72)
     assert plan.down_bytes_s == pytest.approx(encoded_bytes("int8", 12_000_000_000) / 72)
-    assert plan.join_s(slow) == pytest.approx(48e9 * 8 / 2e9 + 0.08)
 
 
-def test_planned_memory_is_that_of_states_and_increments() -> None:
-    module = torch.nn.Linear(500, 400, bias=False)
-    layout = Layout.from_module(module, 4)
-    settings = MergeSettings(downlink_codec="int8")
-    held = 0
-    for fragment in layout.fragments:
-        state = FragmentMerger(fragment, settings).initial(torch.zeros(fragment.numel))
-        tensors = [state.theta, state.published.values, state.momentum]
-        held += sum(each.numel() * each.element_size() for each in tensors)
-        held += 8 * encoded_bytes("int8", fragment.numel)
-    plan = Plan(Setup(layout.numel, (Site("a", 1.0),)), 4, 24, "int8", "int8")
-    merging = plan.merge_threads * 20 * layout.numel // 4
-    assert plan.memory_bytes - plan.waiting_bytes - merging == pytest.approx(held, rel=0.01)
+def test_version_0_travels_in_its_dtype_and_a_late_learner_gets_fp32() -> None:
+    plan = Plan(regions(2000.0), 24, 24, 24, "int4", "int4")
+    site, bf16_s = plan.setup.sites[0], 24e9 * 8 / 2e9
+    assert plan.start_s == pytest.approx(2 * bf16_s)
+    assert replace(plan, setup=regions(2000.0, pretrained=True)).start_s == pytest.approx(bf16_s)
+    assert replace(plan, setup=regions(2000.0, dtype="fp32")).start_s == pytest.approx(4 * bf16_s)
+    assert plan.join_s(site) == pytest.approx(2 * bf16_s + 0.08)
+    in_bucket = replace(plan, setup=regions(2000.0, bucket=Bucket(latency_ms=0)))
+    increments_s = 4 * encoded_bytes("int4", 12 * 10**9) * 8 / 2e9
+    assert in_bucket.join_s(site) == pytest.approx(plan.join_s(site) + increments_s)
 
 
-@pytest.mark.parametrize(("step_s", "snapshot_s"), [(0.5, 200.0), (3.0, 600.0)])
+def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
+    large, small = (
+        Plan(regions(5000.0, syncer=SyncerPlace(memory_gb=each)), 24, 24, 24, "int4", "int4")
+        for each in (72, 45)
+    )
+    assert (large.state_on_disk_bytes, small.state_on_disk_bytes) == pytest.approx((0, 9e9), abs=1)
+    assert large.memory_bytes - large.waiting_bytes == pytest.approx(24e9 + 9 * costs.PROCESS_BYTES)
+    assert small.disk_bytes - large.disk_bytes == pytest.approx(9e9)
+    assert small.disk_bytes_s - large.disk_bytes_s == pytest.approx(2 * 9e9 / 72)
+
+
+@pytest.mark.parametrize(("step_s", "snapshot_s"), [(0.5, 200.0), (3.0, 600.0), (30.0, 1920.0)])
 def test_planned_disk_traffic_includes_all_snapshots(step_s: float, snapshot_s: float) -> None:
-    plan = Plan(Setup(1000, (Site("a", step_s),)), 8, 16, "int4", "int4")
-    changes = encoded_bytes(plan.downlink, 1000) / (16 * step_s)
-    assert plan.disk_bytes_s == pytest.approx(changes + 4000 / snapshot_s)
-    for_restart = 3 * snapshot_s * plan.disk_bytes_s
-    assert plan.disk_bytes - KEPT_BYTES == pytest.approx(for_restart + 10 * 4000)
+    assert MIN_SNAPSHOT_ROUNDS == MIN_FOLDED
+    plan = Plan(Setup(1000, (Site("a", step_s),)), 8, 16, 16, "int4", "int4")
+    written = encoded_bytes(plan.downlink, 1000) / (16 * step_s) + 4000 / snapshot_s
+    assert plan.disk_bytes_s == pytest.approx(2 * written)
+    assert plan.disk_bytes - KEPT_BYTES == pytest.approx(3 * snapshot_s * written)
+    assert plan.rollback_bytes == 10 * 4000
 
 
 def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
     site = Site("a", 1.0, price_per_hour=10.0, egress_per_gb=0.1)
     place = SyncerPlace(price_per_hour=2.0, egress_per_gb=0.2)
     setup = Setup(10**9, (site, replace(site, name="b")), place)
-    hour = Plan(setup, 24, 24, "bf16", "bf16").hourly()
+    hour = Plan(setup, 24, 24, 24, "bf16", "bf16").hourly()
     per_learner_gb = 3600 / 24 * 2
     assert (hour["computing"], hour["syncer"]) == (20.0, 2.0)
     assert hour["egress"] == pytest.approx(2 * per_learner_gb * 0.3)
@@ -106,13 +161,18 @@ def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
 def test_money_budget_limits_the_hours() -> None:
     setup = Setup(10**8, (Site("a", 1.0, price_per_hour=10.0),), budget_money=240.0)
     assert choose(setup).hours == pytest.approx(24)
+    plan = choose(replace(setup, syncer=SyncerPlace(egress_per_gb=0.02)))
+    assert plan.hours < 24 and sum(plan.cost.values()) == pytest.approx(240, rel=0.001)
 
 
 def test_interruption_costs_the_return_the_join_and_half_a_round() -> None:
     spot = Site("a", 15.0, interruptions_per_hour=1.0, return_s=900.0)
-    plan = Plan(Setup(10**9, (spot, replace(spot, name="b"))), 24, 24, "bf16", "bf16")
+    setup = Setup(10**9, (spot, replace(spot, name="b")), pretrained=True)
+    plan = Plan(setup, 24, 24, 24, "bf16", "bf16")
     gone_s = 900 + plan.join_s(spot) + 12 * 15
     assert plan.goodput == pytest.approx(3600 / (3600 + gone_s))
+    new = replace(plan, setup=replace(setup, pretrained=False))
+    assert new.goodput == pytest.approx(plan.goodput * 23 / 24), "a step is overwritten each round"
 
 
 def test_the_example_is_read() -> None:

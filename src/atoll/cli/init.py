@@ -59,6 +59,9 @@ def init(
     standby: Annotated[
         str, typer.Option(help="HOST[:PORT] of a second syncer that can take over.")
     ] = "",
+    recipe: Annotated[
+        str, typer.Option(help="`paper` writes the settings of the Decoupled DiLoCo paper.")
+    ] = "default",
     as_json: AsJson = False,
 ) -> None:
     """Prepare a run: run file, certificates, invite.
@@ -77,7 +80,7 @@ def init(
         public, addresses = Address("127.0.0.1", 0), []
     with whole_folder(directory, "`atoll init OTHER_FOLDER`") as new_folder:
         text = run_file_text(
-            name, public.port, _host(public), learners, preset, tokens, steps, second
+            name, public.port, _host(public), learners, preset, tokens, steps, second, recipe
         )
         parse(tomllib.loads(text))  # raises if a value is invalid
         (new_folder / _run_file_of(name)).write_text(text, encoding="utf-8")

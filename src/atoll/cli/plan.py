@@ -13,7 +13,6 @@ from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.settings import SettingsError
 from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, choose, read_setup, setup_from
-from atoll.syncer.settings import ServiceSettings
 
 
 def plan(
@@ -23,6 +22,9 @@ def plan(
         typer.Argument(help=r"TOML file with [\[site]] tables, if sites differ."),
     ] = None,
     params: Annotated[str, typer.Option(help="Size of the model, such as 12B.")] = "",
+    pretrained: Annotated[
+        bool, typer.Option("--pretrained", help="All sites load the same pretrained model.")
+    ] = False,
     sites: Annotated[int, typer.Option(min=1, help="Number of sites.")] = 4,
     step_s: Annotated[
         float, typer.Option(help="Seconds per optimizer step. Required without a file.")
@@ -75,6 +77,7 @@ def plan(
         }
         request: dict[str, Any] = {
             "params": count_of(params, "--params"),
+            "pretrained": pretrained,
             "site": [site | {"name": f"site-{number}"} for number in range(1, sites + 1)],
             "syncer": {"egress_per_gb": egress},
             "bucket": None if bucket is None else {"egress_per_gb": bucket},
@@ -110,11 +113,16 @@ FIGURES = (
     "up_bytes_s",
     "down_bytes_s",
     "learner_bytes",
+    "learner_cores",
+    "rule",
     "cores",
-    "merge_threads",
+    "num_mergers",
     "memory_bytes",
     "disk_bytes",
     "disk_bytes_s",
+    "rollback_bytes",
+    "start_s",
+    "restart_s",
     "times_data_parallel",
 )
 """The fields of `Plan` that `--json` prints."""
@@ -123,6 +131,7 @@ FIGURES = (
 def document(plan: Plan) -> dict[str, Any]:
     """What `--json` prints."""
     settings = {"M": len(plan.setup.sites), "K": 1, "P": plan.P, "H": plan.H}
+    settings["first_H"] = plan.first_H
     return {
         "command": "plan",
         "settings": settings | {"uplink": plan.uplink, "downlink_codec": plan.downlink},
@@ -138,8 +147,7 @@ def _show(plan: Plan) -> None:
     if plan.trouble:
         print(f"No settings work: {plan.trouble}. You need faster links, longer steps,")
         print("a larger machine for the syncer, or a smaller model. The closest settings are:")
-    memory_bytes = max(ServiceSettings().memory_bytes, 2 * plan.waiting_bytes)
-    print(RUN_FILE.format(plan=plan, M=len(setup.sites), memory_bytes=memory_bytes))
+    print(RUN_FILE.format(plan=plan, M=len(setup.sites)))
     if plan.instead_of:
         print(f"One step up would be {plan.instead_of}.\n")
     if (plan.uplink, plan.downlink) != ("int4", "int4"):
@@ -148,8 +156,10 @@ def _show(plan: Plan) -> None:
         print("Runs use int4 by default. This plan has room for higher precision, which reduces")
         print(f"rounding error. With int4, traffic would be {share:.0%} of the figures below.\n")
     fullest = max(setup.sites, key=plan.fullness)
+    usual, at_first = plan.fullness(fullest), plan.at_first.fullness(fullest)
     worst = min(setup.sites, key=plan.goodput_of)
     slowest = max(setup.sites, key=plan.join_s)
+    on_disk = plan.state_on_disk_bytes
     tokens = HOUR_S * plan.hours * plan.tokens_s
     rows = {
         "time": (
@@ -166,29 +176,41 @@ def _show(plan: Plan) -> None:
         ),
         "traffic per learner": (
             _rates(plan.up_bytes_s, plan.down_bytes_s),
-            f"up / down; uses {plan.fullness(fullest):.0%} of {fullest.name}'s link",
+            f"up / down; uses {usual:.0%} of {fullest.name}'s link, and {at_first:.0%} at first",
         ),
         "syncer traffic": (
-            _rates(len(setup.sites) * plan.down_bytes_s, len(setup.sites) * plan.up_bytes_s),
+            _rates(*plan.syncer_bytes_s),
             "up / down, for all learners",
+        ),
+        "merge rule": (
+            plan.rule,
+            "for a pretrained model"
+            if setup.pretrained
+            else "for a new model of this size; for fine-tuning, set `pretrained`",
         ),
         "syncer's memory": (
             _size(plan.memory_bytes),
-            f"{_size(plan.waiting_bytes)} of it for uploads",
+            f"{_size(plan.waiting_bytes)} of it for uploads"
+            + f"; {_size(on_disk)} of state go to its disk" * bool(on_disk),
         ),
         "syncer's cores": (
             str(plan.cores),
-            f"a merge takes {plan.merge_s:.1f} s on its {setup.syncer.cores} cores",
+            f"a merge takes {plan.merge_s:.2g} s on its {setup.syncer.cores} cores"
+            + f", in {plan.num_mergers} processes" * (plan.num_mergers > 1),
         ),
-        "syncer's disk": (
+        "bucket" if setup.bucket else "syncer's disk": (
             _size(plan.disk_bytes),
-            f"{plan.disk_bytes_s / 1e6:.1f} MB/s for the log and snapshots",
+            f"and {_size(plan.rollback_bytes)} for rollbacks"
+            + f" if there is room; {plan.disk_bytes_s / 1e6:,.1f} MB/s" * (not setup.bucket),
         ),
         "learner's host memory": (_size(plan.learner_bytes), "in addition to what training needs"),
-        "joining": (
+        "learner's cores": (f"{plan.learner_cores:.1f}", "to encode, send and decode, at first"),
+        "start": (short_duration(plan.start_s), "until every site has the initial weights"),
+        "joining later": (
             short_duration(plan.join_s(slowest)),
-            f"at {slowest.name}, which has to download the whole model",
+            f"at {slowest.name}, which has to download the whole model in fp32",
         ),
+        "restart of the syncer": (short_duration(plan.restart_s), "delay for merges; sites go on"),
         "data-parallel": (
             f"{plan.times_data_parallel:.1f} times slower",
             f"with the same links a step would take {short_duration(plan.data_parallel_step_s)}",
@@ -210,13 +232,10 @@ Settings for your run file:
   K = 1
   P = {plan.P}
   H = {plan.H}
+  first_H = {plan.first_H}
 
   [merge]
   downlink_codec = "{plan.downlink}"
-
-  [service]
-  merge_threads = {plan.merge_threads}
-  memory_bytes = {memory_bytes}
 """
 
 

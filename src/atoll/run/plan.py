@@ -6,26 +6,33 @@ for the others (K = 1). The size of the encoded model and the length of a round 
 on each link, how much the syncer has to merge and write, and what the traffic costs. For example,
 12 billion parameters take 12 GB in int8. Sending that in 24 steps of 3 s (72 s) needs 1.3 Gbit/s.
 
-`choose` starts with the settings that train best. If they overload a link or the syncer, or the
-traffic costs too much, it tries fewer bits, then smaller fragments, then longer rounds.
+A run's first rounds are shorter (`first_H`), so they decide what the links and the syncer must be
+able to carry. `choose` starts with the settings that train best. If they overload a link or the
+syncer, or the traffic costs too much, it tries fewer bits, then a longer `first_H`, then smaller
+fragments, then longer rounds. What each part costs was measured, and is in `costs.py`.
 """
 
 from __future__ import annotations
 
 import math
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
 from atoll.core.settings import ProtocolSettings, SettingsError, usual_H
+from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
+from atoll.merger.pool import num_processes
+from atoll.run import costs
 from atoll.syncer.settings import ServiceSettings, from_table
 from atoll.tape.record import KEPT_BYTES
-from atoll.tensors.settings import Codec
+from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.settings import FINE_TUNING, Codec, Rule, rule_for_new
 from atoll.tensors.sizes import encoded_bytes
+from atoll.tensors.tiles import TILE_NUMEL
 from atoll.wire.protocol import KEPT_INCREMENTS
 
 TOKENS_PER_PARAM = 20
@@ -73,6 +80,7 @@ class SyncerPlace:
     up_mbit_s: Amount = 0.0
     down_mbit_s: Amount = 0.0
     cores: Count = 32
+    memory_gb: Positive = 128.0
     disk_mb_s: Positive = 2000.0
     price_per_hour: Amount = 0.0
     egress_per_gb: Amount = 0.0
@@ -102,6 +110,10 @@ class Setup:
     bucket: Bucket | None = None
     tokens: Annotated[int, Meta(ge=0)] = 0
     budget_money: Amount = 0.0
+    pretrained: bool = False
+    """Whether all sites load the same pretrained model. Otherwise the model is new."""
+    dtype: Literal["bf16", "fp32"] = "bf16"
+    """Of the model's weights."""
 
     def __post_init__(self) -> None:
         if not self.sites:
@@ -135,26 +147,19 @@ def setup_from(plain: Mapping[str, Any]) -> Setup:
 
 # ---------------------------------------------------------------- the estimates
 
-MERGE_PARAMS_S = 60e6
-"""How many parameters a core merges per second with `rule = "mean"`, including the outer step,
-publishing and the digest. 10^9 of them took 16 s on an AVX2 processor, and 24 to 30 s on a busy one
-with AVX-512. This and the next figure come from `benchmarks/merge_speed.py`."""
-ISOTROPIC_S = 1.8e-11
-"""Extra CPU seconds per matrix with `rule = "isotropic"` = this constant * number of values *
-length of the shorter side. Measured for 10^9 values: 18 s with 768 x 3072 matrices, 64 s with
-4096 x 11008, and 90 s with 4096 x 4096.
-"""
 BUSY: Final = 0.7
 """The maximum utilization of links, cores and disks. The rest is headroom for catching up, new
 learners and other traffic."""
-STATE_BYTES = 12
-"""Bytes per parameter in the syncer's memory: value, momentum and published version."""
-SNAPSHOT_BYTES = 4
-"""Bytes per parameter in a snapshot, which contains only the published version."""
-SNAPSHOT_EVERY_S, SNAPSHOT_EVERY_MERGES = 600.0, 200
-"""The syncer writes a snapshot after this time or this many merges, whichever comes first."""
+STATE_BYTES = 2
+"""Bytes per parameter of the mergers' state."""
+FULL_BYTES = 4
+"""Bytes per parameter in a full copy, for a snapshot or a late learner."""
+MIN_SNAPSHOT_ROUNDS = 4
+"""A snapshot only writes a full copy of a fragment that has had this many merges since the last."""
 SNAPSHOTS = 3
 """Snapshots on disk at once, each with the log after it: two are kept, one is being written."""
+LEARNER_THREADS = 3
+"""How many threads of a learner encode a fragment, and how many decode one."""
 EGRESS_SHARE: Final = 0.2
 """The most that traffic may cost, as a share of what the machines cost."""
 LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
@@ -168,12 +173,23 @@ class Plan:
     setup: Setup
     P: int
     H: int
+    first_H: int  # noqa: N815  # the method's own letter
     uplink: Codec
     downlink: Codec
     instead_of: str = ""
     """The settings one step up from these, and why they were rejected."""
     left_out: tuple[str, ...] = ()
     """Sites whose link is too slow for any settings."""
+
+    @property
+    def rule(self) -> Rule:
+        """The merge rule that `auto` will take."""
+        return FINE_TUNING[0] if self.setup.pretrained else rule_for_new(self.setup.params)
+
+    @property
+    def at_first(self) -> Plan:
+        """The same run during its first rounds, when it is busiest."""
+        return replace(self, H=self.first_H)
 
     # ------------------------------------------------------------ rounds and links
 
@@ -191,6 +207,11 @@ class Plan:
     def fragment_params(self) -> int:
         """The number of parameters in a fragment."""
         return math.ceil(self.setup.params / self.P)
+
+    @property
+    def fragment_tiles(self) -> int:
+        """The number of tiles in a fragment."""
+        return math.ceil(self.fragment_params / TILE_NUMEL)
 
     @property
     def up_bytes_s(self) -> float:
@@ -214,14 +235,41 @@ class Plan:
         return 2 * (site.latency_ms + bucket_ms) / 1000
 
     def turnaround_s(self, site: Site) -> float:
-        """The time from a fragment's call to the arrival of its new version."""
-        busy_s = self.round_s / self.P * _share(self.up_bytes_s, site.up_mbit_s)
-        busy_s += self.round_s / self.P * _share(self.down_bytes_s, site.down_mbit_s)
-        return busy_s + self.merge_s + self.round_trip_s(site)
+        """The time from a fragment's call to the arrival of its new version. A learner encodes and
+        decodes some tiles while others travel.
+        """
+        numel = self.fragment_params
+        coding_s = costs.LEARNER_S * numel / 2 / min(LEARNER_THREADS, self.fragment_tiles)
+        up_s = max(coding_s, _share(encoded_bytes(self.uplink, numel), site.up_mbit_s))
+        down_s = max(coding_s, _share(encoded_bytes(self.downlink, numel), site.down_mbit_s))
+        return up_s + self.merge_s + down_s + self.round_trip_s(site)
+
+    @property
+    def start_s(self) -> float:
+        """How long version 0 takes: the slowest site may be the one that uploads it. Then the
+        others download it, unless they have loaded the same pretrained model.
+        """
+        sites, num_bytes = self.setup.sites, encoded_bytes(self.setup.dtype, self.setup.params)
+        storing_s = costs.START_S * num_bytes / 2 / self._carrying_cores
+        up_s = max(storing_s, *(_share(num_bytes, each.up_mbit_s) for each in sites))
+        if self.setup.pretrained or len(sites) == 1:
+            return up_s
+        shared_s = _share((len(sites) - 1) * num_bytes, self.setup.syncer.up_mbit_s)
+        down_s = max(_share(num_bytes, each.down_mbit_s) for each in sites)
+        return up_s + (down_s if self.setup.bucket else max(shared_s, down_s))
 
     def join_s(self, site: Site) -> float:
-        """How long a new learner needs to download all parameters, which are sent in fp32."""
-        return _share(4 * self.setup.params, site.down_mbit_s) + self.round_trip_s(site)
+        """How long a late learner needs to download the model in fp32. That is the last snapshot
+        and the increments since, which a merger adds up. In a bucket, nobody does.
+        """
+        params, num_steps = self.setup.params, self.snapshot_rounds / 2
+        num_bytes, serving_s = float(FULL_BYTES * params), 0.0
+        if self.setup.bucket is None:
+            serving_s = self.join_cpu_s(num_steps) / self._carrying_cores
+            serving_s = max(serving_s, _share(num_bytes, self.setup.syncer.up_mbit_s))
+        else:
+            num_bytes += num_steps * encoded_bytes(self.downlink, params)
+        return max(serving_s, _share(num_bytes, site.down_mbit_s)) + self.round_trip_s(site)
 
     @property
     def tau(self) -> int:
@@ -231,105 +279,192 @@ class Plan:
 
     # ------------------------------------------------------------ the syncer
 
-    def _core_s(self, numel: float) -> tuple[float, float]:
-        """The CPU time to merge `numel` values, in two parts: one that runs on a single core, and
-        one that is spread over all cores. Assumes the usual matrix width for a model of this size.
+    @property
+    def num_mergers(self) -> int:
+        """How many merger processes the syncer will start; 0 if it merges by itself."""
+        model = Layout.from_specs([TensorSpec("all", (self.setup.params,), "vector")], 1)
+        return num_processes(model, self.setup.syncer.cores)
+
+    @property
+    def syncer_bytes_s(self) -> tuple[float, float]:
+        """Bytes that the syncer sends and receives per second. It writes to a bucket only once, but
+        reads that again for the next snapshot.
         """
-        width = (self.setup.params * 128 / 12) ** (1 / 3)
-        return numel / MERGE_PARAMS_S, ISOTROPIC_S * width * numel
+        num, stored = len(self.setup.sites), self._stored_bytes / self.round_s
+        if self.setup.bucket is None:
+            return num * self.down_bytes_s, num * self.up_bytes_s
+        return stored, num * self.up_bytes_s + stored
+
+    @property
+    def _carrying_cores(self) -> float:
+        """A process can't use more than one core for its connections."""
+        return BUSY * max(1, self.num_mergers)
+
+    @property
+    def cpu_s(self) -> dict[str, float]:
+        """The processor time of a round on the syncer's machine, by part."""
+        params, num = self.setup.params, len(self.setup.sites)
+        received = num * encoded_bytes(self.uplink, params)
+        served = (1 if self.setup.bucket else num) * encoded_bytes(self.downlink, params)
+        return {
+            "decide": costs.DECIDE_S * (received + served),
+            "receive": costs.RECEIVE_S * received,
+            "merge": costs.merge_s(params, num, self.rule),
+            "serve": costs.SERVE_S * served,
+            "snapshots": (costs.REPLAY_S + 2 * costs.FOLD_S / self.snapshot_rounds) * params,
+        }
+
+    def join_cpu_s(self, num_steps: float) -> float:
+        """The mergers' time for a learner that joins this many rounds after a snapshot."""
+        each_s = costs.FOLD_S + num_steps * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
+        return each_s * self.setup.params
+
+    def rebuild_cpu_s(self, num_steps: int = KEPT_INCREMENTS) -> float:
+        """The mergers' extra time in the first round after a restart, to rebuild their state."""
+        return num_steps * costs.REPLAY_S * self.setup.params
+
+    @property
+    def restart_s(self) -> float:
+        """How much later the merges come because the syncer is restarted."""
+        return costs.RESTART_S + self.rebuild_cpu_s() / self._merging_cores
+
+    @property
+    def _merging_cores(self) -> float:
+        return max(1.0, min(BUSY * self.setup.syncer.cores, self.fragment_tiles))
 
     @property
     def merge_s(self) -> float:
         """How long it takes to merge a fragment."""
-        alone_s, shared_s = self._core_s(self.setup.params / self.P)
-        return alone_s + shared_s / max(1.0, BUSY * self.setup.syncer.cores)
-
-    @property
-    def merge_threads(self) -> int:
-        """How many fragments have to be merged at the same time."""
-        return max(1, math.ceil(self.merge_s * self.P / (BUSY * self.round_s)))
+        disk_s = self._merge_disk_bytes / (1e6 * self.setup.syncer.disk_mb_s)
+        return max(disk_s, self.cpu_s["merge"] / self._merging_cores) / self.P
 
     @property
     def cores(self) -> int:
-        """How many cores the syncer needs for merging."""
-        return max(1, math.ceil(sum(self._core_s(self.setup.params)) / (BUSY * self.round_s)))
+        """How many cores the syncer needs, in the first rounds too."""
+        first = self.at_first
+        return math.ceil(sum(first.cpu_s.values()) / (BUSY * first.round_s))
 
     @property
     def waiting_bytes(self) -> int:
         """The syncer's memory for contributions, if all learners send at once."""
-        at_once = 1 + math.ceil(self.tau * self.P / self.H)
+        at_once = 1 + math.ceil(self.tau * self.P / self.first_H)
         return len(self.setup.sites) * at_once * encoded_bytes(self.uplink, self.fragment_params)
 
     @property
-    def memory_bytes(self) -> int:
-        """The syncer's memory: its state, the last increments, merges, and contributions."""
-        params = self.setup.params
-        merging = self.merge_threads * (STATE_BYTES + 8) * self.fragment_params
-        increments = KEPT_INCREMENTS * encoded_bytes(self.downlink, params)
-        return STATE_BYTES * params + increments + merging + self.waiting_bytes
+    def state_on_disk_bytes(self) -> float:
+        """The part of the mergers' state that doesn't fit its share of the memory."""
+        room_bytes = STATE_SHARE * 1e9 * self.setup.syncer.memory_gb
+        return max(0.0, STATE_BYTES * self.setup.params - room_bytes)
 
     @property
-    def snapshot_s(self) -> float:
-        """The time between two snapshots."""
-        return min(SNAPSHOT_EVERY_S, SNAPSHOT_EVERY_MERGES * self.round_s / self.P)
+    def memory_bytes(self) -> float:
+        """The syncer's memory: its processes, the state, and contributions."""
+        state = STATE_BYTES * self.setup.params - self.state_on_disk_bytes
+        return (1 + self.num_mergers) * costs.PROCESS_BYTES + state + self.waiting_bytes
+
+    @property
+    def snapshot_rounds(self) -> float:
+        """The rounds between two full copies of the model."""
+        service = ServiceSettings()
+        due = min(service.snapshot_every_s / self.round_s, service.snapshot_every_merges / self.P)
+        return max(MIN_SNAPSHOT_ROUNDS, min(due, KEPT_INCREMENTS) if self.setup.bucket else due)
+
+    @property
+    def _stored_bytes(self) -> float:
+        """What a round adds to the store: the increments, and its share of a snapshot."""
+        params = self.setup.params
+        return encoded_bytes(self.downlink, params) + FULL_BYTES * params / self.snapshot_rounds
+
+    @property
+    def _merge_disk_bytes(self) -> float:
+        """What the merges of a round read from the disk and write to it."""
+        increments = 0 if self.setup.bucket else encoded_bytes(self.downlink, self.setup.params)
+        return increments + 2 * self.state_on_disk_bytes
 
     @property
     def disk_bytes_s(self) -> float:
-        """Bytes that the syncer writes per second: snapshots, and each version's change."""
-        params = self.setup.params
-        changes = encoded_bytes(self.downlink, params) / self.round_s
-        return changes + SNAPSHOT_BYTES * params / self.snapshot_s
+        """Bytes per second to and from the syncer's disk. Whatever is stored is read again for the
+        next snapshot.
+        """
+        stored = 0.0 if self.setup.bucket else self._stored_bytes
+        return 2 * (stored + self.state_on_disk_bytes) / self.round_s
 
     @property
     def disk_bytes(self) -> float:
-        """The disk space that the run needs, including the tapes and the snapshots for rollback."""
-        for_rollback = ServiceSettings().keep_snapshots * SNAPSHOT_BYTES * self.setup.params
-        return SNAPSHOTS * self.snapshot_s * self.disk_bytes_s + for_rollback + KEPT_BYTES
+        """The space that the run needs, on the syncer's disk or in the bucket."""
+        snapshots = SNAPSHOTS * self.snapshot_rounds * self._stored_bytes
+        return snapshots + self.state_on_disk_bytes + KEPT_BYTES
+
+    @property
+    def rollback_bytes(self) -> int:
+        """The space for the snapshots for `atoll rollback`. They are only kept if there is room."""
+        return ServiceSettings().keep_snapshots * FULL_BYTES * self.setup.params
+
+    # ------------------------------------------------------------ a learner
 
     @property
     def learner_bytes(self) -> int:
-        """A learner's host memory: a copy of the model in fp32, and two fragments in transit."""
-        fragment = self.fragment_params
-        return 4 * self.setup.params + 2 * (8 * fragment + encoded_bytes(self.uplink, fragment))
+        """A learner's host memory: a copy of the model in fp32, and the fragments in transit."""
+        return FULL_BYTES * (self.setup.params + costs.LEARNER_COPIES * self.fragment_params)
+
+    @property
+    def learner_cores(self) -> float:
+        """How many of a learner's cores Atoll keeps busy in the first rounds."""
+        return costs.LEARNER_S * self.setup.params / self.at_first.round_s
 
     # ------------------------------------------------------------ the whole run
 
     def goodput_of(self, site: Site) -> float:
-        """The share of a site's time spent making progress. An interruption costs the downtime,
-        the time to download the model, and half a round of lost work.
+        """The share of a site's time in steps that are merged. An interruption costs the downtime,
+        the time to download the model, and half a round of lost work. With a new model, each
+        version also overwrites the steps since its cut.
         """
         gone_s = site.return_s + self.join_s(site) + self.H * site.step_s / 2
-        return 1 / (1 + site.interruptions_per_hour / HOUR_S * gone_s)
+        present = 1 / (1 + site.interruptions_per_hour / HOUR_S * gone_s)
+        if self.setup.pretrained:
+            return present
+        overwritten_s = math.ceil(self.turnaround_s(site) / site.step_s) * site.step_s
+        # A site that misses a round takes part in a later one, with at least one step.
+        period_s = max(self.round_s, overwritten_s + site.step_s)
+        return present * (1 - overwritten_s / period_s)
 
     @property
     def tokens_s(self) -> float:
-        """Total tokens per second across all sites, allowing for interruptions."""
+        """The tokens of all sites that are merged per second."""
         return sum(each.tokens_s * self.goodput_of(each) for each in self.setup.sites)
 
     @property
     def goodput(self) -> float:
-        """Throughput, relative to the same sites without interruptions."""
+        """The merged tokens, as a share of what the sites could train without interruptions."""
         return self.tokens_s / sum(each.tokens_s for each in self.setup.sites)
 
     @property
     def hours(self) -> float:
         """How long the run takes."""
         if self.setup.budget_money:
-            return self.setup.budget_money / sum(self.hourly().values())
+            hour = self.hourly()
+            most = self.setup.budget_money / sum(hour.values())
+            traffic = self._traffic_factor(most) * hour.pop("egress")
+            return self.setup.budget_money / (sum(hour.values()) + traffic)
         tokens = self.setup.tokens or TOKENS_PER_PARAM * self.setup.params
         return tokens / self.tokens_s / HOUR_S
 
+    def _traffic_factor(self, hours: float) -> float:
+        """How many times as many rounds a run of this length has, because the first are shorter."""
+        num_steps = math.ceil(hours * HOUR_S / self.step_s)
+        protocol = ProtocolSettings(P=self.P, H=self.H, first_H=self.first_H)
+        return protocol.rounds_within(num_steps) / math.ceil(num_steps / self.H)
+
     def hourly(self) -> dict[str, float]:
-        """The hourly cost, by category."""
+        """The hourly cost once H has grown, by category."""
         setup, sites = self.setup, self.setup.sites
         up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
+        sent_gb, received_gb = (HOUR_S * rate / 1e9 for rate in self.syncer_bytes_s)
         egress = sum(up_gb * each.egress_per_gb for each in sites)
+        egress += sent_gb * setup.syncer.egress_per_gb
         requests = 0.0
-        if setup.bucket is None:
-            egress += len(sites) * down_gb * setup.syncer.egress_per_gb
-        else:  # the syncer writes each version to the bucket once
-            egress += down_gb * setup.syncer.egress_per_gb
-            egress += len(sites) * (up_gb + down_gb) * setup.bucket.egress_per_gb
+        if setup.bucket is not None:
+            egress += (len(sites) * down_gb + received_gb) * setup.bucket.egress_per_gb
             requests = self._requests(setup.bucket)
         return {
             "computing": sum(each.price_per_hour for each in sites),
@@ -341,16 +476,19 @@ class Plan:
     @property
     def cost(self) -> dict[str, float]:
         """The cost of the whole run, by category."""
-        return {name: self.hours * price for name, price in self.hourly().items()}
+        found = {name: self.hours * price for name, price in self.hourly().items()}
+        return found | {"egress": self._traffic_factor(self.hours) * found["egress"]}
 
     def _requests(self, bucket: Bucket) -> float:
         """The hourly cost of requests. List requests cost as much as writes."""
         num, merges = len(self.setup.sites), HOUR_S * self.P / self.round_s
         letters = sum(HOUR_S / max(LETTER_S, each.step_s) for each in self.setup.sites)
         looks = HOUR_S / BUCKET_LOOK_S
-        # For each merge, a learner gets a call and a version, and sends a cut in two parts.
-        writes = letters + 4 * merges * num + max(HOUR_S, merges) + merges + looks
-        reads = (looks + 2 * merges) * num + letters
+        # For each merge, a learner gets a call and a version, and commits its cut. Each tile is a
+        # file of its own, from every learner and from the syncer.
+        tiles = merges * self.fragment_tiles
+        writes = letters + 3 * merges * num + max(HOUR_S, merges) + looks + (num + 1) * tiles
+        reads = (looks + merges) * num + letters + (2 * num + 1) * tiles
         return (writes * bucket.per_million_writes + reads * bucket.per_million_reads) / 1e6
 
     @property
@@ -379,27 +517,36 @@ class Plan:
     @property
     def trouble(self) -> str:
         """The reason these settings won't work, or empty if they will."""
-        syncer, num = self.setup.syncer, len(self.setup.sites)
-        for site in self.setup.sites:
-            if (share := self.fullness(site)) > BUSY:
-                return f"{site.name}'s link would be at {share:.0%} of capacity"
-        first_H = ProtocolSettings(P=self.P, H=self.H).shortest_H
-        if self.tau > (limit := max(2, min(self.H // 4, first_H // 2))):
+        if overload := self.at_first.overload:
+            return overload + " at first" * (self.first_H < self.H)
+        if self.tau > (limit := max(2, min(self.H // 4, self.first_H // 2))):
             return f"a merge would take {self.tau} steps (the limit is {limit})"
-        for bytes_s, mbit_s in (
-            (self.up_bytes_s, syncer.down_mbit_s),
-            (self.down_bytes_s, syncer.up_mbit_s),
-        ):
-            if (share := _share(num * bytes_s, mbit_s)) > BUSY:
-                return f"the syncer's link would be at {share:.0%} of capacity"
-        if self.cores > syncer.cores:
-            return f"merging would need {self.cores} cores, but the syncer has {syncer.cores}"
-        if (share := self.disk_bytes_s / 1e6 / syncer.disk_mb_s) > BUSY:
-            return f"the syncer's disk would be {share:.0%} busy"
         hour = self.hourly()
         if hour["computing"] and hour["egress"] > EGRESS_SHARE * hour["computing"]:
             share = hour["egress"] / hour["computing"]
             return f"traffic would cost {share:.0%} of what the machines cost"
+        return ""
+
+    @property
+    def overload(self) -> str:
+        """Which link or part of the syncer can't keep up with rounds of H steps; empty if none."""
+        syncer = self.setup.syncer
+        for site in self.setup.sites:
+            if (share := self.fullness(site)) > BUSY:
+                return f"{site.name}'s link would be at {share:.0%} of capacity"
+        sent, received = self.syncer_bytes_s
+        share = max(_share(sent, syncer.up_mbit_s), _share(received, syncer.down_mbit_s))
+        if share > BUSY:
+            return f"the syncer's link would be at {share:.0%} of capacity"
+        if self.cores > syncer.cores:
+            return f"the syncer has {syncer.cores} cores, and would need {self.cores}"
+        carrying_s = self.cpu_s["receive"] + self.cpu_s["serve"]
+        if (share := carrying_s / max(1, self.num_mergers) / self.round_s) > BUSY:
+            return f"each merger would spend {share:.0%} of a core on its connections"
+        if (share := self.waiting_bytes / 1e9 / syncer.memory_gb) > UPLOAD_SHARE:
+            return f"uploads would take {share:.0%} of the syncer's memory"
+        if (share := self.disk_bytes_s / 1e6 / syncer.disk_mb_s) > BUSY:
+            return f"the syncer's disk would be {share:.0%} busy"
         return ""
 
 
@@ -428,18 +575,27 @@ def choose(setup: Setup) -> Plan:
     """Find the best settings that work. A site whose link is too slow for all of them is left out.
     If nothing works even then, the plan's `trouble` says why.
     """
-    most = max(1, min(MAX_FRAGMENTS, setup.params // SMALLEST_FRAGMENT))
-    rounds = [H for H in ROUNDS if usual_H(len(setup.sites)) <= H]
     instead_of = ""
-    for H in rounds:
-        for P in (USUAL_P, H):
-            for up, down in PRECISIONS:
-                plan = Plan(setup, min(P, most), H, up, down, instead_of)
-                if not (trouble := plan.trouble):
-                    return plan
-                instead_of = f"{up} up, {down} down, P = {plan.P} and H = {H}, but {trouble}"
+    for plan in _candidates(setup):
+        if not (trouble := plan.trouble):
+            return replace(plan, instead_of=instead_of)
+        instead_of = (
+            f"{plan.uplink} up, {plan.downlink} down, P = {plan.P}, H = {plan.H} and "
+            f"first_H = {plan.first_H}, but {trouble}"
+        )
     too_slow = tuple(each.name for each in setup.sites if plan.fullness(each) > BUSY)
     if not 0 < len(too_slow) < len(setup.sites):
         return plan
     rest = choose(replace(setup, sites=tuple(s for s in setup.sites if s.name not in too_slow)))
     return replace(rest, left_out=(*too_slow, *rest.left_out))
+
+
+def _candidates(setup: Setup) -> Iterator[Plan]:
+    """Settings, from best to worst. Short first rounds help a model more than extra bits do."""
+    most = max(1, min(MAX_FRAGMENTS, setup.params // SMALLEST_FRAGMENT))
+    for H in (each for each in ROUNDS if usual_H(len(setup.sites)) <= each):
+        for P in (min(USUAL_P, most), min(H, most)):
+            shortest = ProtocolSettings(P=P, H=H).shortest_H
+            yield from (Plan(setup, P, H, shortest, up, down) for up, down in PRECISIONS)
+            longer = range(shortest + 1, H + 1)
+            yield from (Plan(setup, P, H, first, *PRECISIONS[-1]) for first in longer)

@@ -13,6 +13,24 @@ OWN = "own"
 """The preset for users who bring their own model and training loop."""
 BUDGETS = {"tiny": 2_000_000, "micro": 5_000_000, "small": 20_000_000}
 RATES = {"tiny": "3e-3", "micro": "3e-3", "small": "2e-3"}
+RECIPES = {
+    "default": {
+        "uplink": '# uplink = "int4"',
+        "rounds": "# H = {H}",
+        "receipt": '# receipt = "auto"',
+        "merge": "",
+    },
+    # Everything that the paper states. It doesn't give its outer learning rate and momentum.
+    "paper": {
+        "uplink": 'uplink = "bf16"',
+        "rounds": "H = 24\n# As in the paper: a constant H, one fragment per step, two in flight.\n"
+        'first_H = "H"\nP = 24\ntau = 2',
+        "receipt": '# "paper" overwrites them, and drops work that missed its merge.\n'
+        'receipt = "paper"',
+        "merge": '[merge]\nrule = "rda"\ndownlink_codec = "bf16"\n\n',
+    },
+}
+"""The lines in which the recipes differ."""
 
 
 def run_file_text(
@@ -24,11 +42,14 @@ def run_file_text(
     tokens: int = 0,
     steps: int = 0,
     standby: str = "",
+    recipe: str = "default",
 ) -> str:
     """The run file, with comments. Every preset except `own` has a default budget."""
     if preset not in (*BUDGETS, OWN):
         known = ", ".join(BUDGETS)
         raise SettingsError(f"preset = {preset!r}: use {known}, or {OWN} for your own model")
+    if recipe not in RECIPES:
+        raise SettingsError(f"recipe = {recipe!r}: use {' or '.join(RECIPES)}")
     if tokens and steps:
         raise SettingsError("--tokens and --steps: use only one of them")
     if learners < 1:
@@ -44,10 +65,10 @@ def run_file_text(
         standby=f'standby = "{standby}"' if standby else '# standby = ""',
         host=host,
         learners=learners,
-        H=usual_H(learners),
         preset=preset,
         budget=f"budget_tokens = {tokens:_}" if tokens else f"budget_steps = {steps:_}",
         rate=RATES.get(preset, ""),
+        **{name: lines.format(H=usual_H(learners)) for name, lines in RECIPES[recipe].items()},
     )
 
 
@@ -60,7 +81,7 @@ TEXT = """\
 # and standby), but nothing else. Changes take effect when you restart the syncer.
 
 # How learners encode what they send: int4 (smallest), int8, bf16 or fp32.
-# uplink = "int4"
+{uplink}
 
 # Seed for the initial weights and the order of the data.
 seed = 1
@@ -76,12 +97,12 @@ M = {learners}
 # How many learners a merge needs: a number, or "all".
 K = 1
 # Steps between merges of each fragment.
-# H = {H}
+{rounds}
 # What a learner does with the steps it takes during a merge: overwrite or keep. "auto" overwrites
 # them for new models, and keeps them for pretrained ones.
-# receipt = "auto"
+{receipt}
 
-[service]
+{merge}[service]
 # Where the syncer listens.
 host = "{host}"
 port = {port}

@@ -31,15 +31,16 @@ from atoll.tensors import Layout, Strategy
 from atoll.tensors.pieces import STRATEGIES
 from atoll.tensors.settings import (
     CODECS,
+    FINE_TUNING,
+    MAX_ISOTROPIC_NUMEL,
     STEADY_STEPS,
     SUITING,
-    SUITING_NEW,
-    SUITING_OTHERS,
     Codec,
     MergeSettings,
     Merging,
     OuterSettings,
     Rule,
+    rule_for_new,
 )
 from atoll.tensors.start import start_of
 from atoll.tensors.tiles import TILE_NUMEL
@@ -116,7 +117,7 @@ class SyncerSettings:
     run: RunSettings
     protocol: ProtocolSettings = field(default_factory=ProtocolSettings)
     merge: MergeSettings = field(default_factory=MergeSettings)
-    """For the settings in `left_open`, this holds the values for a new model."""
+    """For the settings in `left_open`, this holds the values for a small new model."""
     service: ServiceSettings = field(default_factory=ServiceSettings)
     uplink: Codec = "bf16"
     """How learners encode their work."""
@@ -164,23 +165,30 @@ class SyncerSettings:
             if start in ("trained", "adapter"):
                 why += '; the defaults for pretrained models need rule = "auto"'
             return Merging(self.merge, why, "overwrite" if receipt == "auto" else receipt)
+        rule = rule_for_new(layout.numel)
         what = {
             "new": "the model is new",
             "trained": "the model is already trained",
             "adapter": "an adapter is being trained",
             "unknown": "can't tell whether the model is new or pretrained; if it is new, "
-            '[merge] rule = "isotropic" suits it better',
+            f'[merge] rule = "{rule}" suits it better',
         }[start]
         given = {
             name: value
             for name, value in asdict(self.merge.outer).items()
             if name not in self.left_open
         }
-        suiting = SUITING_NEW if start == "new" else SUITING_OTHERS
+        suiting = (rule, *SUITING[rule]) if start == "new" else FINE_TUNING
         if receipt == "auto":
             receipt = "overwrite" if start == "new" else "keep"
         merge = _suited(self.merge, suiting, given, self.protocol)
-        return Merging(merge, f"{what} ({evidence})", receipt)
+        why = f"{what} ({evidence})"
+        if merge.rule == "rda":
+            why += (
+                f", and with over {MAX_ISOTROPIC_NUMEL // 10**6} million parameters, "
+                '"isotropic" would be slow'
+            )
+        return Merging(merge, why, receipt)
 
     def for_learners(self, epoch: int, layout: str) -> dict[str, Any]:
         """The response to `GET settings`."""
@@ -221,7 +229,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
         names = (each.name for each in fields(OuterSettings))
         left_open = ("rule", *(name for name in names if name not in outer))
     merging = _build(MergeSettings, merge)
-    suiting = SUITING_NEW if left_open else (merging.rule, *SUITING[merging.rule])
+    suiting = (merging.rule, *SUITING[merging.rule])
     return SyncerSettings(
         _build(RunSettings, run),
         protocol,

@@ -64,16 +64,24 @@ SUITING: Mapping[Rule, tuple[OuterSettings, int]] = {
 """The outer optimizer for each rule, and the number of learner steps over which it ramps up. With
 random weights, momentum does harm at first.
 """
-SUITING_NEW: tuple[Rule, OuterSettings, int] = ("isotropic", *SUITING["isotropic"])
-SUITING_OTHERS: tuple[Rule, OuterSettings, int] = ("mean", OuterSettings(1.0, 0.3), 0)
-"""The defaults if the run file doesn't set the rule: for new models, and for everything else
+FINE_TUNING: tuple[Rule, OuterSettings, int] = ("mean", OuterSettings(1.0, 0.3), 0)
+"""The defaults for every model that isn't new, unless the run file sets the rule
 (docs/decisions/0026)."""
+MAX_ISOTROPIC_NUMEL = 250_000_000
+"""Larger new models get `rda`. The cost of `isotropic` per value grows with a model's width: at
+this size a round takes about 6 processor seconds, and at 12 billion over 1,000
+(docs/decisions/0044)."""
 LARGE_NUMEL = 1 << 26
 """From this many parameters on, mergers use the fused kernels if numba is installed."""
 STEADY_STEPS = 1500
 """The outer lr starts to decay after this many learner steps. Later in a run, large outer steps
 amplify what learners disagree on, which is mostly noise.
 """
+
+
+def rule_for_new(numel: int) -> Rule:
+    """The rule that `auto` takes for a new model with this many parameters."""
+    return "isotropic" if numel <= MAX_ISOTROPIC_NUMEL else "rda"
 
 
 @dataclass(frozen=True, slots=True)
