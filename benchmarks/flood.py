@@ -7,8 +7,9 @@ Seven learners train a small decoder over TLS, each in its own process. In every
 
 * a guest claims 20 times their speed and 50 times their tokens, and pushes the model in a direction
   of its own;
-* another guest asks for metrics over 100 connections, and sends pings as fast as it can;
-* strangers open 200 TLS connections a second, and send nothing.
+* another guest asks for metrics and for full copies of a tile over 100 connections, and sends pings
+  as fast as it can;
+* strangers open 200 TLS connections a second, half of them to the merger, and send nothing.
 
 It prints how much of the honest work is merged, the held-out loss, and how long a ping takes on a
 control connection.
@@ -39,14 +40,16 @@ from atoll.access.invite import Invite
 from atoll.access.passes import Role
 from atoll.core.messages import Standing
 from atoll.links import LinkError
-from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.links.bulk_connection import Request
 from atoll.links.endpoint import endpoint_of
+from atoll.links.over_network import NetworkTransport
+from atoll.run_log.chain import folded_name
 from atoll.train.data import load_batch, load_sources
 from atoll.train.model import build_model
 from atoll.train.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
 from atoll.train.step import build_optimizer, evaluate, set_learning_rate, train_step
 from atoll.wire.frames import encode
-from atoll.wire.protocol import CONTROL
+from atoll.wire.protocol import CONTROL, LANE
 
 MODEL = ModelSettings.preset("tiny", context=64)
 BATCH, STEP_S, RATE = 4, 0.3, 3e-3
@@ -97,19 +100,25 @@ def control(invite: Invite) -> AbstractContextManager[ClientConnection]:
 
 
 def pester(invite: Invite) -> None:
-    """Ask for metrics, which are expensive for the syncer, and send pings."""
+    """Ask for metrics and for sums of steps, which are expensive, and send pings."""
     logging.disable()
 
-    def ask() -> None:
-        connection = BulkConnection(endpoint_of(invite.watch_only()), RateLimit())
+    transport = NetworkTransport(endpoint_of(invite.watch_only()))
+
+    def ask(for_tiles: bool) -> None:
+        connection = transport.connect()
         while True:
             try:
-                connection.ask(Request("GET", "/metrics"))
+                if for_tiles:
+                    name = transport.chain(connection, 0, -1, 0).newest.name
+                    transport.get(connection, 0, folded_name(name, 0), 1 << 25)
+                else:
+                    connection.ask(Request("GET", "/metrics"))
             except LinkError:
                 time.sleep(0.5)  # or this process takes the cores that the learners need
 
-    for _ in range(100):
-        threading.Thread(target=ask, daemon=True).start()
+    for for_tiles in 50 * (False, True):
+        threading.Thread(target=ask, args=(for_tiles,), daemon=True).start()
     empty_pings = 1000 * b"\x89\x80\0\0\0\0"
     while True:
         with suppress(OSError, WebSocketException), control(invite) as connection:
@@ -124,7 +133,8 @@ def strangers(port: int, each_s: float, num_hosts: int) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     selector = selectors.DefaultSelector()
-    while True:
+    for word in itertools.cycle(["http/1.1", LANE.format(lane=0)]):
+        context.set_alpn_protocols([word])
         next_s = time.monotonic() + each_s
         with suppress(OSError):
             plain = socket.create_connection(("127.0.0.1", port), 1.0, (next(hosts), 0))

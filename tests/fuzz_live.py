@@ -49,31 +49,35 @@ from atoll.core.ids import Cut, CutId  # noqa: E402
 from atoll.core.messages import Position, Standing  # noqa: E402
 from atoll.links.letters import IN, Asked, Letter, Postbox, seal  # noqa: E402
 from atoll.tensors import Layout  # noqa: E402
-from atoll.tensors.codecs import encode as encode_values  # noqa: E402
+from atoll.tensors.tiles import HEADER_BYTES  # noqa: E402
 from atoll.wire import WireError  # noqa: E402
 from atoll.wire.frames import encode  # noqa: E402
 from atoll.wire.protocol import PROTOCOL  # noqa: E402
 from syncer.client import (  # noqa: E402
+    LANE,
     ROOT,
     RUN,
     SECRET,
     Client,
     Http,
-    bytes_of,
-    crc_of,
     serving,
     settings_of,
-    sha,
 )
+from tiled import files_of  # noqa: E402
 
 PATHS = [
     "/", "/healthz", "/metrics", "/api/status", "/api/history?after=0", f"{ROOT}/settings",
     f"{ROOT}/run-file", f"{ROOT}/layout", f"{ROOT}/model-files", f"{ROOT}/fragments/0",
-    f"{ROOT}/fragments/1?base=0", f"{ROOT}/initial/0/parts", f"{ROOT}/initial/0/parts/0",
-    f"{ROOT}/initial/1/commit", f"{ROOT}/contributions/guest.1.1/0/parts",
-    f"{ROOT}/contributions/guest.1.1/0/parts/0", f"{ROOT}/contributions/guest.1.1/0/commit",
-    f"{ROOT}/contributions/a.1.9/1/parts/0", f"{ROOT}/evaluation?loss=2", f"{ROOT}/control",
+    f"{ROOT}/fragments/1?base=0", f"{ROOT}/initial/1/commit", f"{ROOT}/evaluation?loss=2",
+    f"{ROOT}/contributions/guest.1.1/0/commit", f"{ROOT}/control",
     f"{ROOT}/stop", f"{ROOT}/retire?learner=a", f"{ROOT}/revoke?name=a",
+]  # fmt: skip
+PATHS += [
+    f"{LANE}{ROOT}/{each}"
+    for each in (
+        "initial/0/0", "contributions/guest.1.1/0/0", "contributions/a.1.9/1/0",
+        *(f"f/00/00000000-0001-000001.all.{end}" for end in ("0000", "spare0", "folded0000")),
+    )
 ]  # fmt: skip
 METHODS = ["GET", "PUT", "POST", "HEAD", "DELETE", "PATCH", "OPTIONS", "BREW"]
 ODD = ["", "0", "-1", "9" * 30, "\u00e4", "%00", "..", "a" * 3000, "null", "[]", "{}", "1e999"]
@@ -100,8 +104,8 @@ def body(dice: random.Random) -> bytes:
     if kind == 0:
         return b""
     if kind == 1:
-        return dice.randbytes(dice.choice([1, 100, 256, 5000]))
-    plain = {"codec": "bf16", "bytes": 256, "sha256": "0" * 64, "cut": None, "texts": {}, "x": [1]}
+        return dice.randbytes(dice.choice([1, 100, 520, 5000]))
+    plain = {"tiles": ["0" * 32], "cut": None, "texts": {}, "x": [1]}
     text = json.dumps(plain)
     return (changed(text, dice) if kind > 2 else text).encode(errors="replace")
 
@@ -113,11 +117,11 @@ def path(dice: random.Random) -> str:
     return text
 
 
-def headers(dice: random.Random, data: bytes) -> dict[str, str]:
-    fields = {"Atoll-Protocol": str(PROTOCOL)} | crc_of(data)
+def headers(dice: random.Random) -> dict[str, str]:
+    fields = {"Atoll-Protocol": str(PROTOCOL)}
     if dice.random() < 0.2:
-        name = dice.choice(["Range", "If-Match", "Atoll-Learner", "Content-Length", "Atoll-Crc32"])
-        value = changed("bytes=0-10", dice)
+        name = dice.choice(["Atoll-Protocol", "Atoll-Learner", "Content-Length"])
+        value = changed("520", dice)
         fields[name] = "".join(c for c in value if " " <= c <= "~")
     return fields
 
@@ -170,7 +174,9 @@ class Attack:
         passes = [*[GUEST.authorization] * 6, observer.authorization, "", "Bearer x"]
         for _ in range(until):
             data, at = body(dice), path(dice)
-            said = headers(dice, data) | {"Authorization": dice.choice(passes)}
+            if at.startswith(LANE) and dice.random() < 0.9:
+                connection.close()  # the first request decides whether a merger gets it
+            said = headers(dice) | {"Authorization": dice.choice(passes)}
             try:
                 connection.request(dice.choice(METHODS), at, data, said)
                 answer = connection.getresponse()
@@ -264,20 +270,21 @@ class Attack:
         dice, cut = self.dice, self._cut(client.voice.now)
         if dice.random() < 0.5:  # a valid cut with random values
             now, fragment = client.voice.now, dice.randrange(2)
-            newest = client.http.ask("GET", f"{ROOT}/fragments/{fragment}").headers
-            id, base = CutId("guest", now.incarnation, now.number), int(newest["atoll-version"])
+            id, base = CutId("guest", now.incarnation, now.number), client.chain(fragment).version
             first = max(0, now.tokens - 100)
             cut = Cut(id, fragment, base, first, first + 100, 1, 0, max(1, now.step))
-        fragments = self.layout.fragments
-        fragment = fragments[cut.fragment % len(fragments)]
-        values = torch.randn(fragment.numel) * dice.choice([0.0, 0.01, 1.0, 1e30])
-        data = bytes_of(encode_values("bf16", values))
-        data = data if dice.random() < 0.8 else dice.randbytes(len(data))
+        fragment = cut.fragment % self.layout.num_fragments
+        values = torch.randn(self.layout.fragments[fragment].numel)
+        values *= dice.choice([0.0, 0.01, 1.0, 1e30])
+        files = files_of(self.layout.tiles[fragment], "bf16", values)
         where = f"{ROOT}/contributions/{cut.id}/{cut.fragment}"
-        for part in dice.choice([[data], [data, b"x"], []]):
-            client.http.ask("PUT", f"{where}/parts/0", part, crc_of(part))
-        said = {"codec": "bf16", "bytes": len(data), "sha256": sha(data), "cut": _plain(cut)}
-        reply = client.http.ask("POST", f"{where}/commit", json.dumps(said).encode())
+        for tile, data in enumerate(files):
+            if dice.random() < 0.2:
+                num_kept = dice.choice([0, HEADER_BYTES])
+                files[tile] = data[:num_kept] + dice.randbytes(len(data) - num_kept)
+            for each in dice.choice([[files[tile]], [files[tile], data, b"x"], []]):
+                self.seen[f"tile {client.http.put_tile(where, tile, each).status}"] += 1
+        reply = client.http.commit(where, files, cut)
         self.seen[f"contribution {reply.status}"] += 1
         self.seen["500"] += reply.status == 500
 
@@ -293,7 +300,7 @@ class Attack:
                 self._number(),
                 dice.choice([*METHODS, "GET /x\r\n", "\u00e4"]),
                 dice.choice([path(dice), changed(path(dice), dice)]),
-                headers(dice, data) if dice.random() < 0.8 else {"A\r\nB": "c\r\nd"},
+                headers(dice) if dice.random() < 0.8 else {"A\r\nB": "c\r\nd"},
                 data,
                 dice.choice([(), (), ("log/000000000001",), (place.parts("../../../../log"),)]),
             )
@@ -313,17 +320,6 @@ class Attack:
                     name, data if dice.random() < 0.9 else data[: dice.randrange(len(data))]
                 )
                 self.seen["letters"] += 1
-
-
-def _plain(cut: Cut) -> dict[str, Any]:
-    return {
-        "id": {
-            "learner": cut.id.learner,
-            "incarnation": cut.id.incarnation,
-            "number": cut.id.number,
-        },
-        **{name: getattr(cut, name) for name in Cut.__slots__ if name != "id"},
-    }
 
 
 class Errors(logging.Handler):

@@ -163,6 +163,17 @@ def test_commands_load_no_heavy_package_without_need(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
+def test_syncer_imports_no_tensors() -> None:
+    modules = [f"atoll.syncer.{path.stem}" for path in sources("syncer") if path.stem[0] != "_"]
+    program = f"""
+        import sys
+        sys.modules.update(torch=None, numpy=None)
+        import atoll.cli.syncer, atoll.merger.on_ray, {", ".join(modules)}
+    """
+    done = run_python(program)
+    assert done.returncode == 0, f"tensor work belongs in a merger:\n{done.stderr}"
+
+
 def test_import_atoll_loads_only_itself() -> None:
     program = """
         import sys

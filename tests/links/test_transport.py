@@ -1,4 +1,4 @@
-"""Transfers over real sockets: parts, resuming, checksums, refusals and broken connections."""
+"""Transfers over real sockets: tiles, resuming, digests, refusals and broken connections."""
 
 from __future__ import annotations
 
@@ -9,102 +9,111 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 
 from atoll.core.ids import Cut, CutId
 from atoll.links import BadCopyError, GivenUpError, LinkBrokenError, RefusedError, is_final
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
-from atoll.links.endpoint import Endpoint, endpoint_of
-from atoll.links.over_network import NetworkTransport
-from atoll.links.transport import parcel_of
-from atoll.tensors import FragmentLayout, Piece
-from atoll.tensors.codecs import encode
-from atoll.tensors.published import Chain, Published, digest_of, first_version, next_version
+from atoll.links.endpoint import endpoint_of
+from atoll.links.over_network import NetworkConnection, NetworkTransport
+from atoll.links.transport import Parcel
+from atoll.run_log.chain import Chain
+from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.published import Published
 from atoll.tensors.settings import Codec
-from atoll.wire.protocol import PART_BYTES
 from learner.scripted_syncer import Rule, ScriptedSyncer
+from tiled import Versions, files_of, first_version, values_in
 
-NUMEL = (9 << 20) // 4  # three parts, the last one short
-PARAMETERS = Piece("weight", "vector", False, 0, 1, 0, NUMEL - 99)
-WHOLE = FragmentLayout((PARAMETERS, Piece("mean", "vector", True, 0, 1, NUMEL - 99, 99)))
-CUT = Cut(CutId("ann", 3, 7), 1, 0, 0, 100, 4, 1, 4)
-PLACE = "contributions/ann.3.7/1"
-
-
-@dataclass
-class Rig:
-    syncer: ScriptedSyncer
-    endpoint: Endpoint
-    transport: NetworkTransport
-    own: BulkConnection
-
-    def fetch(self, whole: FragmentLayout, base: Published | None) -> Published:
-        return self.transport.download(self.own, 0, whole, self.syncer.downlink, base)
-
-
-@pytest.fixture
-def rig(new_syncer: Callable[..., ScriptedSyncer]) -> Iterator[Rig]:
-    syncer = new_syncer()
-    endpoint = endpoint_of(syncer.invite)
-    crashes: list[BaseException] = []
-    transport = NetworkTransport(endpoint, crashes.append, num_connections=3)
-    own = transport.connect()
-    yield Rig(syncer, endpoint, transport, own)
-    transport.workers.stop()
-    own.close()
-    assert crashes == []
-
-
-def parcel(values: torch.Tensor) -> object:
-    return parcel_of(CUT.fragment, "fp32", encode("fp32", values), CUT)
+NUMEL = 1 << 16
+SPECS = [TensorSpec("weight", (NUMEL - 99,), "vector"), TensorSpec("mean", (99,), "vector", True)]
+LAYOUT = replace(Layout.from_specs(SPECS, 1), tile_numel=NUMEL // 2)
+TILES = LAYOUT.tiles[0]
+"""Two for the weight, and one for the buffer."""
+CUT = Cut(CutId("ann", 3, 7), 0, 0, 0, 100, 4, 1, 4)
+PLACE = "contributions/ann.3.7/0"
 
 
 def values(seed: int = 0) -> torch.Tensor:
     return torch.randn(NUMEL, generator=torch.Generator().manual_seed(seed))
 
 
+FILES = files_of(TILES, "fp32", values())
+
+
+@dataclass
+class Rig:
+    syncer: ScriptedSyncer
+    transport: NetworkTransport
+    own: NetworkConnection
+
+    def fetch(self, base: Published | None = None, layout: Layout = LAYOUT) -> Published:
+        return self.transport.download(self.own, layout, 0, base)
+
+    def asked(self, method: str, num: int) -> list[str]:
+        """The paths of these requests, once the syncer has noted that many."""
+
+        def paths() -> list[str]:
+            return [path for each, path in self.syncer.asked if each == method]
+
+        self.syncer.wait(lambda: len(paths()) >= num)
+        return paths()
+
+    def has_all(self) -> bool:
+        files = [self.syncer.tiles[PLACE][tile.number] for tile in TILES]
+        return PLACE in self.syncer.commits and torch.equal(values_in(TILES, files), values())
+
+
+@pytest.fixture
+def rig(new_syncer: Callable[..., ScriptedSyncer]) -> Iterator[Rig]:
+    syncer = new_syncer()
+    crashes: list[BaseException] = []
+    transport = NetworkTransport(endpoint_of(syncer.invite), crashes.append, num_connections=3)
+    own = transport.connect()
+    yield Rig(syncer, transport, own)
+    transport.workers.stop(20.0)
+    own.close()
+    assert crashes == []
+
+
 def send(rig: Rig, again: bool = False, wanted: Callable[[], bool] = lambda: True) -> None:
-    rig.transport.upload(rig.own, parcel(values()), wanted, again)  # type: ignore[arg-type]
+    rig.transport.upload(rig.own, Parcel(LAYOUT, 0, CUT, FILES.__getitem__), wanted, again)
 
 
-def test_parts_arrive_and_are_committed(rig: Rig) -> None:
+def test_tiles_arrive_and_are_committed(rig: Rig) -> None:
     send(rig)
-    assert rig.syncer.body_of(PLACE) == values().numpy().tobytes()
-    assert [len(rig.syncer.parts[PLACE][i]) for i in range(3)] == [4 << 20, 4 << 20, 1 << 20]
+    assert rig.has_all() and len(rig.asked("PUT", 3)) == 3
     said = rig.syncer.commits[PLACE]
     assert said["cut"]["id"] == {"learner": "ann", "incarnation": 3, "number": 7}
-    assert (said["codec"], said["bytes"]) == ("fp32", 4 * NUMEL)
 
 
-def test_broken_connection_only_costs_the_current_part(rig: Rig) -> None:
+def test_broken_connection_only_costs_the_current_tile(rig: Rig) -> None:
     # Twice: a kept connection may have been closed, so the first break is tried once more at once.
-    rig.syncer.rules += [Rule("PUT", "parts/1", cut_after_bytes=1 << 20) for _ in range(2)]
+    rig.syncer.rules += [Rule("PUT", f"{PLACE}/1", cut_after_bytes=1000) for _ in range(2)]
     send(rig)
-    assert rig.syncer.body_of(PLACE) == values().numpy().tobytes()
-    assert ("GET", f"{PLACE}/parts") in rig.syncer.asked
-    sent = [path for method, path in rig.syncer.asked if method == "PUT"]
-    assert sent.count(f"{PLACE}/parts/0") == 1
+    assert rig.has_all()
+    assert rig.asked("PUT", 5).count(f"{PLACE}/0") == 1
 
 
-def test_second_try_sends_only_what_is_missing(rig: Rig) -> None:
-    body = values().numpy().tobytes()
-    rig.syncer.parts[PLACE] = {0: body[:PART_BYTES], 2: body[2 * PART_BYTES :]}
+@pytest.mark.parametrize("middle", [{}, {1: FILES[0]}], ids=["missing", "damaged"])
+def test_second_try_sends_only_what_is_needed(rig: Rig, middle: dict[int, bytes]) -> None:
+    rig.syncer.tiles[PLACE] = {0: FILES[0], 2: FILES[2]} | middle
     send(rig, again=True)
-    assert [path for method, path in rig.syncer.asked if method == "PUT"] == [f"{PLACE}/parts/1"]
-    assert rig.syncer.body_of(PLACE) == body
+    assert rig.asked("PUT", 1) == [f"{PLACE}/1"]
+    assert rig.has_all()
 
 
-def test_part_with_a_bad_checksum_is_sent_again(rig: Rig) -> None:
-    rig.syncer.rules.append(Rule("PUT", "parts/2", 422, "checksum"))
-    send(rig)
-    assert rig.syncer.body_of(PLACE) == values().numpy().tobytes()
+def test_upload_whose_tile_never_arrives_is_retried_later(rig: Rig) -> None:
+    rig.syncer.rules += [Rule("PUT", f"{PLACE}/1", 204) for _ in range(9)]
+    with pytest.raises(LinkBrokenError, match="keep getting lost"):
+        send(rig)
 
 
 @pytest.mark.parametrize(
     ("status", "code", "final"),
     [
-        (409, "conflict", True),
+        (409, "replaced", True),
         (409, "stale", True),
         (410, "closed", True),
         (413, "size", True),
@@ -127,7 +136,7 @@ def test_refusals_have_a_reason_and_say_whether_they_are_final(
 def test_unwanted_upload_stops(rig: Rig) -> None:
     with pytest.raises(GivenUpError):
         send(rig, wanted=lambda: False)
-    assert rig.syncer.parts == {}
+    assert rig.syncer.tiles == {}
 
 
 def test_error_for_a_stopped_server_names_the_address(rig: Rig) -> None:
@@ -136,78 +145,71 @@ def test_error_for_a_stopped_server_names_the_address(rig: Rig) -> None:
         send(rig)
 
 
-def chain_of(num_versions: int, codec: Codec = "fp32") -> Chain:
-    chain = Chain(first_version(values()))
-    for version in range(num_versions):
-        theta = chain.published.values + 0.01 * values(version + 1)
-        chain.append(*next_version(chain.published, theta, codec, WHOLE.num_exact))
-    return chain
+def versions_of(num_steps: int, codec: Codec = "fp32") -> Versions:
+    versions = Versions(0, TILES, values())
+    for step in range(num_steps):
+        versions.move_to(versions.published.values + 0.01 * values(step + 1), codec)
+    return versions
 
 
-def test_full_copy_is_downloaded_in_parts(rig: Rig) -> None:
-    rig.syncer.chains[0] = chain_of(1)
-    found = rig.fetch(WHOLE, None)
-    assert (found.version, found.digest) == (1, digest_of(found.values))
-    assert torch.equal(found.values, rig.syncer.chains[0].published.values)
-    assert len(rig.syncer.asked) == 3
+def is_newest(rig: Rig, found: Published) -> bool:
+    newest = rig.syncer.chains[0].published
+    is_same = (found.version, found.digest) == (newest.version, newest.digest)
+    return is_same and torch.equal(found.values, newest.values)
 
 
-def test_increments_are_applied_over_the_base(rig: Rig) -> None:
-    rig.syncer.downlink = "int8"
-    chain, base = chain_of(3, "int8"), chain_of(0).published
-    rig.syncer.chains[0] = chain
-    before = base.values.clone()
-    found = rig.fetch(WHOLE, base)
-    assert found.version == 3
-    assert torch.equal(found.values, chain.published.values)
-    assert torch.equal(base.values, before), "the base is never written to"
-    assert rig.fetch(WHOLE, found) is found
+def test_full_copy_takes_one_request_per_tile_however_many_steps_it_has(rig: Rig) -> None:
+    rig.syncer.chains[0] = versions_of(5)
+    assert is_newest(rig, rig.fetch())
+    assert len(rig.asked("GET", 4)) == 4
+
+
+def test_steps_are_applied_over_the_base(rig: Rig) -> None:
+    rig.syncer.chains[0], base = versions_of(3, "int8"), versions_of(0).published
+    found = rig.fetch(base)
+    assert is_newest(rig, found)
+    assert not any("folded" in path for path in rig.asked("GET", 8))
+    assert torch.equal(base.values, values()), "the base is never written to"
+    assert rig.fetch(found) is found
 
 
 def test_download_continues_after_a_broken_connection(rig: Rig) -> None:
-    rig.syncer.chains[0] = chain_of(0)
-    rig.syncer.rules.append(Rule("GET", "fragments/0", cut_after_bytes=1000))
-    rig.syncer.rules.append(Rule("GET", "fragments/0", cut_after_bytes=1 << 20))
-    found = rig.fetch(WHOLE, None)
-    assert torch.equal(found.values, rig.syncer.chains[0].published.values)
+    rig.syncer.chains[0] = versions_of(0)
+    rig.syncer.rules += [Rule("GET", "all.0001", cut_after_bytes=n) for n in (1000, 100_000)]
+    assert is_newest(rig, rig.fetch()) and not rig.syncer.rules
 
 
-def test_download_starts_again_if_the_version_changes(rig: Rig) -> None:
-    rig.syncer.chains[0] = chain_of(0)
-    original = rig.syncer.update_from
-
-    def update_from(fragment: int, base: int | None) -> tuple[int, str, str, bytes]:
-        answer = original(fragment, base)
-        if rig.syncer.chains[0].published.version == 0:
-            rig.syncer.chains[0] = chain_of(1)
-        return answer
-
-    rig.syncer.update_from = update_from  # type: ignore[method-assign]
-    found = rig.fetch(WHOLE, None)
-    assert found.version == 1
-    assert torch.equal(found.values, rig.syncer.chains[0].published.values)
+def test_download_starts_again_if_a_snapshot_replaces_its_files(rig: Rig) -> None:
+    old, new = versions_of(0), versions_of(0)
+    name = new.chain.full.name
+    new.chain = Chain(msgspec.structs.replace(new.chain.full, name=name.replace("-0001", "-0002")))
+    new.files = {key.replace("-0001", "-0002"): body for key, body in new.files.items()}
+    old.get = lambda _: rig.syncer.chains.update({0: new})  # type: ignore[assignment,method-assign]
+    rig.syncer.chains[0] = old
+    assert is_newest(rig, rig.fetch())
 
 
-def test_versions_that_change_during_every_download_are_retried_later(rig: Rig) -> None:
-    rig.syncer.chains[0] = chain_of(0)
-    rig.syncer.rules += [Rule("GET", "fragments/0", 412, "changed") for _ in range(3)]
-    with pytest.raises(RefusedError, match="scripted changed") as caught:
-        rig.fetch(WHOLE, None)
-    assert caught.value.retryable, "or a full copy is asked for, which takes longer"
+def test_damaged_tile_is_restored_but_two_are_never_used(rig: Rig) -> None:
+    versions = rig.syncer.chains[0] = versions_of(0)
+    first, second, *_ = versions.chain.full.files
+    versions.files[first] = versions.files[first][:-1] + b"x"
+    assert is_newest(rig, rig.fetch())
+    del versions.files[second]
+    with pytest.raises(BadCopyError, match="damaged"):
+        rig.fetch()
 
 
-def test_wrong_digest_asks_for_a_full_copy(rig: Rig) -> None:
-    rig.syncer.downlink = "int8"
-    rig.syncer.chains[0] = chain_of(1, "int8")
-    other = first_version(values(9))
-    with pytest.raises(BadCopyError, match="should have digest"):
-        rig.fetch(WHOLE, other)
+def test_base_with_another_digest_asks_for_a_full_copy(rig: Rig) -> None:
+    rig.syncer.chains[0] = versions_of(1, "int8")
+    with pytest.raises(BadCopyError, match="isn't the one that we have"):
+        rig.fetch(first_version(values(9)))
 
 
 def test_response_larger_than_the_layout_is_refused_unread(rig: Rig) -> None:
-    rig.syncer.chains[0] = chain_of(0)
-    with pytest.raises(LinkBrokenError, match="instead of 40"):
-        rig.fetch(FragmentLayout((replace(PARAMETERS, numel=10),)), None)
+    rig.syncer.chains[0] = versions_of(0)
+    small = Layout.from_specs([TensorSpec("weight", (768,), "vector")], 1)
+    with pytest.raises(LinkBrokenError, match="too large"):
+        rig.fetch(layout=replace(small, tile_numel=256))
 
 
 def test_rate_limit_slows_uploads(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import socket
 import ssl
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +33,7 @@ from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSettings
 from atoll.tensors import Layout, TensorSpec, published
 from atoll.tensors.settings import MergeSettings, OuterSettings
+from atoll.tensors.tiles import TILE_NUMEL
 from atoll.wire.frames import decode
 from atoll.wire.frames import encode as frame_of
 from atoll.wire.protocol import PROTOCOL, PROTOCOL_HEADER
@@ -70,9 +72,9 @@ def operators_invite(port: int) -> Invite:
     return invite.with_pass(SECRET, "*", Role.OPERATOR)
 
 
-def layout_of(P: int = 2, rows: int = 8) -> Layout:
+def layout_of(P: int = 2, rows: int = 8, tile_numel: int = TILE_NUMEL) -> Layout:
     specs = [TensorSpec(f"t{i}", (rows, 16), "matrix") for i in range(P)]
-    return Layout.from_specs(specs, P)
+    return replace(Layout.from_specs(specs, P), tile_numel=tile_numel)
 
 
 def settings_of(
@@ -145,8 +147,9 @@ class Http:
     tls: ssl.SSLContext | None = None
     name: str = "*"
     tokens: int = 0
-    _connections: dict[bool, http.client.HTTPConnection] = field(default_factory=dict)
-    """The one for tiles, and the one for everything else."""
+    lane_of: Callable[[int, int], int] = lambda _fragment, _tile: 0
+    _connections: dict[str, http.client.HTTPConnection] = field(default_factory=dict)
+    """One for each lane, and one for everything else."""
 
     def ask(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
@@ -156,15 +159,15 @@ class Http:
             PROTOCOL_HEADER: str(PROTOCOL),
         }
         said.update(headers or {})
-        is_tile = path.startswith("/atoll-tiles-")
-        if (connection := self._connections.get(is_tile)) is None:
+        word = path[1 : len(LANE)] if path.startswith("/atoll-tiles-") else "http/1.1"
+        if (connection := self._connections.get(word)) is None:
             connection = http.client.HTTPConnection(self.host, self.port, timeout=20)
             if self.tls:
-                self.tls.set_alpn_protocols(["atoll-tiles-0" if is_tile else "http/1.1"])
+                self.tls.set_alpn_protocols([word])
                 connection = http.client.HTTPSConnection(
                     self.host, self.port, timeout=20, context=self.tls
                 )
-            self._connections[is_tile] = connection
+            self._connections[word] = connection
         try:
             connection.request(method, path, body, {k: v for k, v in said.items() if v})
             reply = connection.getresponse()
@@ -180,7 +183,8 @@ class Http:
         return self.ask("GET", "/api/status").plain
 
     def put_tile(self, path: str, tile: int, body: bytes) -> Reply:
-        return self.ask("PUT", f"{LANE}{path}/{tile}", body)
+        lane = self.lane_of(int(path.rpartition("/")[2]), tile)
+        return self.ask("PUT", f"/atoll-tiles-{lane}{path}/{tile}", body)
 
     def put_tiles(self, path: str, files: Sequence[bytes]) -> None:
         for tile, body in enumerate(files):
@@ -201,6 +205,29 @@ class Http:
             self._connections.popitem()[1].close()
 
 
+def announce(
+    port: int, request: str, num_bytes: int, name: str = "*", role: Role = Role.LEARNER
+) -> socket.socket:
+    """Open a request, but don't send its body or read the answer."""
+    silent = socket.socket()
+    silent.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    silent.settimeout(DEADLINE_S)
+    silent.connect(("127.0.0.1", port))
+    head = f"{request} HTTP/1.1\r\nHost: x\r\nAuthorization: {authorization(role, name)}\r\n"
+    head += f"{PROTOCOL_HEADER}: {PROTOCOL}\r\n"
+    silent.sendall(f"{head}Content-Length: {num_bytes}\r\n\r\n".encode())
+    return silent
+
+
+def is_closed(connection: socket.socket) -> bool:
+    """Wait until the other end closes a connection. False if it sends something."""
+    connection.settimeout(DEADLINE_S)
+    try:
+        return connection.recv(1) == b""
+    except ConnectionResetError:  # it had not read all that we sent
+        return True
+
+
 @contextmanager
 def control_of(
     port: int, tls: ssl.SSLContext | None = None, **headers: str
@@ -218,8 +245,8 @@ def control_of(
         proxy=None,
         ssl=tls,
         open_timeout=60.0,
-    ) as socket:
-        yield socket
+    ) as control:
+        yield control
 
 
 @dataclass
@@ -244,6 +271,8 @@ class Client:
         fingerprint = self.layout.fingerprint()
         self.voice = Voice(Standing(self.name, self.process, fingerprint, 0))
         self.http = Http(self.port, "localhost" if self.tls else "127.0.0.1", tls=self.tls)
+        if (num_lanes := self.layout.num_lanes) > 1:
+            self.http.lane_of = lambda p, tile: self.layout.tiles[p][tile].owner(num_lanes)
 
     # ------------------------------------------------------------ control
 
@@ -338,8 +367,16 @@ class Client:
     def download(
         self, fragment: int, base: published.Published | None = None
     ) -> published.Published:
-        chain = msgspec.json.decode(self.fetch(fragment, base and base.version).body, type=Chain)
+        chain = self.chain(fragment, base and base.version)
         return copy_of(self.http.get, self.layout.tiles[fragment], chain, base)
+
+    def model(self) -> list[tuple[int, str, list[float]]]:
+        """Each fragment's version, digest and values."""
+        copies = (self.download(fragment) for fragment in range(self.layout.num_fragments))
+        return [(each.version, each.digest, each.values.tolist()) for each in copies]
+
+    def chain(self, fragment: int, base: int | None = None) -> Chain:
+        return msgspec.json.decode(self.fetch(fragment, base).body, type=Chain)
 
     def fetch(self, fragment: int, base: int | None = None) -> Reply:
         query = "" if base is None else f"?base={base}"

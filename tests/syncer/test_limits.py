@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import json
 import resource
-import socket
 import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
+from select import select
 
 import pytest
 import torch
-from atoll.syncer.upload_memory import UploadMemory
 
 import words
 from atoll.access.passes import Role, issue
@@ -25,34 +24,36 @@ from atoll.syncer import Refusal, allowance
 from atoll.syncer.driver import LONGEST_LINE, MAX_LINES
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.pages import LARGE_BODIES
-from atoll.tensors.codecs import encode
+from atoll.syncer.uploads import Uploads
 from atoll.wire import frames
 from atoll.wire.protocol import (
     LAYOUT,
     LAYOUT_BYTES,
     MODEL_FILES,
-    PROTOCOL,
-    PROTOCOL_HEADER,
 )
 from syncer.client import (
+    LANE,
     ROOT,
     RUN,
     SECRET,
     Client,
     Http,
     Merger,
-    authorization,
+    announce,
     begun,
-    bytes_of,
-    crc_of,
+    is_closed,
     layout_of,
     serving,
     settings_of,
     until,
 )
 
-PART = 256
-"""The size of a cut of `layout_of()`, which has a single part."""
+TILE = layout_of().tiles[0][0].file_bytes("bf16")
+"""The size of a cut of `layout_of()`, which has a single tile."""
+
+
+def uploads_of(limit_bytes: int) -> Uploads:
+    return Uploads(limit_bytes, lambda _: None)
 
 
 def test_pass_limits_name_and_tokens(tmp_path: Path) -> None:
@@ -63,13 +64,13 @@ def test_pass_limits_name_and_tokens(tmp_path: Path) -> None:
         cut = client.cut(None, 0, 1, 0)
         place = f"{ROOT}/contributions/{cut.id}/0"
         guest = Http(service.address.port, name="guest")
-        assert guest.ask("PUT", f"{place}/parts/0", b"x", crc_of(b"x")).code == "name"
-        assert guest.ask("GET", f"{place}/parts").code == "name"
+        files = client.files(cut, torch.zeros(128))
+        assert guest.put_tile(place, 0, files[0]).code == "name"
+        assert guest.commit(place, files, cut).code == "name"
         guest.close()
         poor = Http(service.address.port, tokens=1)
-        body = bytes_of(encode("bf16", torch.zeros(client.layout.fragments[0].numel)))
-        poor.put_parts(place, body)
-        reply = poor.commit(place, "bf16", body, cut)
+        poor.put_tiles(place, files)
+        reply = poor.commit(place, files, cut)
         assert (reply.status, reply.code) == (422, "miscounted")
         assert "its invite allows 1" in reply.plain["sentence"]
         until(lambda: "no work is being merged" in client.http.status()["degraded"], "a word of it")
@@ -78,14 +79,14 @@ def test_pass_limits_name_and_tokens(tmp_path: Path) -> None:
 
 
 def test_unfinished_uploads_of_one_learner_leave_room_for_others() -> None:
-    memory = UploadMemory(1000)
+    memory = uploads_of(1000)
     memory.open((CutId("a", 1, 1), 0), 400)
     with pytest.raises(Refusal, match="has reached its limit"):
         memory.open((CutId("a", 1, 1), 1), 400)
     memory.open((CutId("b", 1, 1), 1), 400)
     with pytest.raises(Refusal, match="800 of 1000 bytes for uploads are in use"):
         memory.open((CutId("c", 1, 1), 1), 400)
-    UploadMemory(1000).open((CutId("a", 1, 1), 0), 900)  # a single large one is no crime
+    uploads_of(1000).open((CutId("a", 1, 1), 0), 900)  # a single large one is no crime
 
 
 def test_run_ends_at_its_cost_limit(tmp_path: Path) -> None:
@@ -93,7 +94,7 @@ def test_run_ends_at_its_cost_limit(tmp_path: Path) -> None:
     with serving(tmp_path, settings, new=True) as service:
         client = begun(service.address.port)
         Merger(client).round()
-        client.fetch(0)
+        client.download(0)
         ended = client.expect(words.Ended)
         assert "traffic cost" in ended.why and "max_cost = 0.5" in ended.why
         assert client.http.status()["cost"] >= 0.5
@@ -141,28 +142,20 @@ def test_huge_token_counts_do_not_break_the_status(tmp_path: Path) -> None:
         merger.client.leave()
 
 
-def announce(port: int, request: str, num_bytes: int, name: str = "*") -> socket.socket:
-    """Open a request with a body, but never send the body."""
-    silent = socket.create_connection(("127.0.0.1", port))
-    head = f"{request} HTTP/1.1\r\nHost: x\r\nAuthorization: {authorization(name=name)}\r\n"
-    head += f"{PROTOCOL_HEADER}: {PROTOCOL}\r\nAtoll-Crc32: 00000000\r\n"
-    silent.sendall(f"{head}Content-Length: {num_bytes}\r\n\r\n".encode())
-    return silent
-
-
-def test_announced_but_unsent_parts_leave_room_for_others(
+def test_announced_but_unsent_tiles_leave_room_for_others(
     tmp_path: Path,
 ) -> None:
     with (
-        serving(tmp_path, settings_of(memory_bytes=1 << 14), new=True) as service,
+        serving(tmp_path, settings_of(memory_bytes=3 * TILE), new=True) as service,
         ExitStack() as s,
     ):
         port = service.address.port
         merger = Merger(begun(port))
         guest = Client(port, "guest")
-        part = f"PUT {ROOT}/contributions/guest.{guest.hello().incarnation}.1/0/parts/0"
-        for _ in range((1 << 14) // PART + 1):
-            s.enter_context(announce(port, part, PART))
+        put = f"PUT {LANE}{ROOT}/contributions/guest.{guest.hello().incarnation}.1"
+        silent = [s.enter_context(announce(port, f"{put}/0/0", TILE)) for _ in range(5)]
+        until(lambda: len(select(silent, [], [], 0)[0]) == 4, "that a tile takes its memory once")
+        s.enter_context(announce(port, f"{put}/1/0", TILE))
         until(lambda: service.counts.refused.get("share"), "that it gets no more")
         merger.round()
         guest.close()
@@ -245,28 +238,24 @@ def test_guest_that_asks_too_much_is_refused_and_others_are_not(
 
 
 def test_all_names_of_an_invite_have_one_share_of_the_memory() -> None:
-    memory = UploadMemory(100)
-    first = memory.open((CutId("gpu-1", 1, 1), 0), 30, "gpu-*")
-    with memory.pinned(first):
-        memory.drop_unfinished("gpu-*")
-        with pytest.raises(Refusal, match="its limit"):  # a stalled part still holds the memory
-            memory.open((CutId("gpu-2", 2, 1), 0), 30, "gpu-*")
+    memory = uploads_of(100)
+    memory.open((CutId("gpu-1", 1, 1), 0), 30, "gpu-*")
+    with pytest.raises(Refusal, match="its limit"):
+        memory.open((CutId("gpu-2", 2, 1), 0), 30, "gpu-*")
+    memory.drop_unfinished("gpu-*")
     assert memory.used_bytes == 0
-    with memory.scratch("gpu-1", 20, "gpu-*"), pytest.raises(Refusal, match="too many parts"):
-        memory.scratch("gpu-2", 20, "gpu-*").__enter__()
 
 
 def test_revoked_guest_cannot_keep_memory_by_sending_slowly(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
-        port, memory = service.address.port, service.driver.context.memory
+        port, memory = service.address.port, service.driver.uploads
         client, operator = begun(port, "x"), Http(port, role=Role.OPERATOR)
-        part = f"PUT {ROOT}/contributions/x.{client.incarnation}.1/0/parts/0"
-        with closing(client), closing(operator), announce(port, part, PART, "x") as slow:
+        put = f"PUT {LANE}{ROOT}/contributions/x.{client.incarnation}.1/0/0"
+        with closing(client), closing(operator), announce(port, put, TILE, "x") as slow:
             until(lambda: memory.sizes()["arriving"], "that it has memory")
             operator.ask("POST", f"{ROOT}/revoke?name=x")
             until(lambda: not memory.sizes()["arriving"], "that its upload is dropped")
-            slow.sendall(b"0")
-            assert b"409" in slow.recv(100) and memory.used_bytes == 0
+            assert is_closed(slow) and memory.used_bytes == 0
 
 
 def test_pattern_does_not_cover_a_learner_with_another_invite(tmp_path: Path) -> None:
@@ -276,9 +265,20 @@ def test_pattern_does_not_cover_a_learner_with_another_invite(tmp_path: Path) ->
         mine = Client(port, "gpu-1", pass_=issue(SECRET, "gpu-*"))
         mine.hello()
         with closing(own), closing(guest), closing(mine):
-            for each, status in [(own, 503), (mine, 200)]:
-                path = f"{ROOT}/contributions/{each.name}.{each.incarnation}.1/0/parts"
-                assert guest.ask("GET", path).status == status
+            for each, status in [(own, 503), (mine, 204)]:
+                cut = each.cut(None, 0, 0, 0)
+                (file,) = each.files(cut, torch.zeros(128))
+                assert guest.put_tile(f"{ROOT}/contributions/{cut.id}/0", 0, file).status == status
+
+
+def test_pattern_does_not_cover_version_0_of_a_learner_with_another_invite(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(), new=True) as service:
+        own = Client(service.address.port, "gpu-own")
+        own.bring_layout()
+        own.hello()
+        own.expect(words.Initialise)
+        with closing(own), closing(Http(own.port, name="gpu-*")) as guest:
+            assert guest.put_tile(f"{ROOT}/initial/0", 0, b"x").code == "other_invite"
 
 
 def test_learner_counts_towards_its_invite_before_its_join_is_on_disk() -> None:
@@ -314,7 +314,7 @@ def resident_bytes() -> int:
     return resource.getpagesize() * int(Path("/proc/self/statm").read_text().split()[1])
 
 
-def test_guest_can_send_large_parts_and_many_messages(tmp_path: Path) -> None:
+def test_guest_can_send_large_tiles_and_many_messages(tmp_path: Path) -> None:
     """Much more than a connection has room for at first."""
     layout = layout_of(rows=100_000)
     with serving(tmp_path, settings_of(), new=True) as service:
@@ -325,13 +325,13 @@ def test_guest_can_send_large_parts_and_many_messages(tmp_path: Path) -> None:
             guest.socket.send(frames.encode(guest.voice.now) + " " * 50_000)
         guest.train(1)
         cut = guest.cut(None, 0, 0, 0)
-        assert guest.contribute(cut, torch.ones(layout.fragments[0].numel)).status == 202
+        assert guest.contribute(cut, torch.ones(layout.fragments[0].numel)).is_committed
         trusted.leave()
         guest.leave()
 
 
 def test_uploads_with_falling_numbers_do_not_pile_up() -> None:
-    memory = UploadMemory(1 << 20)
+    memory = uploads_of(1 << 20)
     for number in (9, 8):
         memory.open((CutId("guest", 1, number), 0), 10)
     with pytest.raises(Refusal, match="replaced"):

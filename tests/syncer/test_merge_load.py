@@ -14,20 +14,10 @@ from syncer.client import Merger, begun, serving, settings_of
 
 
 @pytest.mark.parametrize(
-    ("num_threads", "every_s", "took_s", "is_too_high"),
-    [
-        (1, 1.0, 0.95, True),
-        (1, 1.0, 0.5, False),
-        (2, 1.0, 0.95, False),
-        (2, 1.0, 1.9, True),
-        (1, 30.0, 29.0, True),
-        (4, 10.0, 39.0, True),
-    ],
+    ("every_s", "took_s", "is_too_high"), [(1.0, 0.95, True), (1.0, 0.5, False), (30.0, 29.0, True)]
 )
-def test_busy_merge_threads_are_reported(
-    num_threads: int, every_s: float, took_s: float, is_too_high: bool
-) -> None:
-    load = MergeLoad(num_threads)
+def test_busy_mergers_are_reported(every_s: float, took_s: float, is_too_high: bool) -> None:
+    load = MergeLoad()
     for number in range(100):
         load.merged(number * every_s, took_s)
         assert not load.is_too_high or number > 5, "a few merges say nothing yet"
@@ -35,7 +25,7 @@ def test_busy_merge_threads_are_reported(
 
 
 def test_load_near_the_limit_is_reported_once() -> None:
-    load, now_s, found = MergeLoad(1), 0.0, []
+    load, now_s, found = MergeLoad(), 0.0, []
     for took_s in [0.9] * 100 + [0.7] * 100 + [0.9] * 100 + [0.3] * 100:
         now_s += 1.0
         load.merged(now_s, took_s)
@@ -45,10 +35,9 @@ def test_load_near_the_limit_is_reported_once() -> None:
 
 
 def test_advice_for_slow_merges_fits_the_run() -> None:
-    load = MergeLoad(1)
+    load = MergeLoad()
     assert 'rule = "mean"' in load.advice(MergeSettings("isotropic"))
     assert "rule" not in load.advice(MergeSettings("mean"))
-    assert "merge_threads" not in MergeLoad(1 << 20).advice(MergeSettings("mean"))
 
 
 def test_run_with_slow_merges_is_degraded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
-from atoll.syncer.upload_memory import UploadBuffer
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection
 
@@ -20,16 +20,15 @@ from atoll.access import AccessError
 from atoll.access.passes import Role
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
+from atoll.run_log.chain import tile_digest
 from atoll.syncer.service import SyncerOptions, SyncerService
-from atoll.syncer.transfers import CommitBody, check_sha
 from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.codecs import encode
 from atoll.wire import WireError
 from atoll.wire.frames import encode as frame_of
 from atoll.wire.model_files import BASE, ModelFiles, model_files_in
 from atoll.wire.protocol import LEARNER_HEADER, PROTOCOL
 from syncer.client import (
-    PART,
+    LANE,
     ROOT,
     SECRET,
     Client,
@@ -37,17 +36,15 @@ from syncer.client import (
     Merger,
     Reply,
     begun,
-    bytes_of,
     control_of,
-    crc_of,
     layout_of,
     place,
     serving,
     settings_of,
-    sha,
     thetas,
     until,
 )
+from tiled import files_of
 
 
 @pytest.fixture(scope="module")
@@ -73,6 +70,9 @@ def http(service: SyncerService, client: Client) -> Iterator[Http]:
 
 
 NESTED = b"[" * 30_000 + b"]" * 30_000
+(ONES,), (TWOS,) = (
+    files_of(layout_of().tiles[0], "bf16", torch.full((128,), v)) for v in (1.0, 2.0)
+)
 
 
 def used_bytes(http: Http) -> int:
@@ -110,6 +110,9 @@ def test_observer_can_only_read(service: SyncerService, client: Client) -> None:
     reply = observer.ask("PUT", f"{ROOT}/layout", b"{}")
     assert (reply.status, reply.code) == (403, "role")
     assert observer.ask("GET", f"{ROOT}/control").status == 403
+    assert observer.get(client.chain(0).full.files[0])
+    assert observer.put_tile(place(a_cut(client)), 0, ONES).code == "role"
+    assert observer.commit(place(a_cut(client)), [ONES]).code == "role"
     observer.close()
 
 
@@ -254,12 +257,12 @@ def test_invalid_layout_is_malformed(http: Http, body: bytes) -> None:
     assert (reply.status, reply.code) == (422, "malformed")
 
 
-def test_version_0_is_never_replaced(http: Http) -> None:
-    before = http.ask("GET", f"{ROOT}/fragments/0").body
-    body = bytes_of(thetas(layout_of(), seed=9)[0])
-    http.put_parts(f"{ROOT}/initial/0", body)
-    assert http.commit(f"{ROOT}/initial/0", "fp32", body).status == 202
-    assert http.ask("GET", f"{ROOT}/fragments/0").body == before != body
+def test_version_0_is_never_replaced(http: Http, client: Client) -> None:
+    before = client.model()
+    files = files_of(client.layout.tiles[0], "fp32", thetas(client.layout, seed=9)[0])
+    http.put_tiles(f"{ROOT}/initial/0", files)
+    assert http.commit(f"{ROOT}/initial/0", files).is_committed
+    assert client.model() == before
 
 
 def test_other_requests_wait_for_the_layout(tmp_path: Path) -> None:
@@ -268,9 +271,9 @@ def test_other_requests_wait_for_the_layout(tmp_path: Path) -> None:
         for method, path in (
             ("GET", "fragments/0"),
             ("GET", "control"),
-            ("PUT", "contributions/a.1.1/0/parts/0"),
+            ("POST", "contributions/a.1.1/0/commit"),
         ):
-            reply = http.ask(method, f"{ROOT}/{path}", b"x" if method == "PUT" else None)
+            reply = http.ask(method, f"{ROOT}/{path}", b"x" if method == "POST" else None)
             assert (reply.status, reply.code) == (503, "starting")
             assert reply.headers["retry-after"] == "1"
         assert http.ask("GET", f"{ROOT}/layout").code == "no_layout"
@@ -284,53 +287,41 @@ def test_other_requests_wait_for_the_layout(tmp_path: Path) -> None:
 
 def test_wrong_sizes_are_refused_before_memory_is_taken(http: Http, client: Client) -> None:
     cut = a_cut(client)
-    right = bytes_of(encode("bf16", torch.zeros(128)))
-    for body in (right[:-1], right + b"x", b"", b"x" * PART):
-        reply = http.ask("PUT", f"{place(cut)}/parts/0", body, crc_of(body))
+    for body in (ONES[:-1], ONES + b"x", b"", b"x" * (4 << 20)):
+        reply = http.put_tile(place(cut), 0, body)
         assert (reply.status, reply.code) == (413, "size")
         assert used_bytes(http) == 0
-    assert http.ask("PUT", f"{place(cut)}/parts/1", right, crc_of(right)).status == 404
-    chunked = http.ask("PUT", f"{place(cut)}/parts/0", iter([right]), crc_of(right))
+    assert http.put_tile(place(cut), 1, ONES).status == 404
+    chunked = http.ask("PUT", f"{LANE}{place(cut)}/0", iter([ONES]))
     assert (chunked.status, chunked.code) == (411, "length")
     assert used_bytes(http) == 0
 
 
-def test_parts_are_idempotent_and_conflicts_are_named(http: Http, client: Client) -> None:
-    cut = a_cut(client)
-    body, other = (bytes_of(encode("bf16", torch.full((128,), v))) for v in (1.0, 2.0))
-    bad = http.ask("PUT", f"{place(cut)}/parts/0", body, crc_of(other))
-    assert (bad.status, bad.code) == (422, "checksum")
-    assert http.ask("GET", f"{place(cut)}/parts").plain == {"parts": []}
-    for _ in range(2):
-        assert http.ask("PUT", f"{place(cut)}/parts/0", body, crc_of(body)).status == 204
-    conflict = http.ask("PUT", f"{place(cut)}/parts/0", other, crc_of(other))
-    assert (conflict.status, conflict.code) == (409, "conflict")
-    assert http.ask("GET", f"{place(cut)}/parts").plain == {"parts": [0]}
+def test_tile_is_written_once_unless_it_was_damaged(http: Http, client: Client) -> None:
+    cut = a_cut(client, base=7)
+    http.put_tiles(place(cut), [TWOS])
+    assert http.commit(place(cut), [ONES], cut).plain["missing"] == [0]
+    for body in (ONES, ONES, TWOS):
+        assert http.put_tile(place(cut), 0, body).status == 204
+    assert http.commit(place(cut), [ONES], cut).code == "unknown_base", "it reached the core"
 
 
 def test_invalid_commits_are_refused(http: Http, client: Client) -> None:
     cut = a_cut(client)
-    body = bytes_of(encode("bf16", torch.ones(128)))
-    missing = http.commit(place(cut), "bf16", body, cut)
-    assert (missing.status, missing.code) == (409, "missing")
-    http.put_parts(place(cut), body)
-    other = http.commit(place(cut), "bf16", body, replace(cut, fragment=1))
-    assert (other.status, other.code) == (422, "malformed")
-    assert http.commit(place(cut), "int8", body, cut).code == "malformed"
-    size = http.commit(place(cut), "bf16", body + b"x", cut)
-    assert (size.status, size.code) == (413, "size")
-    begun = json.dumps({"codec": "bf16", "bytes": len(body), "sha256": sha(body)})[:-1].encode()
+    assert http.commit(place(cut), [ONES], cut).plain["missing"] == [0]
+    http.put_tiles(place(cut), [ONES])
+    for files, said in (([ONES], replace(cut, fragment=1)), ([ONES], None), ([ONES] * 2, cut)):
+        other = http.commit(place(cut), files, said)
+        assert (other.status, other.code) == (422, "malformed")
+    assert http.commit(place(cut), [ONES] * 2000, cut).code == "size"
+    begun = json.dumps({"tiles": [tile_digest(ONES)]})[:-1].encode()
     good = begun + b', "cut": ' + json.dumps(asdict(cut)).encode() + b"}"
-    bad = [b"", b"{}", b"[]", json.dumps({"cut": asdict(cut), "bytes": True}).encode()]
+    bad = [b"", b"{}", b"[]", json.dumps({"cut": asdict(cut), "tiles": True}).encode()]
     bad += [begun + b', "%s": %s}' % (key, NESTED) for key in (b"cut", b"unknown")]
     for raw in (*bad, gzip.compress(good)):
         coding = {"Content-Encoding": "gzip" if raw.startswith(b"\x1f") else ""}
         reply = http.ask("POST", f"{place(cut)}/commit", raw, coding)
         assert (reply.status, reply.code) == (422, "malformed")
-    wrong = {"codec": "bf16", "bytes": len(body), "sha256": "0" * 64, "cut": asdict(cut)}
-    digest = http.ask("POST", f"{place(cut)}/commit", json.dumps(wrong).encode())
-    assert (digest.status, digest.code) == (422, "checksum")
-    assert http.ask("GET", f"{place(cut)}/parts").plain == {"parts": []}
 
 
 def test_nan_in_a_contribution_is_refused_and_reported_to_the_learner(
@@ -338,10 +329,9 @@ def test_nan_in_a_contribution_is_refused_and_reported_to_the_learner(
 ) -> None:
     client.train(1)
     cut = client.cut(None, 0, 0, client.tokens - 100)
-    body = bytearray(bytes_of(encode("bf16", torch.ones(128))))
-    body[6:8] = b"\x80\x7f"
-    http.put_parts(place(cut), bytes(body))
-    reply = http.commit(place(cut), "bf16", bytes(body), cut)
+    files = [ONES[:14] + b"\x80\x7f" + ONES[16:]]
+    http.put_tiles(place(cut), files)
+    reply = http.commit(place(cut), files, cut)
     assert (reply.status, reply.code) == (422, "non_finite")
     client.say(words.Announce(cut))
     assert client.expect(words.Dropped, cut=cut.id).code == "non_finite"
@@ -357,9 +347,8 @@ def test_a_cut_that_cannot_be_merged_is_refused_with_the_syncers_reason(
     assert (reply.status, reply.code) == (409, "unknown_base")
     assert client.expect(words.Dropped, cut=cut.id).code == "unknown_base"
     stranger = Cut(CutId("nobody", 1, 1), 0, 0, 0, 100, 1, 0, 1)
-    body = bytes_of(encode("bf16", torch.ones(128)))
-    part = http.ask("PUT", f"{place(stranger)}/parts/0", body, crc_of(body))
-    assert (part.status, part.code) == (409, "life_over")
+    tile = http.put_tile(place(stranger), 0, ONES)
+    assert (tile.status, tile.code) == (409, "life_over")
 
 
 def test_cut_is_refused_if_a_newer_one_starts_during_its_check(
@@ -367,13 +356,15 @@ def test_cut_is_refused_if_a_newer_one_starts_during_its_check(
 ) -> None:
     older, newer = a_cut(client), a_cut(client)
 
-    def check(parcel: UploadBuffer, body: CommitBody) -> None:
-        part = bytes_of(encode("bf16", torch.ones(128)))
-        with closing(Http(service.address.port)) as another:
-            another.put_parts(place(newer), part)
-        check_sha(parcel, body)
+    check = service.driver.mergers.check
 
-    monkeypatch.setattr("atoll.syncer.transfers.check_sha", check)
+    def check_slowly(*arguments: Any) -> object:
+        found = check(*arguments)
+        with closing(Http(service.address.port)) as another:
+            another.put_tiles(place(newer), [ONES])
+        return found
+
+    monkeypatch.setattr(service.driver.mergers, "check", check_slowly)
     reply = client.contribute(older, torch.ones(128))
     assert (reply.status, reply.code) == (409, "replaced")
 
@@ -382,23 +373,20 @@ def test_a_cut_that_was_merged_may_be_sent_and_committed_again(http: Http, clien
     news = next(m for m in client.heard if isinstance(m, words.Published) and m.mine)
     mark = news.mine
     path = f"{ROOT}/contributions/{mark.learner}.{mark.incarnation}.{mark.cut}/{news.fragment}"
-    assert http.ask("GET", f"{path}/parts").plain == {"parts": [0]}
-    body = bytes_of(encode("bf16", torch.ones(128)))
-    assert http.ask("PUT", f"{path}/parts/0", body, crc_of(body)).status == 204
+    assert http.put_tile(path, 0, ONES).status == 204
     id = CutId(mark.learner, mark.incarnation, mark.cut)
     cut = Cut(id, news.fragment, 0, 0, 100, 1, 1, 1)
-    assert http.commit(path, "bf16", body, cut).status == 202
+    assert http.commit(path, [ONES], cut).is_committed
 
 
 def test_memory_for_contributions_is_limited_but_not_for_version_0(tmp_path: Path) -> None:
-    with serving(tmp_path, settings_of(P=8, memory_bytes=1100), new=True) as small:
+    with serving(tmp_path, settings_of(P=8, memory_bytes=2200), new=True) as small:
         client = begun(small.address.port, layout=layout_of(P=8))
-        body = bytes_of(encode("bf16", torch.zeros(128)))
         replies = []
         for p in range(8):
             path = f"{ROOT}/contributions/a.{client.incarnation}.{p + 1}/{p}"
-            replies.append(client.http.ask("PUT", f"{path}/parts/0", body, crc_of(body)))
-            assert client.http.status()["contributions"]["used_bytes"] <= 1100
+            replies.append(client.http.put_tile(path, 0, ONES))
+            assert client.http.status()["contributions"]["used_bytes"] <= 2200
         assert [reply.status for reply in replies] == [204] * 2 + [503] * 6
         assert replies[-1].code == "share"
         assert replies[-1].headers["retry-after"] == "1"
@@ -406,50 +394,42 @@ def test_memory_for_contributions_is_limited_but_not_for_version_0(tmp_path: Pat
 
 
 def test_waiting_contributions_make_room_for_others(tmp_path: Path) -> None:
-    with serving(tmp_path, settings_of(P=8, memory_bytes=1100), new=True) as small:
+    with serving(tmp_path, settings_of(P=8, memory_bytes=2200), new=True) as small:
         client = begun(small.address.port, layout=layout_of(P=8))
         client.train(1)
-        body = bytes_of(encode("bf16", torch.zeros(128)))
         for p in range(8):
             cut = client.cut(None, p, 0, 0)
-            path = f"{place(cut)}/parts/0"
-            if client.http.ask("PUT", path, body, crc_of(body)).status == 503:
-                assert client.http.ask("PUT", path, body, crc_of(body)).status == 204
-            assert client.http.commit(place(cut), "bf16", body, cut).status == 202
-        assert client.http.status()["contributions"]["waiting"] == 3
+            if client.http.put_tile(place(cut), 0, ONES).status == 503:
+                assert client.http.put_tile(place(cut), 0, ONES).status == 204
+            assert client.http.commit(place(cut), [ONES], cut).is_committed
+        assert client.http.status()["contributions"]["waiting"] == 4
         client.leave()
 
 
 # ---------------------------------------------------------------- downloads
 
 
-def test_parts_of_a_download_belong_to_one_version(http: Http, client: Client) -> None:
-    whole = http.ask("GET", f"{ROOT}/fragments/0")
-    tag = whole.headers["etag"]
-    part = http.ask(
-        "GET", f"{ROOT}/fragments/0", headers={"Range": "bytes=100-299", "If-Match": tag}
-    )
-    assert part.status == 206
-    assert part.headers["content-range"] == f"bytes 100-299/{len(whole.body)}"
-    assert part.body == whole.body[100:300]
-    tail = http.ask("GET", f"{ROOT}/fragments/0", headers={"Range": "bytes=500-"})
-    assert tail.body == whole.body[500:]
-    changed = http.ask(
-        "GET", f"{ROOT}/fragments/0", headers={"Range": "bytes=0-9", "If-Match": '"other"'}
-    )
-    assert (changed.status, changed.code) == (412, "changed")
-    beyond = http.ask("GET", f"{ROOT}/fragments/0", headers={"Range": "bytes=999999-"})
-    assert (beyond.status, beyond.code) == (416, "range")
+def test_only_files_of_versions_in_the_log_are_served(http: Http, client: Client) -> None:
+    name = client.chain(0).full.name
+    for path, status in (
+        (f"{name}.0000", 200),
+        (f"{name}.spare0", 200),
+        (f"{name}.folded0000", 200),
+        (f"{name}.0001", 410),
+        (f"{name}.folded0001", 404),
+        ("f/00/00000000-0001-999999.all.0000", 410),
+        ("f/09/00000000-0001-000001.all.0000", 404),
+        ("log/000000000001", 404),
+        (f"{name}.0000/../../../log/000000000001", 404),
+    ):
+        assert http.ask("GET", f"{LANE}{ROOT}/{path}").status == status, path
 
 
 def test_unknown_base_is_refused(http: Http, client: Client) -> None:
     reply = http.ask("GET", f"{ROOT}/fragments/0?base=99")
     assert (reply.status, reply.code) == (409, "unknown_base")
     assert http.ask("GET", f"{ROOT}/fragments/0?base=x").status == 422
-    newest = http.ask("GET", f"{ROOT}/fragments/0").headers["atoll-version"]
-    nothing_new = http.ask("GET", f"{ROOT}/fragments/0?base={newest}")
-    assert (nothing_new.status, nothing_new.body) == (200, b"")
-    assert nothing_new.headers["atoll-form"] == "increments"
+    assert client.chain(0, client.chain(0).version).steps == ()
 
 
 # ---------------------------------------------------------------- control

@@ -22,7 +22,6 @@ from atoll.tape.verify import verify
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from syncer.client import (
-    ROOT,
     SECRET,
     Client,
     Http,
@@ -30,7 +29,6 @@ from syncer.client import (
     begun,
     serving,
     settings_of,
-    sha,
     tables_of,
     until,
 )
@@ -49,13 +47,13 @@ def test_restart_keeps_versions_and_incarnations(tmp_path: Path) -> None:
         merger = Merger(client)
         for _ in range(5):
             merger.round()
-        before, life = {p: client.fetch(p).body for p in range(2)}, client.incarnation
+        before, life = client.model(), client.incarnation
         client.close()
     with serving(tmp_path, settings_of(budget_tokens=2 * 10**9)) as service:
         welcome = continue_as(client, service.address.port)
         assert (welcome.epoch, welcome.incarnation, welcome.ready) == (2, life, True)
         assert client.http.status()["budget"] == 2 * 10**9
-        assert {p: client.fetch(p).body for p in range(2)} == before
+        assert client.model() == before
         for p, version in sorted(merger.versions.items()):
             published = client.expect(words.Published, fragment=p)
             assert (published.version, published.epoch) == (version, 2)
@@ -92,7 +90,7 @@ def test_snapshots_shorten_the_replay(tmp_path: Path) -> None:
     with serving(tmp_path, settings) as service:
         continue_as(client, service.address.port)
         for p, version in sorted(merger.versions.items()):
-            assert client.fetch(p).headers["atoll-version"] == str(version)
+            assert client.download(p).version == version
         merger.round()
         client.leave()
 
@@ -118,14 +116,13 @@ def test_syncer_killed_at_an_entry_loses_no_published_merge(tmp_path: Path, when
         life = client.incarnation
         assert continue_as(client, service.address.port).incarnation == life
         for p in range(2):
-            reply = client.fetch(p)
-            assert reply.headers["etag"] == f'"{sha(reply.body)}"'
-            version = int(reply.headers["atoll-version"])
+            copy = client.download(p)  # this checks every file's digest
+            version = copy.version
             announced = seen[p].version if p in seen else 0
             # What has got its name counts, though nobody was told of it yet.
             assert version in (announced, announced + (when == "after"))
             if p in seen and version == announced:
-                assert reply.headers["etag"] == f'"{seen[p].digest}"'
+                assert copy.digest == seen[p].digest
             merger.versions[p] = version
         status = client.http.status()
         assert status["phase"] == "training"
@@ -191,16 +188,15 @@ def test_version_0_decides_the_merge_settings_for_good(tmp_path: Path) -> None:
         merger = Merger(client)
         for _ in range(4):
             merger.round()
-        before = {p: client.fetch(p).body for p in range(2)}
+        before = client.model()
         shutil.copytree(tmp_path, tmp_path.with_name("killed"))  # with a log and no snapshot
         client.close()
     for root in (tmp_path.with_name("killed"), tmp_path):
         with serving(root, settings) as service:
-            http = Http(service.address.port)
-            assert http.status()["merging"] == chosen
-            found = {p: http.ask("GET", f"{ROOT}/fragments/{p}").body for p in range(2)}
-            assert found == before
-            http.close()
+            reader = Client(service.address.port, layout=layout)
+            assert reader.http.status()["merging"] == chosen
+            assert reader.model() == before
+            reader.http.close()
 
 
 def test_run_says_when_its_rule_turns_off_the_settings_for_pretrained_models(

@@ -10,7 +10,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from threading import Event, Thread
 from typing import Any
@@ -36,6 +35,8 @@ from atoll.core import effects as fx
 from atoll.learner.run_terms import FirstContact
 from atoll.links import OtherServerError
 from atoll.links.endpoint import endpoint_of
+from atoll.run_log.entries import LaidOut, NewVersion
+from atoll.run_log.reader import blobs_of, read_run
 from atoll.syncer import threads
 from atoll.syncer.model_files import SavedFiles, load_model_files
 from atoll.syncer.open_run import OpenRun
@@ -43,18 +44,18 @@ from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import settings_from
 from atoll.tape.verify import verify
 from atoll.wire.model_files import model_files_in
-from atoll.wire.protocol import PROTOCOL, PROTOCOL_HEADER
 from faulty_disk import Faults, FaultyDisk
 from syncer.client import (
+    LANE,
     ROOT,
     RUN,
     SECRET,
     Client,
     Http,
     Merger,
-    authorization,
+    Reply,
+    announce,
     begun,
-    bytes_of,
     layout_of,
     place,
     serving,
@@ -63,6 +64,7 @@ from syncer.client import (
     thetas,
     until,
 )
+from tiled import files_of
 
 
 def test_settings_for_learners_are_served(tmp_path: Path) -> None:
@@ -199,27 +201,20 @@ def test_missing_room_for_a_snapshot_is_reported_until_it_is_written(tmp_path: P
         client.leave()
 
 
-def test_client_that_stops_reading_a_download_is_disconnected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_client_that_stops_reading_a_download_is_disconnected_and_counted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("atoll.syncer.transfers.SLICE_S", 0.2)
-    caplog.set_level("INFO", "atoll.syncer")
     layout = layout_of(P=1, rows=1 << 18)
-    num_bytes = 4 * layout.fragments[0].numel
+    num_bytes = layout.tiles[0][0].file_bytes("fp32")
     with serving(tmp_path, settings_of(P=1), new=True) as service:
         client = begun(service.address.port, layout=layout)
-        said = authorization(Role.OBSERVER)
-        with socket.socket() as silent:
-            silent.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            silent.connect(("127.0.0.1", service.address.port))
-            head = (
-                f"GET {ROOT}/fragments/0 HTTP/1.1\r\nHost: x\r\n{PROTOCOL_HEADER}: {PROTOCOL}\r\n"
-            )
-            silent.sendall(f"{head}Authorization: {said}\r\n\r\n".encode())
-            until(lambda: "stopped reading a download" in caplog.text, "it is cut off")
-        assert 0 < service.counts.bytes_out < num_bytes
-        assert "Traceback" not in caplog.text
-        assert len(client.fetch(0).body) == num_bytes
+        name = client.chain(0).full.files[0]
+        with monkeypatch.context() as patch:
+            patch.setattr("atoll.merger.server.STALL_S", 0.2)
+            with announce(client.port, f"GET {LANE}{ROOT}/{name}", 0, role=Role.OBSERVER):
+                until(lambda: service.counts.bytes_out, "it is cut off")
+        assert service.counts.bytes_out < num_bytes
+        assert len(client.http.get(name)) == num_bytes
         client.leave()
 
 
@@ -273,7 +268,7 @@ def test_two_learners_are_called_together_and_merged_into_one_version(tmp_path: 
             p = calls[0].fragment
             for client, call in zip(both, calls, strict=True):
                 cut = client.cut(call, p, 0, 0)
-                assert client.contribute(cut, torch.full((128,), 0.01)).status == 202
+                assert client.contribute(cut, torch.full((128,), 0.01)).is_committed
             published = [client.expect(words.Published, fragment=p, version=1) for client in both]
             assert published[0].digest == published[1].digest
             assert [each.mine.learner for each in published] == ["a", "b"]
@@ -281,10 +276,10 @@ def test_two_learners_are_called_together_and_merged_into_one_version(tmp_path: 
             client.close()
 
 
-def test_small_fragments_are_merged_by_one_thread(tmp_path: Path) -> None:
+def test_merges_leave_torch_one_thread(tmp_path: Path) -> None:
+    torch.set_num_threads(2)
     with serving(tmp_path, settings_of(), new=True) as service:
         merging = service.driver.context.workers.merge
-        merging.submit(torch.set_num_threads, 2).result()
         client = begun(service.address.port)
         Merger(client).round()
         assert merging.submit(torch.get_num_threads).result() == 1
@@ -308,7 +303,7 @@ def test_initial_file_waits_for_room_on_the_disk(tmp_path: Path) -> None:
     plain = tables_of(settings_of())
     plain["service"]["initial_file"] = str(path)
     settings = settings_from(plain)
-    disk = FaultyDisk(tmp_path / "graveyard", Faults(room_bytes=24_000))  # for one fragment
+    disk = FaultyDisk(tmp_path / "graveyard", Faults(room_bytes=42_000))  # for one fragment
     with serving(tmp_path / "runs", settings, new=True, disk=disk) as service:
         client = Client(service.address.port, layout=layout)
         client.bring_layout()
@@ -316,7 +311,7 @@ def test_initial_file_waits_for_room_on_the_disk(tmp_path: Path) -> None:
         until(lambda: "disk full" in client.http.status()["health"]["why"], "the status says so")
         disk.faults = Faults()
         until(lambda: client.http.status()["phase"] == "training", "version 0 is durable")
-        assert client.fetch(1).body == bytes_of(theta[1])
+        assert torch.equal(client.download(1).values, theta[1])
         client.leave()
     path.unlink()
     with serving(tmp_path / "runs", settings) as service:
@@ -383,44 +378,24 @@ def test_hanging_client_does_not_delay_stopping(tmp_path: Path) -> None:
         assert silent.recv(10) == b""
 
 
-def test_upload_in_several_parts_continues_where_it_was(tmp_path: Path) -> None:
-    layout = layout_of(P=1, rows=300_000)
-    with serving(tmp_path, settings_of(P=1), new=True) as service:
+def test_upload_of_several_tiles_continues_where_it_was(tmp_path: Path) -> None:
+    layout = layout_of(P=1, rows=48, tile_numel=256)
+    with serving(tmp_path, replace(settings_of(P=1), tile_numel=256), new=True) as service:
         client = begun(service.address.port, layout=layout)
         client.train(2)
-        call = client.expect(words.Call)
-        cut = client.cut(call, 0, 0, 0)
-        from atoll.tensors.codecs import encode
-
-        body = bytes_of(encode("bf16", torch.full((layout.fragments[0].numel,), 0.5)))
-        assert 2 * (4 << 20) < len(body) < 3 * (4 << 20)
-        from syncer.client import PART, crc_of
-
-        for index in (2, 0):
-            part = body[index * PART : (index + 1) * PART]
-            path = f"{place(cut)}/parts/{index}"
-            assert client.http.ask("PUT", path, part, crc_of(part)).status == 204
-        assert client.http.ask("GET", f"{place(cut)}/parts").plain == {"parts": [0, 2]}
-        assert client.http.commit(place(cut), "bf16", body, cut).code == "missing"
-        # A connection that breaks in the middle of a part leaves no trace of it.
-        part = body[PART : 2 * PART]
-        broken = Http(service.address.port)
-        broken.status()
-        assert broken._connection is not None
-        broken._connection.putrequest("PUT", f"{place(cut)}/parts/1")
-
-        said = {
-            "Authorization": authorization(),
-            PROTOCOL_HEADER: str(PROTOCOL),
-        }
-        for name, value in {**said, **crc_of(part), "Content-Length": str(PART)}.items():
-            broken._connection.putheader(name, value)
-        broken._connection.endheaders(part[:1000])
-        broken.close()
-        assert client.http.ask("GET", f"{place(cut)}/parts").plain == {"parts": [0, 2]}
-        path = f"{place(cut)}/parts/1"
-        assert client.http.ask("PUT", path, part, crc_of(part)).status == 204
-        assert client.http.commit(place(cut), "bf16", body, cut).status == 202
+        cut, http = client.cut(client.expect(words.Call), 0, 0, 0), client.http
+        files = client.files(cut, torch.full((3 * 256,), 0.5))
+        for tile in (2, 0):
+            assert http.put_tile(place(cut), tile, files[tile]).status == 204
+        assert http.commit(place(cut), files, cut).plain["missing"] == [1]
+        # A connection that breaks in the middle of a tile leaves no trace of it.
+        with announce(client.port, f"PUT {LANE}{place(cut)}/1", len(files[1])) as broken:
+            broken.sendall(files[1][:100])
+            broken.shutdown(socket.SHUT_WR)
+            assert broken.recv(1) == b""
+        assert http.commit(place(cut), files, cut).plain["missing"] == [1]
+        assert http.put_tile(place(cut), 1, files[1]).status == 204
+        assert http.commit(place(cut), files, cut).is_committed
         assert client.expect(words.Published, version=1).fragment == 0
         client.leave()
 
@@ -438,18 +413,23 @@ def test_request_that_is_repeated_while_the_log_hangs_is_applied_once(
     works = Event()
     works.set()
     with serving(tmp_path, settings_of(), new=True, disk=Hanging()) as service:
-        client, body = Client(service.address.port), bytes_of(thetas(layout_of())[0])
-        ask = client.bring_layout
+        client, path = Client(service.address.port), f"{ROOT}/initial/0"
+        files = files_of(client.layout.tiles[0], "fp32", thetas(client.layout)[0])
+
+        def send_version_0() -> Reply:
+            client.http.put_tiles(path, files)
+            return client.http.commit(path, files)
+
+        ask = client.bring_layout if what == "layout" else send_version_0
         if what != "layout":
             client.bring_layout()
             client.hello()
             client.expect(words.Initialise)
-            client.http.put_parts(f"{ROOT}/initial/0", body)
-            ask = partial(client.http.commit, f"{ROOT}/initial/0", "fp32", body)
         monkeypatch.setattr(threads, "PATIENCE_S", 0.1)
         works.clear()
         assert [ask().status, ask().status] == [507, 507]
         works.set()
-        until(lambda: ask().status in (200, 202), "that it is saved")
+        until(lambda: ask().status == 200, "that it is saved")
         (client.http if what == "layout" else client).close()
-    assert service.error is None
+        facts = read_run(blobs_of(tmp_path, RUN)).facts
+        assert sum(isinstance(e, LaidOut if what == "layout" else NewVersion) for e in facts) == 1

@@ -31,17 +31,13 @@ from syncer.client import (
     Http,
     authorization,
     begun,
+    is_closed,
     serving,
     settings_of,
     until,
 )
 from syncer.processes import Process, syncer
 from syncer.processes import running as running_process
-
-
-def closed(connection: socket.socket) -> bool:
-    connection.settimeout(20.0)
-    return connection.recv(1) == b""
 
 
 @pytest.mark.parametrize("said", [b"GET /a", b"GET /healthz HTTP/1.1\r\nHost: x\r\nX-Slow: "])
@@ -54,12 +50,12 @@ def test_incomplete_request_is_closed_but_learners_stay(
         client = Client(port)
         client.bring_layout()
         client.hello()
-        connection = client.http._connection
+        connection = client.http._connections["http/1.1"]
         stranger = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
         stranger.sendall(said)
-        assert closed(stranger)
+        assert is_closed(stranger)
         assert client.socket.ping().wait(20.0), "it came before, and had shown the secret"
-        assert client.http.status() and client.http._connection is connection
+        assert client.http.status() and client.http._connections["http/1.1"] is connection
         client.close()
 
 
@@ -74,7 +70,7 @@ def test_new_connections_per_address_are_limited(
             return stack.enter_context(socket.create_connection(("127.0.0.1", port)))
 
         silent = [stranger() for _ in range(3)]
-        assert closed(stranger()), "the fourth"
+        assert is_closed(stranger()), "the fourth"
         for each in silent:
             each.close()
         http = Http(port)
@@ -102,7 +98,7 @@ def test_connection_during_the_stop_is_closed() -> None:
     async def stop_at_once() -> None:
         connections = accept.Connections()
         listener = accept.listen("127.0.0.1", 0)
-        connections.open(listener, None, web.Server(lambda _: None))  # type: ignore[arg-type,return-value]
+        connections.open(listener, None, web.Server(lambda _: None), print)  # type: ignore[arg-type,return-value]
         with socket.create_connection(listener.getsockname()) as client:
             connections._accept()  # as the loop does just before it closes
             await connections.close()

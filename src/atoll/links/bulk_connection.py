@@ -40,6 +40,7 @@ UNSENT_BYTES = 1 << 17
 kernel accepts the last byte. With a longer queue, it could expire while a slow link is still
 sending.
 """
+REFUSAL_BYTES = 1 << 14
 UPLINK_S = 30.0
 """After this much upload time, the weight of earlier speed measurements is halved."""
 _BROKEN = (OSError, http.client.HTTPException)
@@ -55,6 +56,8 @@ class Request:
     headers: Mapping[str, str] = field(default_factory=dict)
     lane: int | None = None
     """For a tile: the lane that it travels in. Other requests are for the syncer itself."""
+    max_bytes: int = LAYOUT_BYTES
+    """The largest answer to read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +132,7 @@ class BulkConnection:
         try:
             broke = self._send(connection, request)
             response = connection.getresponse()
-            answer = _read(response)
+            answer = _read(response, request.max_bytes)
         except _BROKEN as error:
             raise self._broken(error) from error
         finally:
@@ -230,9 +233,12 @@ def _send_all(sock: socket.socket, part: memoryview) -> None:
         sent += sock.send(part[sent : sent + most])
 
 
-def _read(response: http.client.HTTPResponse) -> Answer:
+def _read(response: http.client.HTTPResponse, max_bytes: int) -> Answer:
     headers = {name.lower(): value for name, value in response.getheaders()}
-    body = response.read(LAYOUT_BYTES)  # that is the largest answer
+    max_bytes = max(max_bytes, REFUSAL_BYTES)
+    if (response.length or 0) > max_bytes:
+        raise http.client.HTTPException(f"the answer is too large: {response.length} bytes")
+    body = response.read(max_bytes)
     if response.length:
         raise http.client.HTTPException(f"the answer broke off after {len(body)} bytes")
     return Answer(response.status, headers, body)

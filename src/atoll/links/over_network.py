@@ -84,8 +84,9 @@ class NetworkTransport(Transport):
 
     def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
         """See `Transport`."""
+        request = Request("GET", self.endpoint.path(name, lane), lane=lane, max_bytes=max_bytes)
         try:
-            return _ask_again(connection, Request("GET", self.endpoint.path(name, lane), lane=lane))
+            return _ask_again(connection, request)
         except RefusedError as refused:
             if refused.status != 410:
                 raise

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -79,6 +79,10 @@ class _Held:
     is_finite: bool = True
     stop_receiving: dict[int, Callable[[], None]] = field(default_factory=dict)
 
+    @property
+    def arrived(self) -> Container[int]:
+        return self.tiles if self.writer is None else self.writer.digests
+
 
 class Merger:
     """See `MergerCalls`. Its methods raise MergerFailed, and may be called from any threads."""
@@ -118,6 +122,10 @@ class Merger:
         """See `MergerCalls`."""
 
     # ------------------------------------------------------------ uploads
+
+    def has(self, upload: UploadId, tile: int) -> bool:
+        """Whether a tile has arrived. A second copy must not take memory."""
+        return tile in self._held(upload).arrived
 
     @contextmanager
     def receiving(
@@ -169,7 +177,7 @@ class Merger:
         held, mine = self._held(upload), self._mine[upload.fragment]
 
         def missing() -> list[Tile]:
-            arrived = held.tiles if held.writer is None else held.writer.digests
+            arrived = held.arrived
             return [tile for tile in mine if tile.number not in arrived]
 
         def read(tile: Tile) -> None:

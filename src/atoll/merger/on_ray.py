@@ -8,17 +8,24 @@ lost, the syncer starts again with the machines that are there by then. They end
 from __future__ import annotations
 
 import logging
+import signal
 import socket
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from typing import Any
+from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
+from atoll.blobs.interface import Blobs
 from atoll.blobs.places import store_at
 from atoll.merger import MergerFailed, MergerLost, machine
-from atoll.merger.orders import Assignment, Failure
+from atoll.merger.orders import STORE, Assignment, Failure
 from atoll.merger.process import MAX_CALLS
+from atoll.run_log.reader import LOG
+
+CONNECT_S = 10.0
 
 log = logging.getLogger("atoll.syncer")
 
@@ -26,15 +33,19 @@ log = logging.getLogger("atoll.syncer")
 class _Actor:
     """Runs in Ray's worker process."""
 
-    def __init__(self, assignment: Assignment) -> None:
+    def __init__(self, assignment: Assignment, last_entry: str) -> None:
         from atoll.merger.merger import Merger
 
+        blobs, self._store = store_at(assignment.store), assignment.store
+        # Ask by name first, because a network disk may give an old listing.
+        self._sees_run = bool(blobs.get(last_entry) or blobs.names(LOG, last_entry))
         state_bytes = int(machine.STATE_SHARE * machine.memory_bytes())
-        self._merger = Merger(
-            replace(assignment, state_bytes=state_bytes), store_at(assignment.store)
-        )
+        self._merger = Merger(replace(assignment, state_bytes=state_bytes), blobs)
 
     def call(self, method: str, *args: Any) -> Any:
+        if not self._sees_run:
+            fix = "mount that folder at the same path on every machine, or use a bucket"
+            return Failure(STORE, f"it can't see the run in {self._store}: {fix}")
         try:
             return getattr(self._merger, method)(*args)
         except MergerFailed as error:
@@ -57,6 +68,8 @@ class MergerActor:
     def _finished(self, result: Future[Any], started: Future[Any]) -> None:
         if (error := started.exception()) is not None:
             why = " ".join(str(error).split())[-400:]
+            if "No module named" in str(error):
+                why += ": install the same version of Atoll on every machine of the cluster"
             result.set_exception(MergerLost(f"{self._name} is lost: {why}"))
         elif isinstance(found := started.result(), Failure):
             result.set_exception(MergerFailed(found.code, f"{self._name}: {found.sentence}"))
@@ -80,13 +93,19 @@ def connect(address: str) -> None:
         import ray
     except ImportError as error:
         raise ValueError("[service] ray needs Ray: run pip install 'atoll[ray]'") from error
+    on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
-        ray.init(address, ignore_reinit_error=True, logging_level=logging.WARNING)
-    except (ConnectionError, ValueError) as error:
+        if (head := urlsplit(f"//{address.rpartition('/')[2]}")).port:  # Ray would try for minutes
+            socket.create_connection((head.hostname, head.port), CONNECT_S).close()
+        if not ray.is_initialized():
+            ray.init(address, logging_level=logging.WARNING)
+    except (OSError, ValueError) as error:
         raise ValueError(
             f"can't reach the Ray cluster at {address!r} ({error}): start it with `ray start "
             "--head`, or correct [service] ray"
         ) from error
+    with suppress(ValueError):  # only the main thread can set a handler, and so can lose it
+        signal.signal(signal.SIGTERM, on_sigterm)  # Ray's own would exit without a last snapshot
     if not _machines():
         raise ValueError(f"the Ray cluster at {address!r} has no CPUs: add a machine to it")
 
@@ -105,7 +124,7 @@ def cluster_memory_bytes() -> int:
     return int(len(sizes) * min(sizes, default=0))
 
 
-def start_actors(assignment: Assignment) -> list[MergerActor]:
+def start_actors(assignment: Assignment, blobs: Blobs) -> list[MergerActor]:
     """Start a merger on each machine that has CPUs."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -114,7 +133,7 @@ def start_actors(assignment: Assignment) -> list[MergerActor]:
         raise MergerLost("the Ray cluster has no machine with CPUs left")
     # It reserves no CPUs, so that it can't be left waiting. Don't run other work on these machines.
     kind = ray.remote(num_cpus=0, max_concurrency=MAX_CALLS)(_Actor)
-    actors = []
+    actors, last_entry = [], blobs.names(LOG)[-1]
     for number, node in enumerate(sorted(nodes, key=lambda each: each["NodeID"])):
         threads = max(assignment.num_threads, int(node["Resources"]["CPU"]))
         own = replace(
@@ -122,6 +141,7 @@ def start_actors(assignment: Assignment) -> list[MergerActor]:
         )
         place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
         name = f"merger {number} on {node['NodeManagerHostname']}"
-        actors.append(MergerActor(kind.options(scheduling_strategy=place).remote(own), name))
+        actor = kind.options(scheduling_strategy=place).remote(own, last_entry)
+        actors.append(MergerActor(actor, name))
     log.info("started a merger on each of the %d machines of the Ray cluster", len(actors))
     return actors

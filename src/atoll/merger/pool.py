@@ -100,14 +100,14 @@ class MergerPool:
             )
             for number in range(num_mergers)
         ]
-        self.mergers: Sequence[MergerHandle]
+        self.mergers: Sequence[MergerHandle] = ()
         if not options.on_ray and not num_processes(layout, cores):
             self.mergers = [_Inside(assignments[0], options)]
             return
         if options.on_ray:
             from atoll.merger.on_ray import start_actors
 
-            self.mergers = start_actors(assignments[0])
+            self.mergers = start_actors(assignments[0], options.blobs)
         else:
             start = options.start_gate_call
             self.mergers = [MergerProcess(each, start, self._lost) for each in assignments]
@@ -184,7 +184,7 @@ class MergerPool:
                     ping.result(SILENCE_S)
                 except TimeoutError:
                     return self._lost(MergerLost(f"merger {number} has stopped answering"))
-                except MergerLost as error:
+                except (MergerLost, MergerFailed) as error:
                     return self._lost(error)
         return None
 

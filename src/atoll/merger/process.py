@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import socket
 import struct
 import subprocess
@@ -42,7 +43,8 @@ class MergerProcess:
         descriptors = (their_calls.fileno(), their_connections.fileno())
         with their_calls, their_connections:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", __name__, *map(str, descriptors)],
+                # -P: never import files that happen to be in the current folder
+                [sys.executable, "-P", "-m", __name__, *map(str, descriptors)],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=descriptors,
@@ -95,6 +97,8 @@ class _RemoteGate:
 
 def main(calls: socket.socket, connections: socket.socket) -> None:
     """Run a merger until the syncer is gone."""
+    # systemd and Slurm send this to all processes at once, but the syncer still needs us to stop.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     from atoll.access.tls import server_context
     from atoll.blobs.places import store_at
     from atoll.merger.merger import Merger

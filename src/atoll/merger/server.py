@@ -59,6 +59,9 @@ class _Client:
     unread: bytes = b""
     circle: tuple[str, int] | None = None
     """The connections with which it shares a limit: those without a pass, or a guest's lane."""
+    received: int = 0
+    sent: int = 0
+    """The bytes of this request's bodies. A transfer that breaks off costs money too."""
 
     def stop(self) -> None:
         """End the connection from another thread."""
@@ -69,10 +72,12 @@ class _Client:
         filled = min(len(self.unread), len(view))
         view[:filled], self.unread = self.unread[:filled], self.unread[filled:]
         self.sock.settimeout(STALL_S)
+        self.received += filled
         while filled < len(view):
             if not (count := self.sock.recv_into(view[filled:])):
                 raise ConnectionError("the request broke off")
             filled += count
+            self.received += count
 
     def read_head(self) -> list[str]:
         while b"\r\n\r\n" not in self.unread:
@@ -90,10 +95,10 @@ class _Client:
         self.sock.settimeout(STALL_S)
         view, slice_bytes = memoryview(body), 1 << 14
         self.sock.sendall(head + view[:slice_bytes])
-        view = view[slice_bytes:]
-        while view:
+        self.sent = min(len(view), slice_bytes)
+        while self.sent < len(view):
             began_s = time.monotonic()
-            view = view[self.sock.send(view[:slice_bytes]) :]
+            self.sent += self.sock.send(view[self.sent : self.sent + slice_bytes])
             is_quick = time.monotonic() < began_s + 1
             slice_bytes = min(SLICE_BYTES, 2 * slice_bytes) if is_quick else 1 << 14
 
@@ -186,16 +191,16 @@ class TileServer:
             self._enter(client, circle, permit.max_connections)
         learner, action = headers.get(LEARNER_HEADER.lower(), ""), permit.action
         denied = action if isinstance(action, Denied) else None
-        received = sent = upload = 0
+        client.received = client.sent = upload = 0
         try:
             if isinstance(action, Receive):
                 upload = action.upload.number if action.upload else 0
-                denied, received = self._receive(client, action), action.num_bytes
+                denied = self._receive(client, action)
             elif not isinstance(action, Denied):
-                denied, sent = self._send(client, action, permit)
+                denied = self._send(client, action, permit)
         finally:
             if not isinstance(action, Denied):
-                self._gate.done(learner, upload, received, sent)
+                self._gate.done(learner, upload, client.received, client.sent)
         if denied is not None:
             body = json.dumps({"code": denied.code, "sentence": denied.sentence}).encode()
             retry = f"Retry-After: {denied.retry_s}\r\n" if denied.retry_s else ""
@@ -218,7 +223,7 @@ class TileServer:
                 return
 
     def _receive(self, client: _Client, order: Receive) -> Denied | None:
-        if order.upload is None:
+        if order.upload is None or self._merger.has(order.upload, order.tile):
             sink = memoryview(bytearray(1 << 16))
             for start in range(0, order.num_bytes, len(sink)):
                 client.read_into(sink[: order.num_bytes - start])
@@ -233,22 +238,20 @@ class TileServer:
             return Denied(507, "disk", str(error), 5)
         return None
 
-    def _send(
-        self, client: _Client, order: SendFile | SendFolded, permit: Permit
-    ) -> tuple[Denied | None, int]:
+    def _send(self, client: _Client, order: SendFile | SendFolded, permit: Permit) -> Denied | None:
         if permit.guest and not self._downloads[permit.guest].acquire(timeout=HEAD_S):
-            return Denied(503, "busy", "too many downloads with this invite: try again", 1), 0
+            return Denied(503, "busy", "too many downloads with this invite: try again", 1)
         try:
             if isinstance(order, SendFile):
                 body: bytes | memoryview | None = self._merger.blobs.get(order.name)
             else:
                 body = self._merger.folded(order).body
             if body is None:
-                return Denied(410, "gone", "the store has no such file"), 0
+                return Denied(410, "gone", "the store has no such file")
             client.answer(200, body, "Content-Type: application/octet-stream\r\n")
-            return None, len(body)
+            return None
         except (StoreError, MergerFailed) as error:
-            return Denied(503, "store", str(error), 5), 0
+            return Denied(503, "store", str(error), 5)
         finally:
             if permit.guest:
                 self._downloads[permit.guest].release()

@@ -260,11 +260,14 @@ class Connections:
             self.admit(protocol)
             protocol.force_close()
 
-    def admit_handed(self, number: int) -> bool:
-        """Like `admit`, for a connection that is with a merger. Returns whether it was new."""
+    def is_new(self, number: int) -> bool:
+        """Whether a connection that is with a merger has yet to show a pass."""
+        return number in self._handed
+
+    def admit_handed(self, number: int) -> None:
+        """Like `admit`, for a connection that is with a merger."""
         if (protocol := self._handed.pop(number, None)) is not None:
             self.admit(protocol)
-        return protocol is not None
 
     def admit(self, protocol: web.RequestHandler) -> None:
         """Stop counting a connection as new.

@@ -29,7 +29,7 @@ from atoll.access.addresses import refuse_plain_listener
 from atoll.access.passes import run_id
 from atoll.blobs import BucketFailed, DiskFailed, DiskFull, StoreError
 from atoll.core.settings import SettingsError
-from atoll.merger import MergerLost
+from atoll.merger import MergerFailed, MergerLost
 from atoll.run_log import Fenced, LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound
 from atoll.run_log.identity import check_run
 from atoll.run_log.reader import blobs_of
@@ -97,7 +97,6 @@ class _Process:
         self._stopping = threading.Event()
         self._service: SyncerService | None = None
         self._said = ""
-        self._num_losses = 0
 
     def stop(self) -> None:
         """Stop the service, or stop waiting to start it. Call it from any thread."""
@@ -139,24 +138,40 @@ class _Process:
 
     def serve(self, options: SyncerOptions) -> int:
         """Run the service until it ends, and return the exit code. Raises if it can't start."""
-        service = self._service = SyncerService(self._settings, options)
-        if self._stopping.is_set():
-            service.ask_to_stop()
-        service.start()
-        self._say_ready(service)
-        self._wait_for_end(service)
-        service.stop()
-        self._service = None  # a standby may wait for days, and shouldn't keep a merger's state
-        if isinstance(service.error, MergerLost) and not self._stopping.is_set():
-            return self._resume_without_merger(service)
+        service, num_losses = self._serve_once(options), 0
+        while isinstance(service.error, MergerLost):
+            if self._stopping.is_set():
+                return STOPPED
+            num_losses = 0 if service.counts.merges else num_losses + 1
+            if num_losses >= MAX_LOSSES:
+                log.error("mergers keep dying before their first merge: see the errors above")
+                return FAILED
+            log.warning("starting again with new mergers; nothing is lost")
+            last = service.driver.context.log.place.entry  # unless a standby has taken over
+            service = self._serve_once(replace(self._options, after_entry=last))
         if isinstance(service.error, Fenced):
             if not service.error.by_rollback:
                 return FENCED
             del service  # free this reference too: the next service has its own merger
             return self._resume_after_rollback()
-        if isinstance(service.error, OtherRun | SyncerError):
+        if isinstance(service.error, MergerFailed | OtherRun | SyncerError):
             return MISTAKE
         return STOPPED if service.error is None else FAILED
+
+    def _serve_once(self, options: SyncerOptions) -> SyncerService:
+        """Start a service, and return it when it has stopped."""
+        service = self._service = SyncerService(self._settings, options)
+        if self._stopping.is_set():
+            service.ask_to_stop()
+        port = service.start().port
+        # Any later service continues this run, at the same address.
+        self._options = replace(self._options, new=False)
+        self._settings = replace(self._settings, service=replace(self._settings.service, port=port))
+        self._say_ready(service)
+        self._wait_for_end(service)
+        service.stop()
+        self._service = None  # a standby may wait for days, and shouldn't keep a merger's state
+        return service
 
     def _wait_for_end(self, service: SyncerService) -> None:
         """Wait until the service is stopped, or until the run is over and its learners are gone."""
@@ -174,22 +189,8 @@ class _Process:
         while service.num_learners() and not service.wait(LOOK_S):
             pass  # a learner that is away counts for up to `max_away_s`
         service.wait(self._process_options.linger_s)  # so that an open page can show the end
-        self.stop()
-
-    def _resume_without_merger(self, service: SyncerService) -> int:
-        """Start again with new mergers, unless a standby has taken over meanwhile. If mergers keep
-        dying before they have merged anything, give up.
-        """
-        self._num_losses = 0 if service.counts.merges else self._num_losses + 1
-        if self._num_losses >= MAX_LOSSES:
-            log.error("mergers keep dying before their first merge: see the errors above")
-            return FAILED
-        log.warning("starting again with new mergers; nothing is lost")
-        last = service.driver.context.log.place.entry
-        self._settings = replace(
-            self._settings, service=replace(self._settings.service, port=service.address.port)
-        )
-        return self.serve(replace(self._options, new=False, after_entry=last))
+        if not isinstance(service.error, MergerLost):  # learners may still need the last versions
+            self.stop()
 
     def _resume_after_rollback(self) -> int:
         """Take the run back once `atoll rollback` is done. If a standby is faster, wait for it."""
@@ -197,7 +198,7 @@ class _Process:
         while (turn := watch.look()).do != TRY:
             if turn.do == OVER or self._stopping.wait(LOOK_S):
                 return STOPPED
-        return self.serve(replace(self._options, new=False, after_entry=turn.entry))
+        return self.serve(replace(self._options, after_entry=turn.entry))
 
     def stand_by(self) -> int:
         """Take over when the other syncer is gone. Go back to waiting if another one takes over."""

@@ -31,7 +31,7 @@ from atoll.blobs.places import check_store, is_bucket
 from atoll.core.syncer_state import TRAINING
 from atoll.dashboard.history import History
 from atoll.links.relay import Relay
-from atoll.merger import MergerLost
+from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.pool import MergerPool, PoolOptions
 from atoll.run_log import Fenced, OtherRun, documents
 from atoll.run_log.identity import check_run
@@ -178,7 +178,7 @@ class SyncerService:
             self.error = error
             if isinstance(error, Fenced) and error.by_rollback:
                 log.info("the run is being rolled back; merges will resume afterwards")
-            elif isinstance(error, Fenced | MergerLost | OtherRun | SyncerError):
+            elif isinstance(error, Fenced | MergerFailed | MergerLost | OtherRun | SyncerError):
                 log.error("%s", error)
             else:
                 log.error("the syncer can't continue", exc_info=error)

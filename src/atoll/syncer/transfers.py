@@ -218,6 +218,7 @@ class TransferDesk:
                 return UploadTarget(CutId("", 0, 0), fragment, "", is_done=True)
             life, learner = driver.initialiser()
             _check_name(pass_, learner)
+            driver.check_invite(learner, pass_)
             return UploadTarget(CutId("(version 0)", life, 0), fragment, learner, is_done=False)
         if (match := _CUT.match(cut_text)) is None:
             raise Refusal(404, "unknown_path", "a cut is named learner.incarnation.number")
@@ -300,14 +301,17 @@ class TransferDesk:
                 raise Refusal(401, "unauthorized", "this needs the pass from the run's invite")
             learner = headers.get(LEARNER_HEADER.lower(), "")
             context.revocations.check(pass_, learner)
-            is_new = self._connections.admit_handed(request.connection)
-            has_pass = True
             if pass_.is_guest:
                 allowance = context.allowances.setdefault(pass_.claim, Allowance(pass_))
                 guest, max_connections = pass_.name, allowance.max_connections
-                is_costly = is_new or ".folded" in request.path
+                is_costly = (
+                    self._connections.is_new(request.connection) or ".folded" in request.path
+                )
                 await allowance.admit(None, COSTLY_S if is_costly else CHEAP_S)
                 context.revocations.check(pass_, learner)
+            # Only now, or a guest whose requests are refused could make any number of handshakes.
+            self._connections.admit_handed(request.connection)
+            has_pass = True
             action = self._action(request, pass_)
         except Refusal as error:
             context.counts.refuse(error.code)
