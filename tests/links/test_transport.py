@@ -173,6 +173,11 @@ def test_steps_are_applied_over_the_base(rig: Rig) -> None:
     assert rig.fetch(found) is found
 
 
+def test_reader_that_is_far_behind_gets_the_newest_values(rig: Rig) -> None:
+    rig.syncer.chains[0], base = versions_of(5), versions_of(1).published
+    assert is_newest(rig, rig.fetch(base))
+
+
 def test_download_continues_after_a_broken_connection(rig: Rig) -> None:
     rig.syncer.chains[0] = versions_of(0)
     rig.syncer.rules += [Rule("GET", "all.0001", cut_after_bytes=n) for n in (1000, 100_000)]
