@@ -5,14 +5,12 @@ It uses the connections and the transport of real learners.
 
 from __future__ import annotations
 
-import hashlib
-import json
+import secrets
 import time
 from collections import deque
+from collections.abc import Callable
 
-import msgspec
 import torch
-from torch import Tensor
 from websockets.sync.client import connect
 
 from atoll.access.invite import Invite
@@ -22,13 +20,15 @@ from atoll.core.syncer_state import INITIAL
 from atoll.learner.run_terms import FirstContact
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
-from atoll.links.transport import Parcel, parcel_of
+from atoll.links.transfer_threads import Connection
+from atoll.links.transport import Parcel, in_lane_order
+from atoll.run_log.chain import tile_digest, tile_name
 from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.codecs import encode
-from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.settings import Codec
+from atoll.tensors.tile_files import TileFile
 from atoll.wire.frames import decode
 from atoll.wire.frames import encode as frame_of
-from atoll.wire.protocol import CONTRIBUTION, CONTROL, SYNCER_FRAME_BYTES
+from atoll.wire.protocol import CONTROL, SYNCER_FRAME_BYTES
 
 JOIN_S = 60.0
 STEP_TOKENS = 100
@@ -43,28 +43,38 @@ def layout_of(num_fragments: int, fragment_numel: int) -> Layout:
 
 
 class Displacement:
-    """An encoded difference that is sent for every cut, so that encoding takes no time."""
+    """Random work that is sent for every cut. Tiles of the same size have the same file, so neither
+    encoding nor hashing takes time. Learners with different seeds agree about as much as real ones.
+    """
 
-    def __init__(self, numel: int, seed: int = 0) -> None:
-        dice = torch.Generator().manual_seed(seed)
-        self.payload = encode("bf16", 1e-3 * torch.randn(numel, generator=dice))
-        self.body = byte_view(self.payload)
-        self.sha256 = hashlib.sha256(self.body).hexdigest()
+    def __init__(self, seed: int = 0, codec: Codec = "bf16", size: float = 1e-3) -> None:
+        self._seed, self._codec, self._size = seed, codec, size
+        self._files: dict[int, tuple[TileFile, str]] = {}
 
-    def parcel(self, cut: Cut) -> Parcel:
-        """What the driver would send. The digest is only computed once."""
-        said = {"cut": msgspec.to_builtins(cut), "codec": "bf16"}
-        said |= {"bytes": self.body.nbytes, "sha256": self.sha256}
-        place = CONTRIBUTION.format(cut=cut.id, fragment=cut.fragment)
-        return Parcel(place, self.body, json.dumps(said).encode())
+    def file(self, numel: int) -> tuple[TileFile, str]:
+        """The file for a tile of this size, and its digest."""
+        if numel not in self._files:
+            common, own = (
+                torch.randn(numel, generator=torch.Generator().manual_seed(seed))
+                for seed in (numel, numel + 1 + self._seed)
+            )
+            file = TileFile.of(self._codec, (self._size * (0.5 * common + own)).add_(0.0))
+            self._files[numel] = file, tile_digest(file.body)
+        return self._files[numel]
+
+    def parcel(self, layout: Layout, fragment: int, cut: Cut | None) -> Parcel:
+        """What the driver would send."""
+        files = [self.file(tile.size) for tile in layout.tiles[fragment]]
+        digests = {number: digest for number, (_, digest) in enumerate(files)}
+        return Parcel(layout, fragment, cut, lambda tile: files[tile][0].body, digests)
 
 
 class Scripted:
-    """One learner with real connections. `num_connections` send parts at the same time."""
+    """One learner with real connections. `num_connections` send tiles at the same time."""
 
     def __init__(self, invite: Invite, name: str, layout: Layout, num_connections: int = 1) -> None:
         self.endpoint = endpoint_of(invite)
-        self.name = name
+        self.name, self.process = name, f"process {secrets.token_hex(4)}"
         self.layout = layout
         self.crashes: list[BaseException] = []
         self.transport = NetworkTransport(
@@ -90,8 +100,10 @@ class Scripted:
 
     # ------------------------------------------------------------ control
 
-    def join(self, theta: Tensor) -> None:
-        """Join. If this learner has to send version 0, `theta` is that of every fragment."""
+    def join(self, on_sent: Callable[[int], None] = lambda _: None) -> None:
+        """Join. If this learner has to send version 0, that is all zeros in bf16, and `on_sent` is
+        called after each fragment.
+        """
         first_contact = FirstContact(self.endpoint, time.monotonic() + JOIN_S)
         first_contact.agree(self.layout)
         first_contact.close()
@@ -111,17 +123,18 @@ class Scripted:
         while not self._begun:
             if self.hear(JOIN_S).initialise and not has_sent:
                 has_sent = True
-                parcel_bytes = encode("fp32", theta)
+                zeros = Displacement(size=0.0)
                 for fragment in range(self.layout.num_fragments):
-                    parcel = parcel_of(fragment, "fp32", parcel_bytes)
+                    parcel = zeros.parcel(self.layout, fragment, None)
                     self.transport.upload(self.own, parcel, lambda: True, again=False)
+                    on_sent(fragment)
 
     def say(self, *sending: Cut) -> None:
         """Send the learner's state."""
         self.said += 1
         standing = Standing(
             self.name,
-            f"process of {self.name}",
+            self.process,
             self.layout.fingerprint(),
             self.said,
             self.incarnation,
@@ -171,11 +184,32 @@ class Scripted:
         return Cut(id, fragment, base, first, end, steps, round, self.step)
 
     def contribute(self, call: FragmentNews, what: Displacement) -> None:
-        """Answer a call: send a cut with all its parts, and the commit."""
+        """Answer a call: send a cut with all its tiles, and the commit."""
         cut = self.next_cut(call.fragment, call.call)
         self.say(cut)
-        self.transport.upload(self.own, what.parcel(cut), lambda: True, again=False)
-        self._through[call.fragment] = cut.end_token
+        self.transport.send_tiles(self.own, what.parcel(self.layout, cut.fragment, cut))
+        self.commit(cut, what)
+
+    def commit(self, cut: Cut, what: Displacement) -> None:
+        """Commit a cut whose tiles were sent."""
+        parcel = what.parcel(self.layout, cut.fragment, cut)
+        self.transport.upload(self.own, parcel, lambda: True, again=True)
+        self._through[cut.fragment] = cut.end_token
+
+    def fetch(self, fragment: int, is_checked: bool = False) -> int:
+        """Download a fragment's newest step without decoding it. Returns its size."""
+        base = max(0, self.versions[fragment] - 1)
+        step, tiles = self.transport.chain(self.own, fragment, base, 0).newest, self.layout.tiles
+
+        def get(connection: Connection, tile: int) -> None:
+            name, own = tile_name(step.name, tile), tiles[fragment][tile]
+            lane, most = own.owner(self.layout.num_lanes), own.file_bytes("fp32")
+            body = self.transport.get(connection, lane, name, most)
+            if is_checked and (body is None or tile_digest(body) != step.tiles[tile]):
+                raise RuntimeError(f"{name} is missing or damaged")
+
+        self.transport.workers.carry(self.own, in_lane_order(self.layout, fragment), get)
+        return step.num_bytes
 
     def close(self) -> None:
         self.socket.close()

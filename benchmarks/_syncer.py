@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -36,7 +37,7 @@ ENDLESS_TOKENS = 10**15
 class ScriptedSyncer:
     """The syncer of one run.
 
-    `settings` are tables of a run file, without `[run]`. `mbit_s` puts a simulated link in front of
+    `settings` are tables of a run file. `mbit_s` puts a simulated link in front of
     it: 0 is a link without a limit, None is no link.
     """
 
@@ -50,7 +51,8 @@ class ScriptedSyncer:
         self._secret = new_secret()
         write_private(self.home / "secret", self._secret.reveal().encode())
         self._settings = {key: dict(table) for key, table in settings.items() if key != "uplink"}
-        self._settings["run"] = {"run": RUN, "budget_tokens": ENDLESS_TOKENS}
+        run = {"run": RUN, "budget_tokens": ENDLESS_TOKENS}
+        self._settings["run"] = run | self._settings.get("run", {})
         self._uplink = settings.get("uplink", "bf16")
         self._port = 0
         self._ca_pem = self._make_keys() if tls else ""
@@ -124,8 +126,8 @@ class ScriptedSyncer:
         return plain
 
     def cpu_s(self) -> float:
-        """The CPU time of the syncer so far. Linux only."""
-        return process_cpu_s(self.pid)
+        """The CPU time of the syncer and its mergers so far. Linux only."""
+        return sum(map(process_cpu_s, family_of(self.pid)))
 
     def _make_keys(self) -> str:
         made = make_certificate(RUN, ["127.0.0.1"])
@@ -137,6 +139,22 @@ def process_cpu_s(pid: int) -> float:
     """The CPU time of all threads of a process."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def family_of(pid: int) -> list[int]:
+    """A process, and then its children. Linux only."""
+    children = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # it has just ended
+            if int(stat.read_text().rpartition(")")[2].split()[1]) == pid:
+                children.append(int(stat.parent.name))
+    return [pid, *children]
+
+
+def peak_bytes(pid: int) -> int:
+    """The most memory that a process has used so far. Linux only."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return 1024 * next(int(line.split()[1]) for line in lines if line.startswith("VmHWM"))
 
 
 def busy_cores_s() -> float:

@@ -41,9 +41,7 @@ from atoll.access.invite import Invite
 from atoll.chaos.network import Links
 from atoll.chaos.proxy import Shape
 from atoll.links import RefusedError
-from atoll.links.bulk_connection import Request
 from atoll.tensors import Layout, TensorSpec
-from atoll.wire.protocol import FRAGMENT
 
 P, SHAPE, NUMEL = 8, (32, 32), 1024
 STEP_S = 1.0
@@ -70,15 +68,13 @@ class Row:
 
 def script(one: Scripted, stop: threading.Event, phase_s: float) -> None:
     """A scripted learner's life: take steps, answer calls, and download versions."""
-    what, buffer = Displacement(NUMEL), memoryview(bytearray(4 * NUMEL))
+    what = Displacement()
     step_at_s = time.monotonic() + phase_s
     while not stop.is_set():
         with suppress(TimeoutError):
             one.hear(max(0.0, step_at_s - time.monotonic()))
         while one.news:
-            fragment = one.news.popleft()
-            path = one.endpoint.path(FRAGMENT.format(fragment=fragment))
-            one.own.ask(Request("GET", f"{path}?base={max(0, one.versions[fragment] - 1)}"), buffer)
+            one.fetch(one.news.popleft())
         if time.monotonic() >= step_at_s:
             step_at_s += STEP_S
             one.train()
@@ -107,7 +103,7 @@ def start_scripted(syncer: ScriptedSyncer, count: int, stack: ExitStack) -> list
     for number in range(count):
         one = Scripted(syncer.invite, f"learner-{number}", layout)
         one.pace_s = STEP_S
-        one.join(torch.zeros(NUMEL))
+        one.join()
         thread = threading.Thread(target=script, args=(one, stop, STEP_S * number / count))
         thread.start()
         stack.callback(one.close)

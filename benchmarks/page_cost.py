@@ -32,7 +32,7 @@ FRAGMENT_NUMEL = 1 << 16
 
 def train(learners: list[Scripted], step_s: float, stop: threading.Event) -> None:
     """Let all learners make steps, on one thread."""
-    what = Displacement(FRAGMENT_NUMEL)
+    what = Displacement()
     next_s = time.monotonic()
     while not stop.is_set():
         for each in learners:
@@ -109,7 +109,7 @@ def main() -> None:
             Scripted(syncer.invite, f"learner-{i}", layout) for i in range(arguments.learners)
         ]
         for each in learners:
-            each.join(torch.zeros(FRAGMENT_NUMEL))
+            each.join()
         training = threading.Thread(target=train, args=(learners, arguments.step_s, stop))
         training.start()
         closed, opened, sent = [], [], 0

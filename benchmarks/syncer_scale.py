@@ -27,9 +27,6 @@ from _common import machine, write_results
 from _scripted import Displacement, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
-from atoll.links.bulk_connection import Request
-from atoll.wire.protocol import FRAGMENT
-
 SEED = 0
 P = 4
 SIZES = {"small": 1 << 16, "large": 4 << 20}
@@ -59,28 +56,26 @@ class Swarm:
     """M learners, each in its own thread."""
 
     def __init__(self, syncer: ScriptedSyncer, M: int, numel: int) -> None:
-        self.numel = numel
         self.stop = threading.Event()
         self.errors: list[BaseException] = []
-        self.what = Displacement(numel, SEED)
-        layout, theta = layout_of(P, numel), torch.zeros(numel)
+        self.what = Displacement(SEED)
+        layout = layout_of(P, numel)
         self.learners = [Scripted(syncer.invite, f"learner-{i}", layout) for i in range(M)]
         for one in self.learners:
-            one.join(theta)
+            one.join()
         self.threads = [threading.Thread(target=self.run, args=(o,)) for o in self.learners]
         for thread in self.threads:
             thread.start()
 
     def run(self, one: Scripted) -> None:
-        buffer = memoryview(bytearray(4 * self.numel))
         try:
             while not self.stop.is_set():
-                self.turn(one, buffer)
+                self.turn(one)
         except (OSError, RuntimeError, TimeoutError) as error:
             if not self.stop.is_set():
                 self.errors.append(error)
 
-    def turn(self, one: Scripted, buffer: memoryview) -> None:
+    def turn(self, one: Scripted) -> None:
         """Do a step, then answer calls and download new versions."""
         one.train()
         while not one.calls and not self.stop.is_set():
@@ -88,16 +83,10 @@ class Swarm:
                 one.hear(0.5)
             except TimeoutError:
                 continue
-            self.fetch_news(one, buffer)
+            while one.news:
+                one.fetch(one.news.popleft())
         while one.calls:
             one.contribute(one.calls.popleft(), self.what)
-
-    def fetch_news(self, one: Scripted, buffer: memoryview) -> None:
-        while one.news:
-            fragment = one.news.popleft()
-            base = max(0, one.versions[fragment] - 1)
-            path = f"{one.endpoint.path(FRAGMENT.format(fragment=fragment))}?base={base}"
-            one.own.ask(Request("GET", path), buffer)
 
     def close(self) -> None:
         self.stop.set()

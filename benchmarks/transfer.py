@@ -3,10 +3,10 @@
 There is one learner, which uses the real connections and transport, but doesn't train.
 It measures in turn (A B A B), with and without TLS:
 
-* in, parts: upload a contribution in parts, with a CRC32 for each.
-* in, handed over: a whole upload in a real round, with SHA-256 and commit.
-* out, parts: download a full version in parts.
-* out, checked: the same, with copying and SHA-256.
+* in, tiles: upload a contribution's tiles, which the merger measures as they arrive.
+* in, handed over: a whole upload in a real round, with its commit.
+* out, tiles: download the tiles of a version.
+* out, checked: the same, with SHA-256.
 
 Then it measures transfers over a simulated link of 1 Gbit/s, and the latency of control messages:
 without other traffic, and during transfers at full speed. Messages come from the process that does
@@ -38,32 +38,15 @@ from _scripted import Displacement, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
 from atoll.access.invite import Invite
-from atoll.links.bulk_connection import BulkConnection
-from atoll.links.over_network import NetworkTransport
-from atoll.links.transport import NUM_CONNECTIONS, Parcel
-from atoll.wire.protocol import num_parts
+from atoll.links.transport import NUM_CONNECTIONS
 
 SEED = 0
 PROTOCOL = {"M": 1, "P": 1, "H": 2, "silence_s": 3600.0, "first_round_s": 600.0}
 LINK_MBIT_S = 1000.0
-AIMS = {"in, parts": 1.2, "out, parts": 2.0}
+AIMS = {"in, tiles": 1.2, "out, tiles": 2.0}
 TLS_AIM = 0.5
 LINK_AIM = 0.95
 LATENCY_AIM_MS = 100.0
-
-
-class TimedTransport(NetworkTransport):
-    """Notes when the last byte of a download has arrived."""
-
-    there_s = 0.0
-
-    def parts(self, own: BulkConnection, parcel: Parcel) -> None:
-        """Send the parts without a commit. The next upload replaces this one."""
-        self._send_parts(own, parcel, range(num_parts(parcel.body.nbytes)), lambda: True)
-
-    def _other_parts(self, *args: Any) -> None:
-        super()._other_parts(*args)
-        self.there_s = time.perf_counter()
 
 
 @dataclass(frozen=True)
@@ -90,15 +73,13 @@ class Bench:
         self.syncer = syncer
         self.numel = numel
         self.one = Scripted(syncer.invite, "a", layout_of(1, numel), NUM_CONNECTIONS)
-        self.one.join(torch.zeros(numel))
-        self.what = Displacement(numel, SEED)
-        self.transport = TimedTransport(self.one.endpoint)
-        self.transport.workers = self.one.transport.workers  # `Scripted` stops them
+        self.one.join()
+        self.what = Displacement(SEED)
 
-    def send_parts(self) -> float:
-        parcel = self.what.parcel(self.one.next_cut(0))
-        begin_s = time.perf_counter()
-        self.transport.parts(self.one.own, parcel)
+    def send_tiles(self) -> float:
+        """Send the tiles without a commit. The next upload replaces this one."""
+        one, begin_s = self.one, time.perf_counter()
+        one.transport.send_tiles(one.own, self.what.parcel(one.layout, 0, one.next_cut(0)))
         return time.perf_counter() - begin_s
 
     def hand_over(self) -> float:
@@ -118,15 +99,15 @@ class Bench:
 
     def fetch(self, checked: bool) -> float:
         begin_s = time.perf_counter()
-        self.transport.download(self.one.own, 0, self.one.layout.fragments[0], "bf16", None)
-        return (time.perf_counter() if checked else self.transport.there_s) - begin_s
+        self.one.fetch(0, checked)
+        return time.perf_counter() - begin_s
 
     def rows(self, link: str, repeats: int) -> list[Row]:
         works: dict[str, tuple[Callable[[], float], int]] = {
-            "in, parts": (self.send_parts, 2 * self.numel),
+            "in, tiles": (self.send_tiles, 2 * self.numel),
             "in, handed over": (self.hand_over, 2 * self.numel),
-            "out, parts": (lambda: self.fetch(False), 4 * self.numel),
-            "out, checked": (lambda: self.fetch(True), 4 * self.numel),
+            "out, tiles": (lambda: self.fetch(False), 2 * self.numel),
+            "out, checked": (lambda: self.fetch(True), 2 * self.numel),
         }
         times: dict[str, list[float]] = {name: [] for name in works}
         cpu: dict[str, list[float]] = {name: [0.0, 0.0] for name in works}
@@ -195,7 +176,7 @@ def pings_s(one: Scripted, seconds: float) -> list[float]:
 def ping_process(invite: Invite, numel: int, seconds: float, answer: Any) -> None:
     """Another learner in another process: ping without other traffic, then during transfers."""
     one = Scripted(invite, "other", layout_of(1, numel))
-    one.join(torch.zeros(numel))
+    one.join()
     for _ in range(2):
         answer.recv()
         answer.send(pings_s(one, seconds))
@@ -240,7 +221,7 @@ def control_latency(tls: bool, numel: int, seconds: float) -> dict[str, dict[str
 def flood(bench: Bench, stop: threading.Event) -> None:
     """Upload and download in turn, over all connections."""
     while not stop.is_set():
-        bench.send_parts()
+        bench.send_tiles()
         bench.fetch(False)
 
 

@@ -23,6 +23,7 @@ from atoll.tensors.merge import (
     measured,
     merged_buffers,
     owed_after,
+    peak,
     products,
 )
 from atoll.tensors.pieces import FragmentLayout
@@ -116,6 +117,7 @@ class FragmentMerger:
         sums = Sums(
             tuple(fsum(fsum(each[tile].squares) for tile in judged) for each in sent),
             tuple(map(tuple, agreement.tolist())),
+            tuple(max((peak(each[tile].file) for tile in judged), default=0.0) for each in sent),
             float(state.published.values[: self.fragment.first_buffer].double().square().sum()),
             last / outer.lr**2,
         )

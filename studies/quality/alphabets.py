@@ -15,8 +15,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 from unittest import mock
 
+import in_memory
 import training
-from atoll.tensors import merge, trust
+from atoll.tensors import trust
 from atoll.train.data import Ids, TokenSource, load_sources
 from configuration import half_run
 from judging import judge
@@ -62,7 +63,9 @@ class Mixed(TensorPayload):
 
 
 def _believe_all(_: int, __: int, claims: Sequence[trust.Claim], *___: Any) -> trust.Verdict:
-    return trust.as_claimed(claims)
+    total = sum(each.weight for each in claims)
+    shares = tuple(each.weight / total * each.scale for each in claims)
+    return trust.Verdict(shares, shares)
 
 
 def losses(seed: int) -> Iterator[tuple[str, float, float]]:
@@ -73,7 +76,7 @@ def losses(seed: int) -> Iterator[tuple[str, float, float]]:
     for name, rules in (("all work is believed", _believe_all), ("the rule", trust.judge)):
         with (
             mock.patch.object(training, "TensorPayload", Mixed),
-            mock.patch.object(merge, "judge", rules),
+            mock.patch.object(in_memory, "judge", rules),
         ):
             for _ in simulate_training(settings, sources):
                 pass

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 
 import pytest
 import torch
@@ -11,14 +12,15 @@ from torch import Tensor, nn
 from atoll.core.ids import CutId
 from atoll.learner.driver import Mailbox
 from atoll.learner.errors import DriverDiedError
-from atoll.learner.model_access import CutJob, InstallJob, ModelAccess, Received
+from atoll.learner.model_access import Accepted, CutJob, InstallJob, ModelAccess, Received
 from atoll.tensors import Layout
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
-from atoll.tensors.flat import gather
+from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.published import Published
 from atoll.tensors.settings import Codec
-from tiled import first_version
+from atoll.tensors.tile_files import TileFile, packed
+from tiled import first_version, values_in
 
 SHAPES = {"first.weight": (33, 7), "first.bias": (33,), "second.weight": (5, 33)}
 
@@ -81,13 +83,12 @@ def test_keep_follows_the_formula_exactly(codec: Codec, merged: bool, dtype: tor
     held = first_version(flat(n, 1))
     install(made, held, Received("set", held.values))
     base = holding(made)
-    assert torch.equal(base, made.rounded(0, held.values)), "its own rounded base"
     train(made, 1)
     accepted = decode(codec, encode(codec, holding(made) - base), n)
     train(made, 2)
     now = holding(made)
     newer = first_version(held.values + 0.1 * flat(n, 2))
-    install(made, newer, Received("keep", newer.values, base, accepted if merged else None))
+    install(made, newer, Received("keep", newer.values, held.values, accepted if merged else None))
     kept = (now - base) - accepted if merged else now - base
     expected = (newer.values + kept).to(dtype).to(torch.float32)
     assert torch.equal(holding(made), expected)
@@ -99,7 +100,7 @@ def test_keep_without_later_work_gives_the_published_values(dtype: torch.dtype) 
     n = numel_of(made)
     held, newer = first_version(flat(n, 1)), first_version(flat(n, 2))
     install(made, held, Received("set", held.values))
-    base = made.rounded(0, held.values)
+    base = holding(made)
     train(made, 1)
     accepted = decode("fp32", encode("fp32", holding(made) - base), n)
     install(made, newer, Received("keep", newer.values, base, accepted))
@@ -123,12 +124,11 @@ def test_buffers_are_replaced_on_install_and_sent_as_measured(
     norm.running_var.fill_(0.01)
     norm.running_var[0] = 0.99  # as far as this island can hold it: nothing was measured
     (taken,) = made.carry_out([CutJob(0, CutId("ann", 1, 1))]).cuts
-    handed_in = made.to_upload(0, taken.staging.values(), held.values)[-4:]
+    handed_in = made.to_upload(layout.tiles[0][-1], taken.staging.values(), held.values)[256:260]
     assert torch.equal(handed_in[0], held.values[0])
     assert torch.equal(handed_in[1:], norm.running_var[1:].float())
     published = torch.full((layout.numel,), 0.02)
-    base = made.rounded(0, held.values)
-    install(made, first_version(published), Received(rule, published, base))
+    install(made, first_version(published), Received(rule, published, held.values))
     assert torch.equal(norm.running_var, torch.full((4,), 0.02, dtype=dtype))
     assert torch.equal(norm.weight, norm.running_var), (
         "nothing was trained since: keep adds nothing"
@@ -153,21 +153,27 @@ def test_cut_at_an_install_has_the_buffers_from_before_it() -> None:
     assert all(torch.equal(each, torch.full_like(each, 0.25)) for each in made.tensors.values())
 
 
-def test_base_is_rounded_for_tensors_in_bf16() -> None:
-    tensors = random_tensors()
-    tensors["first.weight"] = tensors["first.weight"].to(torch.bfloat16)
-    layout = Layout.from_tensors(tensors, 1)
-    dtypes = {name: tensor.dtype for name, tensor in tensors.items()}
-    published = flat(layout.fragments[0].numel, 3)
-    before = published.clone()
-    base = ModelAccess(layout, tensors).rounded(0, published)
-    for piece in layout.fragments[0].pieces:
-        here, there = base[piece.offset : piece.stop], published[piece.offset : piece.stop]
-        rounded = there.to(dtypes[piece.name]).to(torch.float32)
-        assert torch.equal(here, rounded)
-    assert torch.equal(published, before)
-    full = ModelAccess(layout, random_tensors())
-    assert full.rounded(0, published) is published, "no copy where none is needed"
+@pytest.mark.parametrize("scale", [1.0, 0.5])
+def test_keep_works_tile_by_tile_in_any_dtype_and_memory_format(scale: float) -> None:
+    tensors = {
+        "large": torch.zeros(40, 30, dtype=torch.bfloat16),
+        "kernel": torch.zeros(8, 9, 3, 3).to(memory_format=torch.channels_last),
+        "bias": torch.zeros(7),
+    }
+    layout = replace(Layout.from_tensors(tensors, 1), tile_numel=256)
+    made, tiles, n = ModelAccess(layout, tensors), layout.tiles[0], layout.numel
+    held, newer = first_version(flat(n, 1)), first_version(flat(n, 2))
+    install(made, held, Received("set", held.values))
+    base = holding(made)
+    train(made, 1)
+    files = [TileFile.of("int4", packed(tile, holding(made) - base)) for tile in tiles]
+    train(made, 2)
+    accepted = values_in(tiles, [each.body for each in files]) * scale
+    expected = {name: tensor.clone() for name, tensor in tensors.items()}
+    scatter_(layout, 0, newer.values + ((holding(made) - base) - accepted), expected)
+    received = Received("keep", newer.values, held.values, Accepted(tiles, files, scale))
+    install(made, newer, made.bring(received)[0])
+    assert all(torch.equal(tensors[name], expected[name]) for name in tensors)
 
 
 # ---------------------------------------------------------------- cuts
@@ -179,7 +185,7 @@ def test_bf16_rounding_does_not_count_as_work() -> None:
     install(made, version, Received("set", version.values))
     done = made.carry_out([CutJob(0, CutId("ann", 1, 1))])
     (taken,) = done.cuts
-    displacement = taken.staging.values() - made.rounded(0, version.values)
+    displacement = taken.staging.values() - holding(made)
     assert torch.count_nonzero(displacement) == 0
     assert torch.count_nonzero(taken.staging.values() - version.values) > 0, "rounding is no work"
 

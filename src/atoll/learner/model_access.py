@@ -8,7 +8,7 @@ device yet, the install is left for the next boundary.
 the current stream. A side stream then moves it to pinned memory. The training thread doesn't wait
 for either operation.
 
-**An install** (`receive_`) works on flat fp32 values:
+**An install** (`receive_`) works on fp32 values, one tile at a time:
 
     set    theta <- published
     keep   theta <- published + ((theta - base) - accepted)
@@ -31,8 +31,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
-from operator import itemgetter
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -41,8 +40,8 @@ from atoll.core.ids import CutId
 from atoll.tensors import Layout
 from atoll.tensors.flat import gather, rows_of, scatter_
 from atoll.tensors.published import Published
-from atoll.tensors.tile_files import TileFile, packed
-from atoll.tensors.tiles import Tile
+from atoll.tensors.tile_files import TileFile, packed, unpack_
+from atoll.tensors.tiles import Tile, TileSpan
 
 CUTS_AT_ONCE = 2
 BLOCK_NUMEL = 1 << 19
@@ -50,24 +49,62 @@ BLOCK_NUMEL = 1 << 19
 
 
 @dataclass(frozen=True, slots=True)
+class Accepted:
+    """A merged cut's work, still encoded. It counts `scale` times."""
+
+    tiles: Sequence[Tile]
+    files: Sequence[TileFile]
+    scale: float
+
+    def of(self, tile: Tile) -> Tensor:
+        """The values of one tile. Don't write to them."""
+        values = self.files[tile.number].values()
+        return values if self.scale == 1.0 else values * self.scale
+
+    def flat(self) -> Tensor:
+        """The values of the whole fragment."""
+        numel = sum(span.numel for tile in self.tiles for span in tile.spans)
+        work = torch.empty(numel, dtype=torch.float32, device="cpu")
+        for tile in self.tiles:
+            unpack_(tile, self.of(tile), work)
+        return work
+
+
+@dataclass(frozen=True, slots=True)
 class Received:
-    """The values for an install, on the device of the parameters."""
+    """The values for an install."""
 
     rule: str
     published: Tensor
     base: Tensor | None = None
-    accepted: Tensor | None = None
+    accepted: Tensor | Accepted | None = None
 
     def each(self, change: Callable[[Tensor], Tensor]) -> Received:
         """Apply a function to each tensor."""
-        base, accepted = (None if t is None else change(t) for t in (self.base, self.accepted))
+        base, accepted = None if self.base is None else change(self.base), self.accepted
+        if isinstance(accepted, Accepted):
+            accepted = replace(
+                accepted, files=[replace(e, raw=change(e.raw)) for e in accepted.files]
+            )
+        elif accepted is not None:
+            accepted = change(accepted)
         return Received(self.rule, change(self.published), base, accepted)
 
-    def between(self, start: int, stop: int, is_buffer: bool) -> Received:
-        """The values from `start` to `stop`. Buffers are always set to the published values."""
-        if is_buffer:
-            return Received("set", self.published[start:stop])
-        return self.each(itemgetter(slice(start, stop)))
+    def flat(self) -> tuple[Tensor, Tensor | None, Tensor | None]:
+        """`published`, `base` and `accepted` for the whole fragment."""
+        accepted = self.accepted.flat() if isinstance(self.accepted, Accepted) else self.accepted
+        return self.published, self.base, accepted
+
+    def spans(self, tile: Tile) -> Iterator[tuple[TileSpan, Received]]:
+        """The values for each span of a tile. Buffers are always set to the published values."""
+        if self.base is None or self.rule == "set" or tile.is_buffer:
+            yield from ((e, Received("set", self.published[e.in_fragment])) for e in tile.spans)
+            return
+        work = self.accepted.of(tile) if isinstance(self.accepted, Accepted) else self.accepted
+        for span in tile.spans:
+            at = span.in_tile if isinstance(self.accepted, Accepted) else span.in_fragment
+            published, base = self.published[span.in_fragment], self.base[span.in_fragment]
+            yield span, Received(self.rule, published, base, None if work is None else work[at])
 
 
 @dataclass(eq=False, slots=True)
@@ -127,20 +164,6 @@ class DriversModel(ABC):
         self.dtypes = dtypes
 
     @torch.no_grad()
-    def rounded(self, fragment: int, published: Tensor) -> Tensor:
-        """Published values, rounded to the dtypes of this model. May return the same tensor."""
-        held = published
-        for piece in self.layout.fragments[fragment].pieces:
-            dtype = self.dtypes[piece.name]
-            if dtype in (torch.float32, torch.float64):
-                continue
-            if held is published:
-                held = published.clone()
-            part = held[piece.offset : piece.stop]
-            part.copy_(part.to(dtype))
-        return held
-
-    @torch.no_grad()
     def to_upload(self, tile: Tile, copied: Tensor, base: Tensor) -> Tensor:
         """Turn a tile of a copy into an upload, in place: parameters as differences from `base`,
         buffers as values.
@@ -181,7 +204,6 @@ class ModelAccess(DriversModel):
         self.device = next(iter(self.tensors.values())).device
         self._largest = max(fragment.numel for fragment in layout.fragments)
         self._free: deque[Staging] = deque()
-        self._scratch = torch.empty(0, dtype=torch.float32, device=self.device)
         self._side: torch.cuda.Stream | None = None
         self.held: dict[int, Published] = {}
         """The installed version of each fragment. Only the training thread may use this."""
@@ -197,7 +219,6 @@ class ModelAccess(DriversModel):
     def prepare(self) -> None:
         """Allocate the memory that boundaries need."""
         # Fill the memory now. Otherwise the OS allocates its pages during a step, which is slow.
-        self._scratch = torch.full((self._largest,), 0.0, dtype=torch.float32, device=self.device)
         for _ in range(CUTS_AT_ONCE):
             staging = Staging(self._largest, self.device)
             staging.host.fill_(0.0)
@@ -242,32 +263,25 @@ class ModelAccess(DriversModel):
         received, pieces = job.received, rows_of(self.layout, job.fragment, self.tensors)
         buffers = [rows.flatten().float() for piece, rows in pieces if piece.is_buffer]
         measured = torch.cat(buffers) if buffers else None
-        is_fp32 = all(rows.dtype == torch.float32 and rows.is_contiguous() for _, rows in pieces)
-        if received.rule == "set":
-            scatter_(self.layout, job.fragment, received.published, self.tensors)
-        elif is_fp32 and self.device.type == "cpu" and all(rows.is_cpu for _, rows in pieces):
-            # Work in place, in blocks that stay in the cache.
-            for piece, rows in pieces:
-                values = rows.detach().view(-1)
-                for start in range(0, piece.numel, BLOCK_NUMEL):
-                    stop = min(start + BLOCK_NUMEL, piece.numel)
-                    span = (piece.offset + start, piece.offset + stop)
-                    receive_(values[start:stop], received.between(*span, piece.is_buffer))
-        else:  # on a GPU, one kernel per piece would be slower than a copy
-            fragment = self.layout.fragments[job.fragment]
-            numel, first_buffer = fragment.numel, fragment.first_buffer
-            received = received.each(lambda t: t.to(self.device))  # `bring` only does it for CUDA
-            theta = gather(self.layout, job.fragment, self.tensors, out=self._scratch[:numel])
-            receive_(theta[:first_buffer], received.between(0, first_buffer, is_buffer=False))
-            receive_(theta[first_buffer:], received.between(first_buffer, numel, is_buffer=True))
-            scatter_(self.layout, job.fragment, theta, self.tensors)
+        flats = {piece: rows.detach().reshape(-1) for piece, rows in pieces}
+        for tile in self.layout.tiles[job.fragment]:
+            for span, values in received.spans(tile):
+                target = flats[span.piece].narrow(0, span.start - span.piece.offset, span.numel)
+                _install_span(target, values)
+        for piece, rows in pieces:
+            if not rows.is_contiguous():  # then `reshape` may have made a copy
+                rows.copy_(flats[piece].view(rows.shape))
         self.held[job.fragment] = job.published
         self._initial.pop(job.fragment, None)
-        for tensor in (received.published, received.base, received.accepted):
-            if tensor is not None and tensor.is_cuda:
-                # Its memory was allocated on the side stream: tell torch this stream uses it too.
-                tensor.record_stream(torch.cuda.current_stream(self.device))
+        if job.ready is not None:
+            received.each(self._note_use)
         return measured
+
+    def _note_use(self, tensor: Tensor) -> Tensor:
+        """Its memory was allocated on the side stream: tell torch that this stream uses it too."""
+        if tensor.is_cuda:
+            tensor.record_stream(torch.cuda.current_stream(self.device))
+        return tensor
 
     @contextmanager
     def showing(self, versions: Mapping[int, Tensor]) -> Iterator[None]:
@@ -294,6 +308,8 @@ class ModelAccess(DriversModel):
 
     def bring(self, received: Received) -> tuple[Received, Event | None]:
         """See `DriversModel`."""
+        if len(received.published) <= self.layout.tile_numel:  # spare the training thread that
+            received = Received(received.rule, *received.flat())
         if self._side is None:
             return super().bring(received)
         ready = new_event()
@@ -374,6 +390,19 @@ class Staging:
         return self.host[: self._numel]
 
 
+def _install_span(target: Tensor, received: Received) -> None:
+    """Install in some of a parameter's values. On a CPU, work in blocks that stay in the cache."""
+    if received.base is None:
+        target.copy_(received.published)
+        return
+    step = BLOCK_NUMEL if target.is_cpu else len(target)
+    for at in (slice(start, start + step) for start in range(0, len(target), step)):
+        part = received.each(lambda tensor: tensor[at].to(target.device))  # noqa: B023
+        assert part.base is not None, "only keep has a base"
+        values = target[at]
+        values.copy_(receive_(values.float(), replace(part, base=part.base.to(target.dtype))))
+
+
 @torch.no_grad()
 def receive_(theta: Tensor, received: Received) -> Tensor:
     """Install a version in `theta`, in place."""
@@ -384,6 +413,7 @@ def receive_(theta: Tensor, received: Received) -> Tensor:
             assert received.base is not None, "keep needs a base"
             theta.sub_(received.base)
             if received.accepted is not None:
+                assert isinstance(received.accepted, Tensor), "`spans` has decoded it"
                 theta.sub_(received.accepted)
             return theta.add_(received.published)
         case _:

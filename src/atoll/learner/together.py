@@ -496,7 +496,7 @@ class Courier:
             header = JobHeader(lease=job)
         elif isinstance(job, InstallJob):
             received = job.received
-            tensors = (received.published, received.base, received.accepted)
+            tensors = received.flat()
             has = tuple(each is not None for each in tensors)
             header = JobHeader(job.fragment, received.rule, has, job.published.version)
         else:

@@ -22,14 +22,14 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import Cut
 from atoll.core.learner_state import NON_FINITE
-from atoll.learner.model_access import DriversModel, TakenCut
+from atoll.learner.model_access import Accepted, DriversModel, TakenCut
 from atoll.learner.run_terms import RunTerms
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.links.bulk_connection import Uplink
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Parcel, Transport
 from atoll.tensors.published import Published
-from atoll.tensors.tile_files import TileFile, packed, unpack_
+from atoll.tensors.tile_files import TileFile, packed
 from atoll.tensors.tiles import Tile, bytes_of
 
 INITIAL_PAUSE_S = 1.0
@@ -117,14 +117,10 @@ class Transfers:
                 self._free(taken)
         return taken.payload
 
-    def decoded(self, taken: TakenCut, scale: float) -> Tensor:
-        """A merged cut's work as the syncer decoded it, times the `InstallOrder`'s scale."""
+    def accepted(self, taken: TakenCut, scale: float) -> Accepted:
+        """A merged cut's work as the mergers got it, with the `InstallOrder`'s scale."""
         assert taken.payload is not None, "a merged cut was encoded"
-        work = torch.empty_like(taken.base.values)
-        tiles = self.model.layout.tiles[taken.job.fragment]
-        for tile, file in zip(tiles, taken.payload, strict=True):
-            unpack_(tile, file.values(), work)
-        return work if scale == 1.0 else work.mul_(scale)
+        return Accepted(self.model.layout.tiles[taken.job.fragment], taken.payload, scale)
 
     def forget(self, taken: TakenCut) -> None:
         """Free a cut's memory. If it is being sent, the upload stops at the next tile."""

@@ -147,25 +147,34 @@ class Transport(ABC):
         If this upload was tried before (`again`), send only the tiles that haven't arrived.
         `wanted` is called before each tile to check that the upload is still needed.
         """
-        tiles, num_lanes = parcel.layout.tiles[parcel.fragment], parcel.layout.num_lanes
-
-        def send(connection: Connection, tile: int) -> None:
-            _check(wanted)
-            self.put(
-                connection, parcel.place, tile, parcel.body(tile), tiles[tile].owner(num_lanes)
-            )
-
-        missing: Sequence[int] = () if again else range(len(tiles))
+        missing: Sequence[int] | None = () if again else None
         for attempt in range(TRIES, -1, -1):
             try:
-                self.workers.carry(own, _interleaved(parcel.layout, parcel.fragment, missing), send)
+                self.send_tiles(own, parcel, missing, wanted)
                 if not (missing := self._commit(own, parcel, wanted)):
                     return
             except LinkBrokenError:
                 if attempt <= 1:
                     raise
                 missing = ()
-        raise LinkBrokenError(f"{len(missing)} tiles keep getting lost or damaged on their way")
+        raise LinkBrokenError("its tiles keep getting lost or damaged on their way")
+
+    def send_tiles(
+        self,
+        own: Connection,
+        parcel: Parcel,
+        numbers: Sequence[int] | None = None,
+        wanted: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Send these tiles, or all of them, without a commit."""
+        layout = parcel.layout
+
+        def send(connection: Connection, tile: int) -> None:
+            _check(wanted)
+            lane = layout.tiles[parcel.fragment][tile].owner(layout.num_lanes)
+            self.put(connection, parcel.place, tile, parcel.body(tile), lane)
+
+        self.workers.carry(own, in_lane_order(layout, parcel.fragment, numbers), send)
 
     def _commit(self, own: Connection, parcel: Parcel, wanted: Callable[[], bool]) -> Sequence[int]:
         """Commit, and return the tiles that are missing."""
@@ -200,7 +209,7 @@ class Transport(ABC):
 
             if base is not None and base.version == chain.version:
                 return base
-            self.workers.carry(own, _interleaved(layout, fragment, range(len(tiles))), read)
+            self.workers.carry(own, in_lane_order(layout, fragment), read)
             return copy.result()
 
         known = -1 if base is None else base.version
@@ -242,11 +251,12 @@ def _check(wanted: Callable[[], bool]) -> None:
         raise GivenUpError("this cut isn't needed any more")
 
 
-def _interleaved(layout: Layout, fragment: int, numbers: Sequence[int]) -> list[int]:
-    """These tiles, taking the lanes in turn. Otherwise all connections would carry tiles of one
-    matrix, and wait for the same merger.
+def in_lane_order(layout: Layout, fragment: int, numbers: Sequence[int] | None = None) -> list[int]:
+    """A fragment's tiles, or some of them, taking the lanes in turn. Otherwise all connections
+    would carry tiles of one matrix, and wait for the same merger.
     """
     tiles, turns = layout.tiles[fragment], [count() for _ in range(layout.num_lanes)]
+    numbers = range(len(tiles)) if numbers is None else numbers
     return sorted(numbers, key=lambda tile: next(turns[tiles[tile].owner(len(turns))]))
 
 

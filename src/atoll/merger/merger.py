@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from atoll.blobs import DiskFull, StoreError
-from atoll.blobs.interface import Blobs
+from atoll.blobs.interface import Blobs, Body
 from atoll.merger import MergerFailed
 from atoll.merger.orders import (
     FULL,
@@ -50,6 +50,7 @@ from atoll.tensors.merge import (
     measured,
     merged_buffers,
     owed_after,
+    peak,
     products,
 )
 from atoll.tensors.settings import LARGE_NUMEL
@@ -60,6 +61,7 @@ from atoll.wire.protocol import KEPT_INCREMENTS
 READERS = 16
 """How many files to read from a bucket at once."""
 DROPPED_KEPT = 4096
+KEPT_STEPS = 2
 
 log = logging.getLogger("atoll.syncer")
 
@@ -109,6 +111,8 @@ class Merger:
         self._uploads: dict[int, _Held] = {}
         self._dropped: OrderedDict[int, None] = OrderedDict()
         """A tile may arrive just after its upload was dropped, and mustn't bring it back."""
+        self._newest: deque[dict[str, TileFile]] = deque(maxlen=KEPT_STEPS)
+        """The files of the last steps. Every learner is about to download them."""
         self._free: defaultdict[int, list[Tensor]] = defaultdict(list)
         """The memory of the last dropped uploads, by size. Fresh memory is slower than TLS."""
 
@@ -241,11 +245,13 @@ class Merger:
             return products(self._use, [each[tile].file for each in held], sample).tolist()
 
         squares = [[fsum(each[tile].squares) for each in held] for tile in tiles]
-        return Measures(squares, _each(self._threads, compare, tiles))
+        peaks = [[peak(each[tile].file) for each in held] for tile in tiles if sample is None]
+        return Measures(squares, _each(self._threads, compare, tiles), peaks)
 
     def merge(self, order: MergeOrder) -> Saved:
         """See `MergerCalls`."""
         writer = TileWriter(self.blobs, order.name, self._use)
+        self._newest.append(writer.steps)
         groups = [
             list(tiles) for _, tiles in groupby(self._mine[order.fragment], lambda t: t.group)
         ]
@@ -296,6 +302,11 @@ class Merger:
         with _failures():
             _each(self._folders, fold_tile, self._mine[fragment])
             return writer.finish(self.number)
+
+    def file(self, name: str) -> Body | None:
+        """One of the run's files, for a reader. Raises StoreError."""
+        kept = next((files[name] for files in list(self._newest) if name in files), None)
+        return self.blobs.get(name) if kept is None else kept.body
 
     def folded(self, order: SendFolded) -> TileFile:
         """A tile's values, for a reader that would otherwise have to download many steps."""

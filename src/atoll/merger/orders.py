@@ -58,6 +58,8 @@ class Measures(Struct, frozen=True):
 
     squares: list[list[float]]
     products: list[list[list[float]]]
+    peaks: list[list[float]]
+    """Empty if only a sample was measured."""
 
 
 class Ingredient(Struct, frozen=True):

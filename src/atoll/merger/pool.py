@@ -41,6 +41,7 @@ from atoll.merger.process import MergerProcess
 from atoll.run_log.chain import Chain, Saved, Stored, files_of, place_of
 from atoll.tensors import Layout
 from atoll.tensors.settings import LARGE_NUMEL, Codec
+from atoll.tensors.trust import Sums
 
 OWN_PROCESS_TILES = 16
 """A model with this many tiles' worth of values gets merger processes."""
@@ -137,15 +138,21 @@ class MergerPool:
         return Checked(missing, all(each.is_finite for each in found), saved)
 
     def measure(
-        self, fragment: int, uploads: tuple[int, ...], sample: int | None
-    ) -> tuple[tuple[float, ...], tuple[tuple[float, ...], ...]]:
-        """The `squares` and `products` of `trust.Sums`."""
+        self, fragment: int, chain: Chain, uploads: tuple[int, ...], sample: int | None, lr: float
+    ) -> Sums:
+        """See `MergerCalls`. `lr` is the outer learning rate."""
         found: list[Measures] = self._call("measure", fragment, uploads, sample)
-        squares = [row for each in found for row in each.squares]
-        products = [rows for each in found for rows in each.products]
-        nothing = [0.0] * len(uploads)  # a fragment may have only buffers
-        return _added(squares or [nothing]), tuple(
-            _added(rows) for rows in zip(*products or [[nothing] * len(uploads)], strict=True)
+        zeros = [0.0] * len(uploads)  # a fragment may have only buffers
+        squares = [row for each in found for row in each.squares] or [zeros]
+        peaks = [row for each in found for row in each.peaks] or [zeros]
+        products = [rows for each in found for rows in each.products] or [[zeros] * len(uploads)]
+        return Sums(
+            _added(squares),
+            tuple(map(_added, zip(*products, strict=True))),
+            tuple(map(max, zip(*peaks, strict=True))),
+            chain.full.squares,
+            # While work keeps its direction, each step is lr times the momentum.
+            chain.steps[-1].squares / lr**2 if chain.steps else 0.0,
         )
 
     def merge(self, order: MergeOrder) -> Stored:

@@ -29,6 +29,12 @@ from atoll.merger.pipe import Pipe, StartCall, read_first
 HANDED = struct.Struct("<QI")
 """What comes with a connection: its number, and its lane."""
 MAX_CALLS = 64
+KEEP_MEMORY = {
+    "MALLOC_ARENA_MAX": "1",
+    "MALLOC_MMAP_MAX_": "0",
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
+}
+"""Makes glibc reuse freed memory. Getting fresh pages for each tile costs more than merging it."""
 
 log = logging.getLogger("atoll.syncer")
 
@@ -48,7 +54,8 @@ class MergerProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=descriptors,
-                start_new_session=True,  # Ctrl-C is for the syncer, which stops its mergers last
+                env=KEEP_MEMORY | dict(os.environ),
+                process_group=0,  # Ctrl-C is for the syncer, which stops its mergers last
             )
         self._number, self._on_lost = assignment.number, on_lost
         self._pipe = Pipe(calls, GateCalls, gate, MergerCalls, self._lost)

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 
 from atoll.blobs import StoreError
+from atoll.blobs.interface import Body
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.merger import Merger
 from atoll.merger.orders import (
@@ -89,7 +90,7 @@ class _Client:
         head, _, self.unread = self.unread.partition(b"\r\n\r\n")
         return head.decode("latin-1").split("\r\n")
 
-    def answer(self, status: int, body: bytes | memoryview = b"", headers: str = "") -> None:
+    def answer(self, status: int, body: Body = b"", headers: str = "") -> None:
         line = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n"
         head = f"{line}Content-Length: {len(body)}\r\n{headers}\r\n".encode()
         self.sock.settimeout(STALL_S)
@@ -243,7 +244,7 @@ class TileServer:
             return Denied(503, "busy", "too many downloads with this invite: try again", 1)
         try:
             if isinstance(order, SendFile):
-                body: bytes | memoryview | None = self._merger.blobs.get(order.name)
+                body = self._merger.file(order.name)
             else:
                 body = self._merger.folded(order).body
             if body is None:

@@ -222,6 +222,8 @@ class TileWriter:
         self._blobs, self._name, self._use = blobs, name, use
         self._spare, self._lock = Spare(), threading.Lock()
         self._saved: dict[int, Saved] = {}
+        self.steps: dict[str, TileFile] = {}
+        """The steps that were written, by name."""
 
     @property
     def digests(self) -> Mapping[int, str]:
@@ -231,7 +233,8 @@ class TileWriter:
 
     def step(self, tile: Tile, step: Measured) -> None:
         """Write a tile's step."""
-        self._create(tile_name(self._name, tile.number), step.file.body)
+        self._create(name := tile_name(self._name, tile.number), step.file.body)
+        self.steps[name] = step.file
         self._note(tile, step)
 
     def full(self, tile: Tile, file: TileFile) -> None:

@@ -27,7 +27,7 @@ BURST_S = 2.0
 LONGEST_WAIT_S = 5.0
 """Requests that would wait longer are refused, so that they don't pile up."""
 CHEAP_S = 0.004
-"""The price of a message, or of a tile. With tiles of 2 MB, that allows 4 Gbit/s."""
+"""The price of a message, or of a tile. With tiles of 4 MB, that allows 8 Gbit/s."""
 BYTE_S = 5e-7
 """The price of a byte in a message of more than 8 kB. Each message is also recorded on disk."""
 COSTLY_S = 0.1

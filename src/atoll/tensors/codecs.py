@@ -88,14 +88,18 @@ def decode(codec: Codec, payload: Payload, numel: int, out: Tensor | None = None
     return out
 
 
-def decode_range(codec: Codec, parts: tuple[Tensor, ...], start: int, stop: int) -> Tensor:
-    """Values `start` to `stop` of a split payload. Decodes only the blocks that it needs."""
+def decode_range(
+    codec: Codec, parts: tuple[Tensor, ...], start: int, stop: int, factor: float = 1.0
+) -> Tensor:
+    """Values `start` to `stop` of a split payload, times `factor`. Decodes only the blocks that it
+    needs. The result may be a view of an fp32 payload.
+    """
     block = BLOCK_NUMEL[codec]
     first = start // block
     blocks = [part[first : -(-stop // block)] for part in parts]
     if codec in ("fp32", "bf16"):
-        return blocks[0].to(torch.float32)
-    scales, codes = blocks
+        return blocks[0].float() if factor == 1.0 else blocks[0].float() * factor
+    scales, codes = blocks[0] if factor == 1.0 else blocks[0] * factor, blocks[1]
     values = unpacked_codes(codec, codes).to(torch.float32).mul_(scales.unsqueeze(-1))
     return values.reshape(-1)[start - first * block : stop - first * block]
 

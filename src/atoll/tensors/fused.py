@@ -29,10 +29,11 @@ assert ALIGN == 256, "the loops below take two blocks of int4, or one of int8"
 
 def code_squares(file: TileFile) -> Tensor:
     """See `Kernels`."""
-    codes = file.parts[1].view(torch.int8)
-    out = torch.empty(len(codes), dtype=torch.int32)
-    _code_squares(BITS[file.codec], codes.numpy(), out.numpy())
-    return out
+    bits = BITS[file.codec]
+    out = np.empty(file.size // (32 * bits), i32)
+    codes = np.frombuffer(file.body, np.int8, offset=HEADER_BYTES + out.nbytes)
+    _code_squares(bits, codes.reshape(len(out), -1), out)
+    return torch.from_numpy(out)
 
 
 def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
@@ -99,17 +100,17 @@ def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
         if file[1] == 4:
             scales, codes = _blocks(file, at)
             for block in range(2):
-                scale = scales[block]
+                scale = scales[block] * factor
                 for j in range(64):
                     both = i32(codes[64 * block + j])
                     low, high = f32(i32(i32(both << 28) >> 28)), f32(i32(both >> 4))
-                    total[128 * block + j] += low * scale * factor
-                    total[128 * block + 64 + j] += high * scale * factor
+                    total[128 * block + j] += low * scale
+                    total[128 * block + 64 + j] += high * scale
         elif file[1] == 8:
             scales, codes = _blocks(file, at)
-            scale = scales[0]
+            scale = scales[0] * factor
             for j in range(ALIGN):
-                total[j] += f32(codes[j]) * scale * factor
+                total[j] += f32(codes[j]) * scale
         elif file[1] == 16:
             halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):

@@ -83,7 +83,7 @@ def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
     for first, stop in chunk_bounds(len(out)):
         chunk = out[first:stop]
         for codec, part, factor in parts:
-            chunk.add_(decode_range(codec, part, start + first, start + stop) * factor)
+            chunk.add_(decode_range(codec, part, start + first, start + stop, factor))
 
 
 def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:

@@ -22,20 +22,22 @@ from contextlib import suppress
 from dataclasses import dataclass
 from math import fsum, inf
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from atoll.tensors.codecs import chunk_bounds
+from atoll.tensors.codecs import LARGEST_CODE, chunk_bounds
 from atoll.tensors.isotropic import isotropic
 from atoll.tensors.kernels import Kernels, Rates, Term
 from atoll.tensors.pieces import Piece
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.sizes import BLOCK_NUMEL
 from atoll.tensors.tile_files import TileFile
-from atoll.tensors.tiles import ALIGN, SAMPLES, Tile, TileSpan
+from atoll.tensors.tiles import ALIGN, HEADER_BYTES, SAMPLES, Tile, TileSpan
 
 STRIP_NUMEL = 1 << 16
 """Contributions are compared this many values at a time."""
+FLOAT32_MAX = torch.finfo(torch.float32).max
 MAX_SQUARES = 1e60
 """Larger increments are refused. Nobody adds them to the values here, where that could overflow."""
 
@@ -62,17 +64,25 @@ class Work:
 
 
 def measured(use: Kernels, tile: Tile, file: TileFile) -> Measured:
-    """Measure a file. If a value isn't finite, all squares are infinite."""
-    if not file.is_finite():
-        return Measured(file, (inf,) * len(tile.spans))
+    """Measure a file. Some squares are infinite if a value is huge, infinite or NaN."""
     if file.codec in ("int4", "int8"):
-        blocks = file.parts[0].double().square_().mul_(use.code_squares(file))
+        # In numpy, because every call of torch makes a busy merger switch threads.
         numel = BLOCK_NUMEL[file.codec]
+        scales = np.frombuffer(file.body, np.float32, tile.size // numel, HEADER_BYTES)
+        is_finite = np.abs(scales).max() <= FLOAT32_MAX / (LARGEST_CODE[file.codec] + 1)
+        scales = scales.astype(np.float64) if is_finite else np.full(len(scales), inf)
+        blocks = scales * scales * (use.code_squares(file).numpy() if is_finite else 1)
     else:
-        rows = torch.split(file.parts[0].view(-1, ALIGN), STRIP_NUMEL // ALIGN)
-        blocks, numel = torch.cat([each.double().square_().sum(-1) for each in rows]), ALIGN
-    sums = (blocks[span.at // numel : span.end // numel].sum() for span in tile.spans)
-    return Measured(file, tuple(map(float, sums)))
+        numel, rows = ALIGN, file.parts[0].view(-1, ALIGN)
+        norms = torch.linalg.vector_norm(rows, dim=1, dtype=torch.float32)
+        blocks = norms.nan_to_num_(inf, inf).double().square_().numpy()
+    sums = np.add.reduceat(blocks, [span.at // numel for span in tile.spans])
+    return Measured(file, tuple(sums.tolist()))
+
+
+def peak(file: TileFile) -> float:
+    """The largest absolute value in a file, or a little more."""
+    return float(file.parts[0].abs().max()) * (LARGEST_CODE.get(file.codec, 0) + 1)
 
 
 def products(use: Kernels, files: Sequence[TileFile], sample: int | None) -> Tensor:

@@ -71,7 +71,7 @@ MAX_ISOTROPIC_NUMEL = 250_000_000
 """Larger new models get `rda`. The cost of `isotropic` per value grows with a model's width: at
 this size a round takes about 6 processor seconds, and at 12 billion over 1,000
 (docs/decisions/0044)."""
-LARGE_NUMEL = 1 << 26
+LARGE_NUMEL = 1 << 27
 """From this many parameters on, mergers use the fused kernels if numba is installed."""
 STEADY_STEPS = 1500
 """The outer lr starts to decay after this many learner steps. Later in a run, large outer steps

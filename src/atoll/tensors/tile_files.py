@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -42,14 +43,14 @@ class TileFile:
     @classmethod
     def exact(cls, values: Tensor) -> TileFile:
         """Encode values without loss: in bf16 if they come from a bf16 model, or else in fp32."""
-        is_bf16 = not (values.view(torch.int32) & 0xFFFF).any()
+        is_bf16 = not (np.bitwise_or.reduce(values.view(torch.int32).numpy()) & 0xFFFF)
         return cls.of("bf16" if is_bf16 else "fp32", values)
 
     @classmethod
     def read(cls, body: Payload, tile: Tile) -> TileFile:
         """A view of a file's bytes. Raises ValueError if they can't be this tile."""
         raw = as_uint8(body)
-        codec = codec_in(bytes(byte_view(raw[:HEADER_BYTES])))
+        codec = codec_in(bytes(byte_view(raw)[:HEADER_BYTES]))
         if (expected := file_bytes(codec, tile.size)) != len(raw):
             raise ValueError(f"tile {tile.number} in {codec} has {expected} bytes, not {len(raw)}")
         return cls(codec, tile.size, raw)

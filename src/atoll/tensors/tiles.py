@@ -26,11 +26,13 @@ from atoll.tensors.pieces import FragmentLayout, Piece
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
 
-TILE_NUMEL = 1 << 22
-"""2 MB in int4: large enough that a request per tile costs little, and small enough to resend."""
+TILE_NUMEL = 1 << 23
+"""4 MB in int4: small enough to send again, and large enough that asking the syncer about each tile
+costs little. With half as many values, the whole syncer cost a fifth more.
+"""
 ALIGN = 256
 """A multiple of every codec's block."""
-SAMPLES = 8
+SAMPLES = 32
 """A sample of a tile is one of this many parts."""
 MAGIC, HEADER_BYTES = b"TILE", 8
 """A tile's file is these four bytes, the four letters of its codec, and the encoded values."""

@@ -27,7 +27,8 @@ These rules handle accidents, and only trusted learners take part in them. **Gue
 (`core/guests.py`) may lie on purpose, and in any number. So each is compared with the trusted work
 in its merge, and with nothing else:
 
-* Its work is scaled down to the strength of the trusted work.
+* Its work is scaled down to the strength of the trusted work, and until no value changes more than
+  twice as much as their largest. In a large fragment, that strength could ruin a few weights.
 * It gets its full share if it agrees with the trusted learners as well as they do with each other,
   both now and lately. With half of that agreement, it gets half. Below a third lately, it is left
   out. That also hits an honest guest with data of its own, whose work looks just like noise.
@@ -42,7 +43,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import fsum, sqrt
-from operator import add, mul
+from operator import mul
 from statistics import median_high, median_low
 
 from atoll.tensors.settings import OuterSettings
@@ -67,6 +68,8 @@ ALIKE = 0.3
 """The agreement to expect of a guest if there is only one trusted learner. It is typical for two
 learners with the same kind of data.
 """
+PEAK_ROOM = 2.0
+"""How much larger a guest's largest change may be than the trusted learners'."""
 ABSURD = 1e15
 """Work stronger than this is left out even if most learners send it: its squares would overflow."""
 MAX_GUESTS = 4096
@@ -100,7 +103,7 @@ class Claim:
 @dataclass(frozen=True, slots=True)
 class Sums:
     """What was measured of a merge's contributions, in the order of their claims. Buffers are not
-    measured. The sums of a fragment's parts add up to those of the fragment.
+    measured.
     """
 
     squares: tuple[float, ...]
@@ -109,18 +112,11 @@ class Sums:
     """The inner product of every pair, and of each with itself, over a sample of the fragment. If
     the merge has a guest, the sample must be the whole fragment: a liar could hide in the rest.
     """
+    peaks: tuple[float, ...]
+    """Each contribution's largest absolute value. Only needed if the merge has a guest."""
     parameter_squares: float
     momentum_squares: float
     """The squared norms of the parameters and of the outer momentum. Estimates will do."""
-
-    def __add__(self, other: Sums) -> Sums:
-        rows = zip(self.products, other.products, strict=True)
-        return Sums(
-            tuple(map(add, self.squares, other.squares)),
-            tuple(tuple(map(add, ours, theirs)) for ours, theirs in rows),
-            self.parameter_squares + other.parameter_squares,
-            self.momentum_squares + other.momentum_squares,
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,18 +199,12 @@ def judge(
             elif agreement > 0:
                 share = guest.weight / whole * min(1.0, agreement, lately)
                 strength = sqrt(sums.squares[row]) / standard.strength
-                parameters[row] = share * min(guest.scale, 1 / strength)
+                peak = sums.peaks[row] / (PEAK_ROOM * standard.peak)
+                parameters[row] = share * min(guest.scale, 1 / max(strength, peak))
                 given += parameters[row] * strength
     for row in ours:
         parameters[row] *= 1 - given
     return Verdict(tuple(parameters), buffers, strays)
-
-
-def as_claimed(claims: Sequence[Claim]) -> Verdict:
-    """The weighted mean, without any checks."""
-    total = fsum(each.weight for each in claims)
-    shares = tuple(each.weight / total * each.scale for each in claims)
-    return Verdict(shares, shares)
 
 
 class _Standard:
@@ -225,6 +215,7 @@ class _Standard:
     def __init__(self, shares: dict[int, float], sums: Sums) -> None:
         self._shares, self._sums = shares, sums
         self.strength = fsum(share * sums.squares[row] ** 0.5 for row, share in shares.items())
+        self.peak = fsum(share * sums.peaks[row] for row, share in shares.items())
         among = [share * self._cosine(row) for row, share in shares.items() if len(shares) > 1]
         self._expected = max(NOISE, fsum(among) / fsum(shares.values())) if among else ALIKE
 
