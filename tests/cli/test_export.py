@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 import tomllib
 import weakref
@@ -156,6 +157,14 @@ def test_snapshot_is_listed_and_exported(trained, tmp_path, capsys):
 def _snapshot(run_dir: Path, number: int, out: Path) -> float:
     assert export(run_dir, "--snapshot", number, "--out", out, "--json") == 0
     return loss_of(load_file(out / "model.safetensors"), read_run_file(run_dir / "run.toml"))
+
+
+def test_snapshot_can_be_exported_although_the_log_is_damaged(trained, tmp_path):
+    run_dir = shutil.copytree(trained[0], tmp_path / "run")
+    max(run_dir.glob("state/*/log/*")).write_bytes(b"damaged")
+    number = int(max(run_dir.glob("state/*/snap/*")).name)
+    assert export(run_dir, "--out", tmp_path / "newest") == 2
+    assert export(run_dir, "--snapshot", number, "--out", tmp_path / "model") == 0
 
 
 def test_missing_snapshot_points_to_the_list(trained, tmp_path, capsys):

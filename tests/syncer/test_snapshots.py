@@ -18,8 +18,8 @@ from atoll.blobs import DiskFull
 from atoll.blobs.disk import Disk
 from atoll.blobs.interface import Blobs
 from atoll.learner.follower import follow_run
-from atoll.run.parameters import from_store, from_syncer
-from atoll.run_log import Fenced, RunNotFound
+from atoll.run.parameters import NotPublishedError, from_store, from_syncer
+from atoll.run_log import Fenced, RunNotFound, rollback
 from atoll.run_log.chain import Chain
 from atoll.run_log.moving import move_run
 from atoll.run_log.reader import blobs_of, read_run
@@ -27,6 +27,8 @@ from atoll.run_log.rollback import roll_back
 from atoll.run_log.snapshots import read_snapshot
 from atoll.run_log.versions import stored_model
 from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.flat import gather
 from simulator.blobs import MemoryBlobs
 from syncer.client import (
     RUN,
@@ -38,6 +40,7 @@ from syncer.client import (
     operators_invite,
     serving,
     settings_of,
+    thetas,
     until,
 )
 from tiled import copy_of, digest_of
@@ -284,6 +287,27 @@ def test_rollback_on_a_full_disk_changes_nothing_and_leaves_no_files(tmp_path: P
     assert site.blobs.names("f") == before and site.check(site.blobs) == 2
 
 
+def test_long_rollback_keeps_writing_entries_so_that_the_syncer_waits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = Site(tmp_path)
+    with site.served():
+        site.rounds(2)
+    monkeypatch.setattr(rollback, "ALIVE_S", 0.0)
+    roll_back(site.blobs, read_run(site.blobs).snapshot.entry)
+    entries = [each for each in read_run(site.blobs).entries if each.owner.is_rollback]
+    assert len(entries) == 2 + sum(map(len, LAYOUT.tiles))
+
+
+def test_files_of_other_programs_are_left_alone(tmp_path: Path) -> None:
+    site, names = Site(tmp_path), {"f/.DS_Store", "f/00/.nfs0001"}
+    with site.served():
+        for name in names:
+            site.blobs.create(name, b"")
+        site.until_folded(2)
+    assert names <= {*site.blobs.names("f")}
+
+
 def test_run_is_moved_in_the_middle_of_a_fold(tmp_path: Path) -> None:
     site, target = Site(tmp_path), MemoryBlobs()
     first = threading.Lock()
@@ -331,3 +355,34 @@ def test_readers_continue_after_snapshots_have_replaced_their_files(
             assert torch.equal(follower.published(0).values, site.held[0].values)
         fragment = next(p for p, e in enumerate(LAYOUT.fragments) if e.pieces[0].name == "t1")
         assert torch.equal(export.tensors["t1"].view(-1), site.held[fragment].values)
+
+
+@pytest.mark.parametrize("source", ["syncer", "store"])
+def test_export_reads_only_the_tiles_of_each_tensor_and_survives_a_bad_sector(
+    tmp_path: Path, source: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shapes = {"split": (70, 21), "wide": (1, 600), "stack": (2, 17, 18), "bias": (7,), "one": ()}
+    specs = [TensorSpec(n, s, "matrix" if len(s) > 1 else "vector") for n, s in shapes.items()]
+    layout = replace(Layout.from_specs(specs, 2), tile_numel=512)
+    read, bad, read_bytes = list[str](), {"0000"}, Path.read_bytes
+
+    def watched(path: Path) -> bytes:
+        if ".all." in path.name:
+            read.append(path.name)
+            if path.suffix[1:] in bad:
+                raise OSError(errno.EIO, "Input/output error")
+        return read_bytes(path)
+
+    with serving(tmp_path, replace(SETTINGS, tile_numel=512), new=True) as service:
+        begun(service.address.port, layout=layout).leave()
+        monkeypatch.setattr(Path, "read_bytes", watched)
+        invite, blobs = operators_invite(service.address.port), blobs_of(tmp_path, RUN)
+        export = from_syncer(invite) if source == "syncer" else from_store(invite, tmp_path, blobs)
+        assert not read
+        assert export.tensors["bias"].shape == (7,) and len(read) == 1
+        tensors = dict(export.tensors)
+        for fragment, values in thetas(layout).items():
+            assert torch.equal(gather(layout, fragment, tensors), values)
+        bad.add("spare0")
+        with pytest.raises(NotPublishedError, match=r"all\.0000 is damaged.*atoll rollback"):
+            dict(export.tensors)

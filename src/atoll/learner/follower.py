@@ -134,19 +134,23 @@ def _retried(work: Callable[[], T], timeout_s: float) -> T:
 
 
 def follow_run(
-    invite: Invite, timeout_s: float = 60.0, proxy: str = "", files: Blobs | None = None
+    invite: Invite,
+    timeout_s: float = 60.0,
+    proxy: str = "",
+    files: Blobs | None = None,
+    layout: Layout | None = None,
 ) -> Follower:
     """A follower for the run in this invite. Raises LinkError with the address and reason.
 
     It reads the run's store if the invite names one, or if its `files` are given. That needs no
-    syncer, and a read-only key is enough.
+    syncer, and a read-only key is enough. With a `layout`, the log is only read when it is needed.
     """
     endpoint = endpoint_of(invite.watch_only(), proxy)
     if invite.store or files is not None:
         transport = StoreTransport(endpoint, num_connections=NUM_CONNECTIONS, files=files)
         try:
             check_run(transport.store(), invite.run_id)
-            return Follower(transport, transport.layout())
+            return Follower(transport, layout or transport.layout())
         except StoreError as error:
             place = f" in {invite.store}" if invite.store else ""
             raise LinkError(f"run {invite.run!r}{place}: {error}") from error

@@ -9,10 +9,10 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from atoll.blobs import StoreError
+from atoll.blobs import DiskFailed, StoreError
 from atoll.blobs.interface import Blobs, Body
 from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import Answer, Request
@@ -93,8 +93,9 @@ class StoreTransport(Transport):
 
     def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
         """See `Transport`."""
-        with _as_link_errors():
+        with _as_link_errors(), suppress(DiskFailed):  # after a bad sector, its spare is read
             return self.store().get(name, max_bytes)
+        return None
 
     def chain(self, connection: Connection, fragment: int, base: int, at_least: int) -> Chain:
         """See `Transport`. The run's log has it."""

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 
-from atoll.blobs import StoreError
+from atoll.blobs import DiskFailed, StoreError
 from atoll.blobs.interface import Body
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.merger import Merger
@@ -251,6 +251,9 @@ class TileServer:
                 return Denied(410, "gone", "the store has no such file")
             client.answer(200, body, "Content-Type: application/octet-stream\r\n")
             return None
+        except DiskFailed as error:  # such as a bad sector, so let the reader try its spare
+            log.warning("%s", error)
+            return Denied(410, "gone", "the store can't read this file")
         except (StoreError, MergerFailed) as error:
             return Denied(503, "store", str(error), 5)
         finally:

@@ -150,10 +150,11 @@ def from_snapshot(folder: RunFolder, number: int) -> Parameters:
                 f"run {name!r} has no snapshot {number}: `atoll export {folder.root} "
                 "--list` shows the available ones"
             )
-        if len(snapshot.chains) < Layout.from_dict(snapshot.layout).num_fragments:
+        layout = Layout.from_dict(snapshot.layout)
+        if len(snapshot.chains) < layout.num_fragments:
             text = f"snapshot {number} of run {name!r} was taken before the model was complete"
             raise NotPublishedError(text)
-        follower = follow_run(invite_at(folder.root), files=blobs)
+        follower = follow_run(invite_at(folder.root), files=blobs, layout=layout)
         tensors = _LazyTensors(name, follower, snapshot.chains)
         return tensors.parameters("snapshot", load_model_files(blobs))
     except (StoreError, LinkError) as error:
@@ -214,7 +215,9 @@ class _LazyTensors(Mapping[str, Tensor]):
             for fragment, spans in self._spans[name].items():
                 self._read(fragment, spans, flat, spec.row_numel)
         except (LinkError, TileDamaged) as error:
-            raise NotPublishedError(f"can't read {name} of run {self._run!r}: {error}") from error
+            fix = "; export again, from the run's own folder if its syncer has exited"
+            text = f"can't read {name} of run {self._run!r}: {error}"
+            raise NotPublishedError(text + fix * isinstance(error, LinkError)) from error
         return flat.view(spec.shape)
 
     def _read(

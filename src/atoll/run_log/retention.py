@@ -92,7 +92,10 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
     since = {fragment: chain.version for fragment, chain in oldest.chains.items()}
     found = []
     for name in blobs.names(VERSIONS):
-        fragment, version = place_of(name)
+        try:
+            fragment, version = place_of(name)
+        except ValueError:  # not ours, such as `.nfs0001` or `.DS_Store`
+            continue
         # Not `<=`: the run's next owner may be making a full copy of exactly that version.
         if version < since.get(fragment, 0) and name.rpartition(".")[0] not in used:
             found.append(name)

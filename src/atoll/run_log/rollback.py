@@ -7,8 +7,11 @@ rollback takes over the run. A running syncer waits for it to finish, and then t
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from functools import partial
+
+from torch import Tensor
 
 from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
@@ -16,14 +19,18 @@ from atoll.core.effects import Merge
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import SyncerState
 from atoll.run_log import RunNotFound
-from atoll.run_log.chain import ALL, files_of, version_name
+from atoll.run_log.chain import ALL, Chain, files_of, version_name
 from atoll.run_log.entries import NewVersion, Stopped
 from atoll.run_log.reader import read_run
 from atoll.run_log.snapshots import Snapshot, read_snapshot, snapshot_name
 from atoll.run_log.values import TileReader, write_full
 from atoll.run_log.versions import stored_model
 from atoll.run_log.writer import Writer, take_from_syncer
+from atoll.tensors.tiles import Tile
 from atoll.wire.records import unpack
+
+ALIVE_S = 10.0
+"""A large model takes long to copy. An empty entry this often tells the syncer to keep waiting."""
 
 
 def roll_back(blobs: Blobs, number: int) -> int:
@@ -44,14 +51,22 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
     then: SyncerState = unpack("SyncerState", snapshot.core)
     found = stored_model(read_run(blobs))
     assert found is not None, "a run with a snapshot has a layout"
-    facts, written = [], []
+    facts, written, wrote_s = [], [], time.monotonic()
+
+    def values_of(reader: TileReader, chain: Chain, tile: Tile) -> Tensor:
+        nonlocal wrote_s
+        if time.monotonic() >= wrote_s + ALIVE_S:
+            writer.append([])
+            wrote_s = time.monotonic()
+        return reader.values(chain, tile)
+
     try:
         for fragment, old in snapshot.chains.items():
             tiles, following = found.layout.tiles[fragment], found.chains[fragment].version + 1
             name = version_name(fragment, following, writer.epoch, 0, ALL)
             written += files_of(name, len(tiles), 1)
-            values_of = partial(TileReader(blobs.get, tiles).values, old)
-            stored = write_full(blobs, name, tiles, values_of).stored(name, 1, old.newest)
+            read = partial(values_of, TileReader(blobs.get, tiles), old)
+            stored = write_full(blobs, name, tiles, read).stored(name, 1, old.newest)
             state = then.fragments[fragment]
             merge = Merge(
                 fragment,

@@ -19,7 +19,7 @@ from atoll.run_log.reader import Cursor, Trimmed, read_run
 SILENCE_S = 5.0
 """A syncer that is silent for this long counts as gone. An idle one writes every second."""
 ROLLBACK_S = 600.0
-"""The same limit for `atoll rollback`, which writes no entries while it copies the model."""
+"""The same limit for `atoll rollback`, which only writes an entry between two tiles."""
 LOOK_S = 0.5
 
 WAIT, TRY, OVER = "wait", "try", "over"
