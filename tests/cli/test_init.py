@@ -86,7 +86,6 @@ def test_nothing_is_overwritten(tmp_path, capsys):
         (["--address", "x:99999"], "port 99999 is too high: the highest is 65535"),
         (["--learners", "0"], "1 or more"),
         (["--preset", "huge"], "tiny, micro, small"),
-        (["--preset", "own"], "--tokens or --steps is missing"),
         (["--tokens", "-1"], "'--tokens'"),
         (["--tokens", 10**20], "atoll: a budget of"),
         (["--tokens", "5", "--steps", "5"], "use only one of them"),

@@ -162,13 +162,13 @@ def capped_sum(count: int, tokens: int) -> int:
     return min(count + tokens, BEYOND_COUNT)
 
 
-def budget_spent(tokens: int, steps: int, run: RunSettings) -> int:
+def budget_spent(tokens: int, steps: int, run: RunSettings, budget: int) -> int:
     """How much of the budget a cut uses, in the budget's unit.
 
     The result is capped at half of the budget: the first learner's claims can't be checked against
     anyone else's, and no single cut should be able to end a run.
     """
-    return min(steps if run.unit == "steps" else tokens, max(1, run.budget // 2))
+    return min(steps if run.unit == "steps" else tokens, max(1, budget // 2))
 
 
 def contribution_of(cut: Cut, version: int, settings: ProtocolSettings) -> Contribution:

@@ -32,7 +32,7 @@ def names_for_users(kind: Any) -> tuple[str, ...]:
 
 Receipt = Literal["overwrite", "keep"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
-"""A run file sets one of them."""
+"""A run file sets one of them, or neither."""
 LARGEST_BUDGET = 10**15
 """The budget is sent as JSON, where integers are exact up to 9 * 10**15."""
 LEAVE_S = 25.0
@@ -162,7 +162,8 @@ class RunSettings:
     budget_tokens: int = 0
     """The run ends when this many tokens are merged, counted over all learners."""
     budget_steps: int = 0
-    """Alternatively, the run ends when this many optimizer steps are merged."""
+    """Alternatively, the run ends when this many optimizer steps are merged. With neither, the
+    length comes from the trainers' configs."""
     max_away_s: float = 120.0
     """How long an away learner keeps its place, cuts and data."""
     dataset_items: int = 0
@@ -185,13 +186,13 @@ class RunSettings:
 
     @property
     def budget(self) -> int:
-        """The budget, in tokens or steps (see `unit`)."""
+        """The budget, in tokens or steps (see `unit`); 0 if the sites' plans set it."""
         return self.budget_tokens or self.budget_steps
 
     @property
     def unit(self) -> str:
         """What the budget counts."""
-        return "steps" if self.budget_steps else "tokens"
+        return "tokens" if self.budget_tokens else "steps"
 
     @property
     def fragment_s(self) -> float:
@@ -294,12 +295,9 @@ def _check_run(s: RunSettings) -> None:
         if not text:
             raise SettingsError(f"{name} is empty: a run needs one")
     budgets = {name: getattr(s, name) for name in BUDGET_KEYS if getattr(s, name)}
-    if len(budgets) != 1:
+    if len(budgets) > 1:
         found = " and ".join(f"{name} = {value}" for name, value in budgets.items())
-        raise SettingsError(
-            f"a run needs exactly one budget, but {found or 'none'} is set: set one of "
-            f"{', '.join(BUDGET_KEYS)} in [run]"
-        )
+        raise SettingsError(f"a run has one budget, but {found} are set: remove one from [run]")
     for name in (*BUDGET_KEYS, "dataset_items", "lease_items", "num_streams"):
         _whole(name, getattr(s, name), least=0)
     if s.budget > LARGEST_BUDGET:

@@ -34,7 +34,11 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "why": state.why,
         "waiting": waiting,
         "pause": pause,
-        "remark": pause or away or _limited_guests(state, settings) or too_few,
+        "remark": pause
+        or away
+        or state.disagreement()
+        or _limited_guests(state, settings)
+        or too_few,
         "registered": len(roster.everybody()),
         "live": roster.count(LIVE),
         "busy": roster.count(BUSY),
@@ -43,10 +47,12 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "merged": state.merged,
         # The merged tokens at which the run will end, if it goes on as so far. They differ from the
         # budget if that counts steps, or if guests add work.
-        "budget": run.budget * state.merged // state.spent if state.spent else run.budget_tokens,
+        "budget": state.length(run) * state.merged // state.spent
+        if state.spent
+        else run.budget_tokens,
         # Both are 0 if the budget is in tokens.
-        "merged_steps": state.spent if run.budget_steps else 0,
-        "budget_steps": run.budget_steps,
+        "merged_steps": 0 if run.budget_tokens else state.spent,
+        "budget_steps": 0 if run.budget_tokens else state.length(run),
         "receipt": state.receipt,
         "leases_held": len(book.leases()),
         "repeated_items": book.repeats,
@@ -99,7 +105,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         return f"{state.initialiser} is sending the initial weights: {ready}"
     live = state.roster.count(LIVE)
     if not state.roster.everybody() and not state.missing and state.processes:
-        share = state.spent / max(1, run.budget)
+        share = state.spent / max(1, state.length(run))
         return (
             f"all training loops have ended, but only {share:.0%} of the budget has been merged: "
             "restart the learners, or end the run with `atoll stop`"

@@ -134,6 +134,8 @@ def parse(plain: Mapping[str, Any]) -> RunFile:
             raise SettingsError(f"train.{key} belongs in {place}: move it there")
     train["seed"] = syncer.seed
     names_model = "model" in train
+    if names_model and not syncer.run.budget:
+        raise SettingsError(f"the built-in trainer needs {' or '.join(BUDGET_KEYS)} in [run]")
     if not isinstance(train.get("model", {}), Mapping):
         raise SettingsError(
             f"train.model = {train['model']!r}: this has to be a table, as in [train.model] "
@@ -154,7 +156,7 @@ def parse(plain: Mapping[str, Any]) -> RunFile:
 
 def tokens_of(run: RunSettings, train: TrainSettings) -> int:
     """The budget in tokens, for the built-in trainer."""
-    return run.budget_tokens or run.budget_steps * train.step_tokens
+    return run.budget_tokens or max(1, run.budget_steps) * train.step_tokens
 
 
 def to_plain(run_file: RunFile) -> dict[str, Any]:

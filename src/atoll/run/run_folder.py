@@ -261,11 +261,13 @@ class RunFolder:
         kept = read_run_file(self.run_file)
         asked = _with_data_of(asked, kept)
         fixed = [key for key in SYNCER_KEYS if key != "service"]
+        old, new = kept.syncer.run, asked.syncer.run
+        is_longer = new.unit == old.unit and new.budget > old.budget
         changes = [
             change
             for change in differences(kept, asked, fixed)
             if change.key.removeprefix("protocol.") not in MAY_CHANGE
-            and not (change.key.removeprefix("run.") in BUDGET_KEYS and change.new > change.old > 0)
+            and not (change.key.removeprefix("run.") in BUDGET_KEYS and is_longer)
         ]
         if changes:
             raise SettingsError(

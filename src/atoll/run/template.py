@@ -55,10 +55,6 @@ def run_file_text(
     if learners < 1:
         raise SettingsError(f"learners = {learners}: set it to 1 or more")
     tokens = tokens or (0 if steps else BUDGETS.get(preset, 0))
-    if not (tokens or steps):
-        raise SettingsError(
-            "--tokens or --steps is missing: it sets the run's length, summed over all learners"
-        )
     return (TEXT if preset == OWN else TEXT + TRAINER).format(
         run=run,
         port=port,
@@ -89,6 +85,7 @@ seed = 1
 [run]
 run = "{run}"
 # The run's length, as budget_tokens or budget_steps. It counts the merged work of all learners.
+# With 0, the length comes from the config of a Trainer, Lightning or torchtitan.
 {budget}
 
 [protocol]

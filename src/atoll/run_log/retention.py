@@ -45,6 +45,8 @@ class Retention:
 
     def mark(self, spent_before: int, spent: int) -> str:
         """The budget milestone just passed, such as "25%", if it calls for a permanent snapshot."""
+        if not self.budget:  # the run's length isn't known yet
+            return ""
         before, now = (self.num_permanent * each // self.budget for each in (spent_before, spent))
         return f"{now / self.num_permanent:.0%}" if now > before else ""
 

@@ -30,7 +30,7 @@ from atoll.merger.orders import FULL
 from atoll.merger.pool import MergerPool
 from atoll.run_log.chain import ALL, Chain, Stored, place_of
 from atoll.run_log.entries import Folded
-from atoll.run_log.retention import make_room, remove_unneeded
+from atoll.run_log.retention import Retention, make_room, remove_unneeded
 from atoll.run_log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import OpenRun
@@ -76,6 +76,7 @@ class Snapshots:
         self.newest = newest
         self._context, self._blobs = context, context.log.blobs
         self._run: OpenRun | None = None
+        self._retention = context.settings.retention
         self._num_merges = 0
         self._under_way = False
         self._trimmed: Snapshot | None = None
@@ -102,12 +103,13 @@ class Snapshots:
         state, settings = self._run.state, self._context.settings
         service, passed_s = settings.service, state.now_s - self._last_s
         is_long = self._num_merges >= KEPT_INCREMENTS * settings.protocol.P and passed_s >= BUCKET_S
+        self._retention = Retention(self._retention.num_permanent, state.length(settings.run))
         is_due = (
             self._num_merges >= service.snapshot_every_merges
             or (self._num_merges > 0 and passed_s >= service.snapshot_every_s)
             or (self._context.in_bucket and is_long)
             or place.entry >= self._last_entry + MAX_ENTRIES
-            or settings.retention.mark(self._last_spent, state.spent) != ""
+            or self._retention.mark(self._last_spent, state.spent) != ""
             or (state.spent < self._last_spent and not self.trouble)  # after a rollback
         )
         workers = self._context.workers
@@ -228,7 +230,7 @@ class Snapshots:
 
     def _with_kept(self, taken: _Taken) -> Snapshot:
         """The snapshot with the list of those to keep, including itself."""
-        retention, snapshot = self._context.settings.retention, taken.snapshot
+        retention, snapshot = self._retention, taken.snapshot
         chains = snapshot.chains
         mark = retention.mark(self._last_spent, taken.spent)
         if mark and not self._has_room(2 * list(chains), chains):

@@ -48,17 +48,18 @@ def _are_figures(value: dict[str, float]) -> bool:
 _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _COUNTS = (
     "incarnation number first_token end_token steps call at_step cut version ahead tokens lease "
-    "step epoch turn first stop merged merged_cut budget fragment tau base heard versions"
+    "step epoch turn first stop merged merged_cut budget fragment tau base heard versions rows"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
     **dict.fromkeys(("stream", "merged_in"), _from(-1, LARGEST)),
     **dict.fromkeys(("pace_s", "step_age_s", "fetch_s"), _from(0, 1e18)),
+    **dict.fromkeys(("epochs", "learning_rate", "clipping"), _from(0, 1e18)),
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "busy"), _text(200)),
     "position": _text(4096),
     "learner": is_name,
-    **dict.fromkeys(("code", "phase", "refused", "receipt", "troubles"), _CODE.fullmatch),
+    **dict.fromkeys(("code", "phase", "refused", "receipt", "troubles", "data"), _CODE.fullmatch),
     "figures": _are_figures,
 }
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}
@@ -77,5 +78,5 @@ def check_limits(message: Any) -> None:
         for item in items:
             if is_dataclass(item):
                 check_limits(item)
-            elif not isinstance(item, bool) and not _LIMITS[each.name](item):
+            elif not isinstance(item, bool | None) and not _LIMITS[each.name](item):
                 raise ValueError(f"{each.name} is beyond its limit")

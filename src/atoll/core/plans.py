@@ -1,0 +1,92 @@
+"""What the sites' configs say about the run: how long it is, and whether they agree.
+
+A run file doesn't need a budget. A trainer tells the syncer its `Plan` when it joins, and the run
+is then as long as it would be on one machine with all the data. Three epochs, for example:
+
+    who joins   its data    steps on its own   the run's length
+    a           reefs       300                300
+    b           reefs       300                300    the same data counts once
+    c           deserts     150                450    different data adds up
+
+A length in steps doesn't add up: `max_steps = 500` at every site means 500 steps in all. If the
+sites disagree, the longest wins. Only trusted learners count, each with its latest plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, fields
+
+from atoll.core.arithmetic import total
+from atoll.core.reasons import Reason
+from atoll.core.settings import LARGEST_BUDGET
+
+NO_LENGTH = Reason(
+    "no_length",
+    "this run takes its length from a trainer's config, but this training loop doesn't tell "
+    "Atoll one. Set budget_steps in the run file and restart the syncer, or start a new run with "
+    "`atoll init --steps`",
+)
+NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted learner has joined")
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What a site would do on its own, according to its config. 0 means unknown, or none."""
+
+    steps: int = 0
+    """How many optimizer steps it would take."""
+    epochs: float = 0.0
+    """How many passes over its data that is, if the config gives the length that way."""
+    rows: int = 0
+    data: str = ""
+    """A fingerprint of its `rows` of data."""
+    learning_rate: float = 0.0
+    clipping: float = 0.0
+    """The limit on the norm of the gradients."""
+
+    def to_record(self) -> dict[str, str]:
+        """The fields for the log."""
+        return {f"plan_{each.name}": str(getattr(self, each.name)) for each in fields(self)}
+
+    @classmethod
+    def from_record(cls, record: Mapping[str, str]) -> Plan | None:
+        """Read what `to_record` wrote, if anything."""
+        if "plan_steps" not in record:
+            return None
+        steps, epochs, rows, data, rate, clipping = (record[f"plan_{e.name}"] for e in fields(cls))
+        return cls(int(steps), float(epochs), int(rows), data, float(rate), float(clipping))
+
+    def settings(self) -> dict[str, str]:
+        """What should be the same at all sites, in words."""
+        length = f"{self.epochs:g} epochs" if self.epochs else f"{self.steps:,} steps"
+        return {
+            "the length": length if self.steps else "unlimited",
+            "the learning rate": f"{self.learning_rate:g}",
+            "gradient clipping": f"{self.clipping:g}" if self.clipping else "off",
+        }
+
+
+def length_of(plans: Iterable[Plan]) -> int:
+    """The run's length in steps; 0 if no plan has one."""
+    fixed = 0
+    by_data: dict[str, int] = {}
+    for plan in plans:
+        if plan.epochs:
+            by_data[plan.data] = max(plan.steps, by_data.get(plan.data, 0))
+        else:
+            fixed = max(fixed, plan.steps)
+    return min(LARGEST_BUDGET, max(fixed, total(by_data.values())))
+
+
+def difference(plans: Mapping[str, Plan]) -> str:
+    """How some of these plans differ, as in "the length is 3 epochs at a, but 2 epochs at b"."""
+    found: dict[str, dict[str, str]] = {}
+    for place, plan in plans.items():
+        for what, value in plan.settings().items():
+            found.setdefault(what, {}).setdefault(value, f"{value} {place}")
+    return "; ".join(
+        f"{what} is {', but '.join([*values.values()][:2])}"
+        for what, values in found.items()
+        if len(values) > 1
+    )

@@ -1,0 +1,81 @@
+"""A run without a budget takes its length from the sites' configs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.messages import News, Standing
+from atoll.core.plans import Plan
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import SyncerCore
+
+REEFS = Plan(steps=300, epochs=3.0, rows=800, data="reefs", learning_rate=1e-4, clipping=1.0)
+DESERTS = replace(REEFS, steps=150, rows=400, data="deserts")
+
+
+class Run:
+    """A syncer's core whose records reach the disk at once."""
+
+    def __init__(self, budget_steps: int = 0) -> None:
+        self.core = SyncerCore(ProtocolSettings(), RunSettings("r", "l", budget_steps=budget_steps))
+        self.records: list[fx.Persist] = []
+        self.news: dict[str, News] = {}
+
+    def tell(self, event: ev.SyncerEvent) -> None:
+        for effect in self.core.handle(0.0, event):
+            if isinstance(effect, fx.Persist):
+                self.records.append(effect)
+                self.tell(ev.Persisted(effect.number))
+            elif isinstance(effect, fx.Send) and effect.message.refused != "replaced":
+                self.news[effect.message.learner] = effect.message
+
+    def join(self, name: str, plan: Plan | None) -> News:
+        if member := self.core.state.roster.members.get(name):
+            self.tell(ev.Disconnected(name, member.process, "it crashed"))
+        self.tell(Standing(name, f"p{len(self.records)}", "l", 1, plan=plan))
+        return self.news[name]
+
+
+def test_the_same_data_counts_once_and_different_data_adds_up() -> None:
+    run = Run()
+    plans = {"a": REEFS, "b": REEFS, "c": DESERTS, "d": None}
+    assert [run.join(*each).budget for each in plans.items()] == [300, 300, 450, 450]
+    assert run.news["a"].budget == 450 and run.news["a"].in_steps and not run.news["a"].warning
+    restarted = Run()
+    for each in run.records:
+        restarted.tell(ev.RecordRecovered(each.number, each.kind, each.fields))
+    assert restarted.core.status()["budget_steps"] == 450
+
+
+def test_a_length_in_steps_is_that_of_the_whole_run() -> None:
+    run = Run()
+    run.join("a", replace(REEFS, steps=500, epochs=0.0))
+    assert run.join("b", replace(DESERTS, steps=500, epochs=0.0)).budget == 500
+    assert Run(budget_steps=70).join("a", REEFS).budget == 70, "the run file wins"
+
+
+def test_a_guest_waits_for_the_length_and_cannot_change_it() -> None:
+    run = Run()
+    run.tell(ev.Invited("g", True, 0))
+    news = run.join("g", DESERTS)
+    assert news.refused and not news.final
+    run.join("a", REEFS)
+    assert run.join("g", DESERTS).budget == 300
+
+
+def test_a_first_learner_without_a_length_is_told_the_fix() -> None:
+    news = Run().join("a", None)
+    assert news.final and "atoll init --steps" in news.why
+
+
+def test_sites_are_told_if_their_configs_differ_or_have_changed() -> None:
+    run = Run()
+    run.join("a", REEFS)
+    run.join("b", replace(DESERTS, learning_rate=2e-4, clipping=0.0))
+    for text in (run.news["a"].warning, run.news["b"].warning, run.core.status()["remark"]):
+        assert "learning rate is 0.0001 at a, but 0.0002 at b; gradient clipping is 1 at a" in text
+    news = run.join("b", DESERTS)
+    assert "config has changed: the learning rate is 0.0001 now, but 0.0002 before" in news.warning
+    assert "differ" not in run.core.status()["remark"]
