@@ -185,12 +185,15 @@ class _LazyTensors(Mapping[str, Tensor]):
         fragments = range(layout.num_fragments)
         self._chains = dict(chains or {at: follower.chain(at, FOLLOW_S) for at in fragments})
         self._specs = {spec.name: spec for spec in layout.tensors}
-        self._spans: dict[str, dict[int, dict[int, TileSpan]]] = {name: {} for name in self._specs}
-        """For each tensor, by fragment and tile."""
+        self._spans: dict[str, dict[int, dict[int, list[TileSpan]]]] = {
+            name: {} for name in self._specs
+        }
+        """For each tensor, by fragment and tile. A tile may have several pieces of one tensor."""
         for fragment, tiles in enumerate(layout.tiles):
             for tile in tiles:
                 for span in tile.spans:
-                    self._spans[span.piece.name].setdefault(fragment, {})[tile.number] = span
+                    by_tile = self._spans[span.piece.name].setdefault(fragment, {})
+                    by_tile.setdefault(tile.number, []).append(span)
         self._shared: dict[int, tuple[Tile, Tensor]] = {}
         """For each fragment, the last tile with several tensors. The next may be in it too."""
 
@@ -221,16 +224,17 @@ class _LazyTensors(Mapping[str, Tensor]):
         return flat.view(spec.shape)
 
     def _read(
-        self, fragment: int, spans: Mapping[int, TileSpan], flat: Tensor, row_numel: int
+        self, fragment: int, spans: Mapping[int, list[TileSpan]], flat: Tensor, row_numel: int
     ) -> None:
         def take(tile: Tile, values: Tensor) -> None:
-            span = spans[tile.number]
-            (first_row, _), skipped = span.rows
-            flat.narrow(0, first_row * row_numel + skipped, span.numel).copy_(values[span.in_tile])
+            for span in spans[tile.number]:
+                (first_row, _), skipped = span.rows
+                start = first_row * row_numel + skipped
+                flat.narrow(0, start, span.numel).copy_(values[span.in_tile])
             if len(tile.spans) > 1:
                 self._shared[fragment] = (tile, values)
 
-        if (shared := self._shared.get(fragment)) is not None and shared[0].number in spans:
+        if (shared := self._shared.get(fragment)) is not None and [shared[0].number] == [*spans]:
             return take(*shared)
         while True:
             chain = self._chains[fragment]
