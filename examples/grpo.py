@@ -36,7 +36,7 @@ def main() -> None:
     parser.add_argument("--name", help="a name that stays the same after a restart")
     parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--rate", type=float, default=1e-4, help="the first learning rate")
-    parser.add_argument("--steps", type=int, default=10**6, help="limit for the steps of this site")
+    parser.add_argument("--steps", type=int, default=400, help="unless the run has its own length")
     options = parser.parse_args()
 
     tokenizer = AutoTokenizer.from_pretrained(options.model, padding_side="left")

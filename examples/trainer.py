@@ -37,7 +37,7 @@ def main() -> None:
     parser.add_argument("--out", default="tuned-here", help="where Trainer saves")
     parser.add_argument("--lora", action="store_true", help="train adapters only")
     parser.add_argument("--rate", type=float, default=1e-4, help="the first learning rate")
-    parser.add_argument("--steps", type=int, default=10**6, help="limit for the steps of this site")
+    parser.add_argument("--steps", type=int, default=400, help="unless the run has its own length")
     options = parser.parse_args()
 
     tokenizer = AutoTokenizer.from_pretrained(options.model)
@@ -59,12 +59,10 @@ def main() -> None:
         model,
         TrainingArguments(
             options.out,
-            max_steps=options.steps,  # more than needed: the Trainer stops when the run ends
+            max_steps=options.steps,
             learning_rate=options.rate,
             per_device_train_batch_size=4,
             logging_steps=5,
-            # The progress bar would count to max_steps. The log shows run_progress instead.
-            disable_tqdm=bool(options.invite),
             save_strategy="no",
             report_to="none",
         ),

@@ -55,9 +55,7 @@ def test_run_for_own_loops_has_no_model_and_shows_the_code(tmp_path, capsys):
     folder = tmp_path / "reef"
     assert init(folder, "--preset", "own", "--tokens", 5000) == 0
     said = capsys.readouterr().out
-    assert (
-        f'with atoll.attach(model, optimizer, invite="{folder}/run.invite", name="site-a")' in said
-    )
+    assert f"atoll run --invite {folder}/run.invite --name site-a -- " in said
     assert "atoll learner" not in said and "atoll train" not in said
     assert not read_run_file(folder / "reef.toml").names_model
 

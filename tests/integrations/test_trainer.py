@@ -35,14 +35,17 @@ class Fitted(nn.Module):
 
 
 class Interrupts(transformers.TrainerCallback):  # type: ignore[misc,name-defined]
-    """Simulates Ctrl-C, or a notebook's stop button, at the third step of the first training."""
+    """Simulates Ctrl-C, or a notebook's stop button, at the third step of the first training.
+    Ends the second after five steps.
+    """
 
     is_done = False
 
-    def on_step_end(self, args: object, state: Any, control: object, **_: object) -> None:
+    def on_step_end(self, args: object, state: Any, control: Any, **_: object) -> None:
         if state.global_step == 3 and not self.is_done:
             self.is_done = True
             raise KeyboardInterrupt
+        control.should_training_stop = state.global_step == 5
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -131,7 +134,6 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
     reports = [each for each in syncer.heard if isinstance(each, words.Report)]
     assert {*reports[-1].figures} == {"loss", "grad_norm", "learning_rate", "eval_loss"}
     assert "the Trainer stopped after 4 steps" in caplog.text
-    assert ("raise num_train_epochs or max_steps" in caplog.text) == (max_steps == 4)
     merged = [syncer.chains[fragment].published.values for fragment in range(len(syncer.chains))]
     assert all(map(torch.equal, flats(model), merged)), (
         "nothing of its own: judged, saved, put back"

@@ -313,8 +313,14 @@ def test_schedule_follows_the_progress_of_the_run(
         atoll.lr_by_progress(schedule, 100)
         (rate,) = {group["lr"] for group in optimizer.param_groups}
         assert rate == pytest.approx(0.001 * (1 - int(100 * learner.progress) / 100))
-        atoll.lr_by_progress(torch.optim.lr_scheduler.StepLR(optimizer, 10), 100)
-    assert "StepLR counts this process's steps" in caplog.text
+        other = torch.optim.SGD(Words().parameters(), lr=1.0)
+        halving = torch.optim.lr_scheduler.StepLR(other, 30, 0.5)
+        atoll.lr_by_progress(halving, 100)
+        for _ in range(200):
+            halving.step()
+        assert other.param_groups[0]["lr"] == 0.5 and pickle.dumps(halving.state_dict())
+        atoll.lr_by_progress(torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), 100)
+    assert "ReduceLROnPlateau counts this process's steps" in caplog.text
 
 
 @pytest.mark.parametrize("num_steps", [-1, math.inf])

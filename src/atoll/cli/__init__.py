@@ -25,6 +25,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from typing import Annotated, Any, Final
 
 import typer
@@ -38,6 +39,7 @@ COMMANDS: Final[dict[str, str]] = {
     "train": "Run a syncer and learners on this machine, and restart any that die.",
     "init": "Prepare a run: run file, certificates, invite.",
     "syncer": "Start a run's syncer.",
+    "run": "Make a training command one site of a run, without changing it.",
     "learner": "Train a built-in model as one learner of a run.",
     "watch": "Show how a run is doing, and what to do if something is wrong.",
     "export": "Save the merged model in a folder that from_pretrained can load.",
@@ -69,9 +71,10 @@ DISK_FIXES: Final[dict[int | None, str]] = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and turn errors into messages and exit codes."""
-    arguments = list(sys.argv[1:] if argv is None else argv)
+    everything = list(sys.argv[1:] if argv is None else argv)
+    arguments = list(takewhile("--".__ne__, everything))  # the rest is another program's
     try:
-        build_app(arguments)(args=arguments, prog_name="atoll")
+        build_app(arguments)(args=everything, prog_name="atoll")
     except KeyboardInterrupt:
         return 130
     except OSError as error:

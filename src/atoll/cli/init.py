@@ -20,11 +20,9 @@ from atoll.run.template import OWN, PORT, run_file_text
 from atoll.run_log.entries import checked_name
 
 OWN_LOOP = """
-  with atoll.attach(model, optimizer, invite="{invite}", name="site-a"):
-      for batch in loader:
-          ...  # your loop, unchanged
+  atoll run --invite {invite} --name site-a -- YOUR TRAINING COMMAND
 
-With Hugging Face's Trainer or Lightning, use AtollCallback instead (see docs/your-loop.md)."""
+docs/trainers.md has recipes. To join from a script of your own instead, see docs/your-loop.md."""
 
 
 def init(
@@ -46,7 +44,9 @@ def init(
     steps: Annotated[
         int,
         typer.Option(
-            min=0, help="End after this many merged optimizer steps, summed over learners."
+            min=0,
+            help="End after this many merged optimizer steps, summed over learners. With `own`, "
+            "the default is the length in the trainers' configs.",
         ),
     ] = 0,
     at: Annotated[
@@ -161,7 +161,7 @@ def _print_next_steps(
             print(f"\n  {lines['standby']}")
         intro = "Copy the invite to each site"
     if is_own:
-        print(f"\n{intro}. Wrap your training loop, with a different name at each site:")
+        print(f"\n{intro}. Start your training, with a different name at each site:")
         print(OWN_LOOP.format(invite=learner_invite))
     else:
         print(f"\n{intro}. Start a learner, with a different name at each site:")

@@ -1,23 +1,43 @@
 """A callback that turns Lightning's `Trainer` into a learner.
 
 It joins before Lightning creates the data loaders, so that each learner gets its own data order.
+The run takes its length from `max_epochs` or `max_steps`, and then decides when training ends.
+Lightning validates and saves the merged model.
 """
 
 from __future__ import annotations
 
+import math
 import os
+import sys
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.utils.data import DataLoader
 
 from atoll.access.invite import Invite
-from atoll.integrations.trainers import check_invite, shuffle_per_learner, with_default_checkpoint
+from atoll.core.plans import Plan
+from atoll.integrations.trainers import (
+    check_invite,
+    close_with_merged_model,
+    figures_of_run,
+    fingerprint,
+    leave_if_told,
+    shuffle_per_learner,
+    step_of_run,
+    with_default_checkpoint,
+)
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
 from atoll.learner.attach import num_tokens
+
+# Lightning has two names, and refuses a callback made for the other one.
+if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning" not in sys.modules:
+    from pytorch_lightning import Callback, LightningModule, Trainer
+else:
+    from lightning.pytorch import Callback, LightningModule, Trainer
 
 
 class AtollCallback(Callback):
@@ -29,25 +49,48 @@ class AtollCallback(Callback):
     learner: Learner
 
     def __init__(
-        self, invite: str | Path | Invite, name: str = "", options: IslandOptions | None = None
+        self, invite: str | Path | Invite = "", name: str = "", options: IslandOptions | None = None
     ):
         self._join = partial(join, invite=check_invite(invite), name=name)
         self._name, self._options = name, options or IslandOptions()
         self._pause = ExitStack()
         self._tokens = 0
-        self._has_stepped = False
+        self._has_stepped = self._is_merged = False
+        self._own_steps = self._own_epochs = 0
+        """The length in the config; 0 if it has none."""
+        self._reached = (0, 0)
+        """The epoch and step of the checkpoint that was loaded."""
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and load the run's current parameters into the model."""
         options = with_default_checkpoint(trainer.default_root_dir, self._name, self._options)
-        self.learner = self._join(pl_module, trainer.optimizers, options=options)
+        plan = _plan_of(trainer)
+        self._own_steps, self._own_epochs = plan.steps, max(0, trainer.max_epochs or 0)
+        self.learner = self._join(pl_module, trainer.optimizers, options=options, plan=plan)
+        for each in trainer.loggers:
+            each.log_metrics = partial(self._log, partial(type(each).log_metrics, each))
         # Lightning uses this seed for the samplers that it creates in multi-process training.
         os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)
+
+        _allow_more(trainer, *self._reached)
 
         def stepped(*_: object) -> None:
             self._has_stepped = True
 
         self.learner.hooks += [each.register_step_post_hook(stepped) for each in trainer.optimizers]
+
+    def _log(
+        self, own: Callable[..., None], metrics: Mapping[str, float], step: int | None = None
+    ) -> None:
+        """Log on the axis that all sites share, with Atoll's own figures."""
+        run_step, length = step_of_run(self.learner, self._own_steps)
+        own({**metrics, **figures_of_run(self.learner)}, run_step if length else step)
+
+    def on_load_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
+        """A site may have gone beyond the config's length. Lightning would refuse to resume."""
+        self._reached = checkpoint.get("epoch", 0), checkpoint.get("global_step", 0)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and shuffle the data with our own seed."""
@@ -55,14 +98,14 @@ class AtollCallback(Callback):
             shuffle_per_learner(trainer.train_dataloader, self.learner.data_seed)
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
-            num_steps = trainer.estimated_stepping_batches if by_step else trainer.max_epochs
-            lr_by_progress(config.scheduler, num_steps)
+            lr_by_progress(config.scheduler, self._own_steps if by_step else self._own_epochs)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """End any pause for evaluation or saving, and count the batch's tokens."""
         self._pause.close()
+        self._is_merged = False
         self._tokens += num_tokens(batch)
 
     def on_train_batch_end(
@@ -78,21 +121,62 @@ class AtollCallback(Callback):
             tokens, self._tokens, self._has_stepped = self._tokens, 0, False
             loss = (outputs or {}).get("loss")  # manual optimization may return no loss
             if not self.learner.step(tokens=tokens, loss=loss):
+                leave_if_told(self.learner)
                 trainer.should_stop = True
+                trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
+        trainer.progress_bar_metrics["run_progress"] = self.learner.progress
+        _allow_more(trainer, trainer.current_epoch, trainer.global_step)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Swap in the merged model for Lightning to evaluate and save. The run doesn't wait."""
+        """Swap in the merged model for Lightning to evaluate. The run doesn't wait."""
         if trainer.state.fn == "fit":
-            self._pause.close()
-            self._pause.enter_context(self.learner.merged())
+            self._use_merged("evaluation")
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
-        """Report the learner as busy while it saves, so that the run doesn't wait for it."""
-        self._pause.enter_context(self.learner.busy("saving"))
+        """Swap in the merged model. The checkpoint still refers to the model's own tensors."""
+        if hasattr(self, "learner") and not self.learner.is_closed:
+            self._use_merged("saving")
+
+    def _use_merged(self, what: str) -> None:
+        if not self._is_merged:
+            self._is_merged = True
+            self._pause.enter_context(self.learner.merged(what))
+
+    def on_exception(
+        self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
+    ) -> None:
+        """Lightning raises an exception after SIGTERM. Send the remaining work even so."""
+        if hasattr(self, "learner") and self.learner.notice.is_given:
+            self._pause.close()
+            self.learner.close()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Send the remaining work, and leave."""
-        self._pause.close()
-        self.learner.close()
+        self._is_merged = False
+        close_with_merged_model(self.learner, self._pause)
+
+
+def _plan_of(trainer: Trainer) -> Plan:
+    """What the config says. Lightning has to create the data loaders to count their batches."""
+    steps = trainer.estimated_stepping_batches
+    steps = int(steps) if 0 < steps < math.inf else 0
+    epochs = 0.0 if steps in (0, trainer.max_steps) else float(trainer.max_epochs)
+    data = fingerprint(getattr(trainer.train_dataloader, "dataset", None))
+    # They have begun to read, in the same order as at every other site. Have them made again.
+    trainer.fit_loop._combined_loader = None  # noqa: SLF001
+    rate = trainer.optimizers[0].defaults.get("lr") if trainer.optimizers else 0.0
+    return Plan(steps, epochs, *data, float(rate or 0), float(trainer.gradient_clip_val or 0))
+
+
+def _allow_more(trainer: Trainer, epoch: int, step: int) -> None:
+    """Keep Lightning's own limits just ahead. A site may have to make up for others that are away.
+
+    They aren't simply removed, because modules compute with them.
+    """
+    loop = trainer.fit_loop
+    if loop.max_epochs is not None and loop.max_epochs >= 0:
+        loop.max_epochs = max(loop.max_epochs, epoch + 2)
+    if loop.epoch_loop.max_steps >= 0:
+        loop.epoch_loop.max_steps = max(loop.epoch_loop.max_steps, step + 1)

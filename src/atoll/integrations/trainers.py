@@ -1,18 +1,27 @@
-"""Helpers shared by the Hugging Face and Lightning callbacks."""
+"""Helpers shared by the integrations with trainers."""
 
 from __future__ import annotations
 
+import hashlib
 import logging
+import os
+import random
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from atoll.access import site
 from atoll.access.invite import Invite, read_invite
 from atoll.learner.join import IslandOptions, host_name
+from atoll.learner.learner import Learner
 
+NUM_SAMPLED_ROWS = 16
 log = logging.getLogger("atoll.learner")
 
 
@@ -21,7 +30,7 @@ def check_invite(invite: str | Path | Invite) -> str | Path | Invite:
 
     A missing file isn't an error yet: with several processes, only the first one needs it.
     """
-    if not isinstance(invite, Invite) and Path(invite).exists():
+    if invite and not isinstance(invite, Invite) and Path(invite).exists():
         read_invite(Path(invite))
     return invite
 
@@ -31,10 +40,92 @@ def with_default_checkpoint(folder: str, name: str, options: IslandOptions) -> I
 
     The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push it to the hub.
     """
-    if options.checkpoint is not None or "://" in folder:  # such as s3://, not a local disk
+    if options.checkpoint or os.environ.get(site.CHECKPOINT) or "://" in folder:  # not a local disk
         return options
+    name = name or os.environ.get(site.NAME, "")
     path = Path(folder) / "_atoll" / f"{name or host_name()}.optimizer"
     return replace(options, checkpoint=path)
+
+
+def leave_if_told(learner: Learner) -> None:
+    """Call this when `step()` has returned False. Under `atoll run`, a site that was told to stop
+    exits here. Otherwise the script would go on to save or publish an unfinished model.
+    """
+    if site.is_supervised() and not learner.has_ended:
+        learner.close(is_done=False)
+        raise SystemExit(site.TOLD_TO_STOP)
+
+
+def close_with_merged_model(learner: Learner, pause: ExitStack, keep_current: bool = False) -> None:
+    """Send the remaining work and leave, so that what the script saves next is the merged model.
+
+    `pause` may be holding the merged model in place. `keep_current` keeps the model as it is now.
+    """
+    if learner.has_ended and not keep_current:
+        pause.close()
+        learner.close()
+        return
+    if not keep_current:
+        pause.close()
+        pause.enter_context(learner.merged("saving"))
+    # `close` has to send this learner's own work. `merged()` sets the model that we want to keep
+    # aside, and restores it when the block ends.
+    with learner.merged("saving"):
+        pause.close()
+        learner.close()
+
+
+def step_of_run(learner: Learner, own_steps: int) -> tuple[int, int]:
+    """The run's step and length: the axis that all sites share. A run that is counted in tokens is
+    given the config's length, `own_steps`.
+    """
+    length = learner.run_steps or own_steps
+    return int(learner.progress * length), length
+
+
+def figures_of_run(learner: Learner) -> dict[str, float]:
+    """Atoll's own figures, for a trainer's logs."""
+    return {
+        "run_progress": round(learner.progress, 4),
+        "run_merges": learner.version,
+        "run_unmerged": round(learner.unmerged_share, 4),
+    }
+
+
+def fingerprint(dataset: Any) -> tuple[int, str]:
+    """The number of rows, and a digest of a few of them. A stream has neither."""
+    if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
+        return 0, ""
+    num_rows = len(dataset)
+    digest = hashlib.sha256(str(num_rows).encode())
+    # Rows may be augmented at random. With the same seeds, the same data gives the same digest.
+    before = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    random.seed(0)
+    np.random.seed(0)
+    torch.default_generator.manual_seed(0)
+    try:
+        for index in range(0, num_rows, max(1, num_rows // NUM_SAMPLED_ROWS)):
+            for piece in _bytes_of(dataset[index]):
+                digest.update(piece)
+    except (TypeError, KeyError, NotImplementedError):
+        pass  # only its own sampler knows how to ask for rows, so its size has to do
+    finally:
+        random.setstate(before[0])
+        np.random.set_state(before[1])
+        torch.set_rng_state(before[2])
+    return num_rows, digest.hexdigest()[:32]
+
+
+def _bytes_of(row: object) -> Iterator[bytes]:
+    if isinstance(row, Mapping | list | tuple):
+        for each in row.values() if isinstance(row, Mapping) else row:
+            yield from _bytes_of(each)
+    elif isinstance(row, torch.Tensor):
+        yield row.detach().cpu().to_dense().float().numpy().tobytes()
+    elif isinstance(row, str | bytes | int | float):
+        yield repr(row).encode()
+    elif hasattr(row, "tobytes"):  # arrays and images
+        yield row.tobytes()
 
 
 def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:

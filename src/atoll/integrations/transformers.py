@@ -1,29 +1,46 @@
 """A callback that turns the Hugging Face `Trainer` into a learner.
 
-`Trainer` decides when to take a step, evaluate and save. The callback shuffles the data with this
-learner's seed, makes the learning rate follow the run's progress, and stops the `Trainer` when the
-run is over. `Trainer` evaluates and saves the merged model, so early stopping and
-`load_best_model_at_end` are also based on the merged model.
+`Trainer` decides when to take a step, evaluate and save. The run decides when it ends. The callback
+tells the run what the config says, shuffles the data with this learner's seed, and makes the
+learning rate, the logs and the progress bar follow the run. `Trainer` evaluates and saves the
+merged model, so early stopping and `load_best_model_at_end` are also based on the merged model.
+
+`state.global_step` stays the count of this site's own steps, because resuming depends on it.
 """
 
 from __future__ import annotations
 
 import logging
-from contextlib import ExitStack, nullcontext
-from functools import partial
+from collections.abc import Callable
+from contextlib import ExitStack
+from copy import copy
+from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import DataLoader
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from atoll.access.invite import Invite
-from atoll.integrations.trainers import check_invite, shuffle_per_learner, with_default_checkpoint
-from atoll.learner import IslandOptions, Learner, join, lr_by_progress
+from atoll.core.plans import Plan
+from atoll.integrations.trainers import (
+    check_invite,
+    close_with_merged_model,
+    figures_of_run,
+    fingerprint,
+    leave_if_told,
+    shuffle_per_learner,
+    step_of_run,
+    with_default_checkpoint,
+)
+from atoll.learner import IslandOptions, JoinError, Learner, join, lr_by_progress
 from atoll.learner.attach import Forwards
+
+ENDLESS = 10**9
+"""How many epochs a Trainer is allowed. A site may have to make up for others that are away."""
 
 log = logging.getLogger("atoll.learner")
 
@@ -38,12 +55,39 @@ class AtollCallback(TrainerCallback):
     learner: Learner
 
     def __init__(
-        self, invite: str | Path | Invite, name: str = "", options: IslandOptions | None = None
+        self, invite: str | Path | Invite = "", name: str = "", options: IslandOptions | None = None
     ):
         self._join = partial(join, invite=check_invite(invite), name=name)
         self._name, self._options = name, options or IslandOptions()
         self._merged = ExitStack()
         """Holds the merged model in place, from the end of a step to the start of the next."""
+        self._trainer: Any = None
+        """The Trainer, if it has made its scheduler itself, and so can make another."""
+        self._own_steps = self._scheduled_steps = 0
+        """The length in the config, and the one that the scheduler was made for."""
+        _introduce_trainers()
+
+    def meet(self, trainer: Trainer) -> None:
+        """Called before training: let the Trainer's loggers and progress bar see the run's step."""
+        makes_scheduler = trainer.lr_scheduler is None or trainer is self._trainer
+        self._trainer = trainer if makes_scheduler else None
+        handler = trainer.callback_handler
+        handler.on_log = partial(self._on_axis_of_run, type(handler).on_log, handler)
+        for each in handler.callbacks:
+            if type(each).__name__ == "ProgressCallback":
+                each.on_step_end = partial(self._on_axis_of_run, type(each).on_step_end, each)
+
+    def _on_axis_of_run(
+        self, method: Callable[..., Any], owner: Any, args: Any, state: Any, *rest: Any, **more: Any
+    ) -> Any:
+        if hasattr(self, "learner"):  # unset if the Trainer evaluates before it trains
+            state = copy(state)
+            state.global_step, state.max_steps = step_of_run(self.learner, self._own_steps)
+            if (bar := getattr(owner, "training_bar", None)) is not None:
+                bar.total = state.max_steps
+            if rest and isinstance(logs := rest[-1], dict):
+                logs.update(figures_of_run(self.learner))
+        return method(owner, args, state, *rest, **more)
 
     def on_train_begin(
         self,
@@ -61,11 +105,28 @@ class AtollCallback(TrainerCallback):
         if logging.getLogger("atoll").level == logging.NOTSET:  # many scripts silence all libraries
             logging.getLogger("atoll").setLevel(logging.INFO)
         options = with_default_checkpoint(args.output_dir, self._name, self._options)
-        self.learner = self._join(model, optimizer, tokenizer=processing_class, options=options)
+        epochs = 0.0 if args.max_steps > 0 else float(args.num_train_epochs)
+        settings = float(args.learning_rate), max(0.0, args.max_grad_norm or 0.0)
+        plan = Plan(state.max_steps, epochs, *fingerprint(train_dataloader.dataset), *settings)
+        self.learner = self._join(
+            model, optimizer, tokenizer=processing_class, options=options, plan=plan
+        )
         self._forwards = Forwards(self.learner)
         self._forwards.watch(model)
         shuffle_per_learner(train_dataloader, self.learner.data_seed)
+        self._own_steps = self._scheduled_steps = state.max_steps
         lr_by_progress(lr_scheduler, state.max_steps)
+
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, *_: object, **__: object
+    ) -> None:
+        """Put this learner's own latest work back into the model, and follow the run's length."""
+        self._merged.close()
+        length = self.learner.run_steps or self._own_steps
+        state.max_steps = max(length, state.global_step + 2)  # or the Trainer would stop itself
+        if length != self._scheduled_steps and self._trainer is not None:
+            self._scheduled_steps = length
+            _reschedule(self._trainer, length)
 
     def on_step_end(
         self,
@@ -79,6 +140,7 @@ class AtollCallback(TrainerCallback):
         applied = not getattr(optimizer, "step_was_skipped", False)
         tokens, self._forwards.tokens = self._forwards.tokens, 0
         if not self.learner.step(tokens=tokens, applied=applied):
+            leave_if_told(self.learner)
             control.should_training_stop = True
             if self.learner.why_over:  # as the Trainer does after its own last step
                 control.should_evaluate |= args.eval_strategy == "steps"
@@ -95,10 +157,6 @@ class AtollCallback(TrainerCallback):
             what = "evaluation" if control.should_evaluate else "saving"
             self._merged.enter_context(self.learner.merged(what))
 
-    def on_step_begin(self, *_: object, **__: object) -> None:
-        """Put this learner's own latest work back into the model."""
-        self._merged.close()
-
     def on_log(
         self,
         args: TrainingArguments,
@@ -107,13 +165,12 @@ class AtollCallback(TrainerCallback):
         logs: dict[str, float],
         **_: object,
     ) -> None:
-        """Show the Trainer's metrics on the run's page, and add the run's progress to its logs."""
+        """Show the Trainer's metrics on the run's page."""
         if hasattr(self, "learner"):  # unset if the Trainer evaluates before it trains
             # The page only has room for a few metrics, so the most important ones come first.
             names = sorted(logs, key=lambda name: not name.startswith(("loss", "eval", "reward")))
             figures = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
             self.learner.show(**figures)
-            logs["run_progress"] = round(self.learner.progress, 4)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, *_: object, **__: object
@@ -121,22 +178,48 @@ class AtollCallback(TrainerCallback):
         """Send the remaining work, and leave."""
         if not self.learner.why_over:
             text = "%s: the Trainer stopped after %d steps, but the run is only %.0f%% complete"
-            if state.global_step >= state.max_steps:  # otherwise it was stopped on purpose
-                text += ". To finish the run, raise num_train_epochs or max_steps and start again"
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
-        # The Trainer has loaded its best model, but `close` has to send this learner's own work.
-        # `merged()` sets the best model aside, and restores it when the block ends.
-        with self.learner.merged() if best else nullcontext():
-            self._merged.close()
-            self.learner.close()
+        close_with_merged_model(self.learner, self._merged, keep_current=bool(best))
         if best:
             text = "%s: loaded the best merged model, from %s"
             log.info(text, self.learner.name, best)
 
 
+@cache
+def _introduce_trainers() -> None:
+    """Callbacks can neither see their Trainer nor give it more epochs, so wrap the method in which
+    it computes them. Trainers without our callback aren't affected.
+    """
+    own = getattr(Trainer, "set_initial_training_values", None)
+    if own is None:
+        raise JoinError("AtollCallback needs transformers 4.50 or newer: upgrade it")
+
+    @wraps(own)
+    def values(trainer: Trainer, *args: Any, **options: Any) -> tuple[Any, ...]:
+        num_epochs, *rest = own(trainer, *args, **options)
+        for each in trainer.callback_handler.callbacks:
+            if isinstance(each, AtollCallback):
+                each.meet(trainer)
+                num_epochs = ENDLESS
+        return (num_epochs, *rest)
+
+    Trainer.set_initial_training_values = values
+
+
+def _reschedule(trainer: Trainer, num_steps: int) -> None:
+    """Give the scheduler the shape for a run of this length, so that `warmup_steps` stays true."""
+    scheduler = trainer.lr_scheduler
+    if not isinstance(scheduler, LambdaLR):
+        return  # it is stretched instead
+    trainer.lr_scheduler = None
+    trainer.create_scheduler(num_training_steps=num_steps, optimizer=scheduler.optimizer)
+    scheduler.lr_lambdas, trainer.lr_scheduler = trainer.lr_scheduler.lr_lambdas, scheduler
+    lr_by_progress(scheduler, num_steps)
+
+
 def is_quality_metric(name: str, value: object) -> bool:
     """Whether a metric measures model quality. The run's page already shows times and counts."""
-    is_count = name in ("epoch", "total_flos", "num_tokens")
+    is_count = name in ("epoch", "total_flos", "num_tokens") or name.startswith("run_")
     is_time = name.endswith(("_runtime", "_per_second", "_time"))
     return isinstance(value, int | float) and not is_count and not is_time

@@ -38,7 +38,7 @@ def attach(
     model: nn.Module,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     *,
-    invite: str | Path | Invite,
+    invite: str | Path | Invite = "",
     name: str = "",
     tokenizer: Any = None,
     options: IslandOptions | None = None,

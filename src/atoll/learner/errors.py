@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import ParamSpec, TypeVar
 
+from atoll.access import site
 from atoll.links import LinkError
 
 P = ParamSpec("P")
@@ -27,13 +28,17 @@ class JoinError(LinkError):
 
 
 def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
-    """Raise JoinError without Atoll's own stack frames: the message is all that users need."""
+    """Raise JoinError without Atoll's own stack frames: the message is all that users need.
+
+    `atoll run` is told too, because a launcher would lose the exit code.
+    """
 
     @wraps(function)
     def call(*args: P.args, **options: P.kwargs) -> T:
         try:
             return function(*args, **options)
         except JoinError as error:
+            site.tell("unreachable" if error.retryable else "mistake", str(error))
             raise error.with_traceback(None) from error.__cause__
 
     return call

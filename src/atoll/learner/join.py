@@ -14,6 +14,7 @@ import re
 import signal
 import socket
 import sys
+import threading
 import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,9 +29,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from atoll.access import AccessError
+from atoll.access import AccessError, site
 from atoll.access.invite import Invite
 from atoll.core.ids import LONGEST_NAME, is_name
+from atoll.core.plans import Plan
 from atoll.core.settings import LEAVE_S
 from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
@@ -100,18 +102,21 @@ def join(
     model: nn.Module | None,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None = None,
     *,
-    invite: str | Path | Invite,
+    invite: str | Path | Invite = "",
     name: str = "",
     params: Mapping[str, Tensor] | None = None,
     tokenizer: Any = None,
     options: IslandOptions = IslandOptions(),
+    plan: Plan | None = None,
 ) -> Learner:
     """Join a run. When this returns, the model has the run's current parameters.
 
     `optimizer` is the model's optimizer, or a list of them. `invite` is the invite file, or the
-    address of a run in a bucket. `name` must stay the same across restarts; the default is the
-    hostname. `params` lists the tensors to merge, if they aren't simply the model's parameters.
-    `tokenizer` is included when the model is exported. Raises `JoinError` if joining fails.
+    address of a run in a bucket. `name` must stay the same across restarts. Both default to the
+    variables `ATOLL_INVITE` and `ATOLL_NAME`, and the name then to the hostname. `params` lists the
+    tensors to merge, if they aren't simply the model's parameters. `tokenizer` is included when the
+    model is exported. `plan` is what a trainer's config says about the run. Raises `JoinError` if
+    joining fails.
 
     This reseeds Python, NumPy and torch, so that learners running the same script draw different
     batches. To use your own seed, set it after joining. A DataLoader with its own generator should
@@ -121,6 +126,11 @@ def join(
     False.
     """
     _show_log()
+    site.tell("joining")
+    invite, name = invite or os.environ.get(site.INVITE, ""), name or os.environ.get(site.NAME, "")
+    if not invite:
+        raise JoinError(f"which run? Pass invite=..., set {site.INVITE}, or use `atoll run`")
+    options = _with_environment(options)
     until_s = time.monotonic() + options.join_s
     require_main_thread(options.leave_on)
     local = _LocalModel(model, unwrap_optimizers(optimizer), params, tokenizer)
@@ -137,7 +147,7 @@ def join(
     claims = {(run.run_id, name), *addresses_of(local.merged().values())}
     claims.discard(0)  # the address of every empty shard
     _close_earlier_learners(claims)
-    processes, access = _make_processes(ranks, local, run, name, options)
+    processes, access = _make_processes(ranks, local, run, name, options, plan)
     described = model if params is None else None
     checks = ranks.agreed(lambda: SpotChecks(access, described, local.optimizers))
     access.installing = checks.installing
@@ -170,7 +180,9 @@ def join(
         is_late = mailbox.over is None and mailbox.cause is None
         late = f" (gave up after {options.join_s:g} s)" if is_late else ""
         raise _cannot_join(run.name, run.endpoint, f"{why}{late}", is_late) from mailbox.cause
+    site.tell("joined")
     if learner.why_over:  # the run had already ended
+        set_current(learner)
         return learner
     try:
         # Was anything merged before this learner joined? The first process knows.
@@ -200,6 +212,16 @@ def join(
         raise
     set_current(learner)
     return learner
+
+
+def _with_environment(options: IslandOptions) -> IslandOptions:
+    """Add what the environment asks for: keeping the optimizer's state, and leaving in order."""
+    if options.checkpoint is None and (path := os.environ.get(site.CHECKPOINT)):
+        options = replace(options, checkpoint=Path(path))
+    if site.is_supervised() and threading.current_thread() is threading.main_thread():
+        leave_on = tuple({*options.leave_on, signal.SIGTERM})
+        options = replace(options, leave_on=leave_on, leave_s=float(os.environ[site.LEAVE_S]))
+    return options
 
 
 def fetch_run_file(invite: str | Path | Invite, options: IslandOptions = IslandOptions()) -> str:
@@ -416,7 +438,12 @@ def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
 
 
 def _make_processes(
-    ranks: Ranks | Alone, local: _LocalModel, run: _Run, name: str, options: IslandOptions
+    ranks: Ranks | Alone,
+    local: _LocalModel,
+    run: _Run,
+    name: str,
+    options: IslandOptions,
+    plan: Plan | None,
 ) -> tuple[OneProcess | Together, ModelAccess]:
     """Create the object that does the driver's jobs in this process, and its `ModelAccess`."""
     tensors = LocalParts(local.tensors(), local.model)
@@ -426,7 +453,9 @@ def _make_processes(
         assert run.endpoint is not None, "the first process talks to the syncer"
         process = _process_name(next(iter(tensors.values())).device, ranks.size)
         up, tapes, alone_s = options.max_up_mbit_s, options.tapes, options.max_alone_s
-        driver_options = DriverOptions(name, process, run.endpoint, run.terms, up, tapes, alone_s)
+        driver_options = DriverOptions(
+            name, process, run.endpoint, run.terms, up, tapes, alone_s, plan
+        )
         return LearnerDriver(driver_options, seen, mailbox)
 
     if isinstance(ranks, Alone):

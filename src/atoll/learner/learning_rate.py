@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import logging
 import math
+import warnings
 import weakref
 from collections.abc import Callable
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
 from atoll.learner.learner import Learner
 
@@ -25,6 +26,11 @@ def set_current(learner: Learner) -> None:
     _current[:] = [weakref.ref(learner)]
 
 
+def current_learner() -> Learner | None:
+    """The most recent learner to join in this process."""
+    return _current[0]() if _current else None
+
+
 def lr_lambda(fn: Callable[[float], float]) -> Callable[[int], float]:
     """Make the learning rate follow the run's progress: `LambdaLR(optimizer, atoll.lr_lambda(fn))`.
 
@@ -32,20 +38,26 @@ def lr_lambda(fn: Callable[[float], float]) -> Callable[[int], float]:
     """
 
     def factor(_num_steps: int) -> float:
-        learner = _current[0]() if _current else None
-        return fn(0.0 if learner is None else learner.progress)
+        return fn(_progress())
 
     return factor
+
+
+def _progress() -> float:
+    learner = current_learner()
+    return 0.0 if learner is None else learner.progress
 
 
 def lr_by_progress(scheduler: Any, num_steps: float) -> None:
     """Make an existing scheduler, built for `num_steps` steps, follow the run's progress.
 
-    The scheduler must be a `LambdaLR`, which is what most libraries use. Any other kind is left
-    unchanged, with a warning.
+    A `LambdaLR`, which is what most libraries use, follows exactly. Other schedulers can only go
+    forward, so after a rollback they wait for the run. One that doesn't count steps, such as
+    `ReduceLROnPlateau`, is left unchanged, with a warning.
     """
     scheduler = getattr(scheduler, "scheduler", scheduler)  # accelerate wraps it
-    if not isinstance(scheduler, LambdaLR) or not 0 < num_steps < math.inf:
+    counts = hasattr(scheduler, "last_epoch") and not isinstance(scheduler, ReduceLROnPlateau)
+    if not counts or not 0 < num_steps < math.inf:
         log.warning(
             "%s counts this process's steps, so its schedule resets after a restart. To follow the "
             "run's progress, use LambdaLR(optimizer, atoll.lr_lambda(...))",
@@ -56,8 +68,16 @@ def lr_by_progress(scheduler: Any, num_steps: float) -> None:
     def at(fn: Callable[[int], float]) -> Callable[[int], float]:
         return lr_lambda(lambda share: fn(int(share * num_steps)))
 
-    scheduler.lr_lambdas = [at(fn) for fn in scheduler.lr_lambdas]
-    for group, base, fn in zip(
-        scheduler.optimizer.param_groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=True
-    ):
-        group["lr"] = base * fn(0)
+    def step(self: Any) -> None:
+        # Some schedulers raise an error beyond their last step.
+        for _ in range(self.last_epoch, int(min(num_steps - 1, _progress() * num_steps))):
+            kind.step(self)
+
+    kind = type(scheduler)
+    if isinstance(scheduler, LambdaLR):
+        scheduler.lr_lambdas = [at(fn) for fn in scheduler.lr_lambdas]
+    else:  # a subclass, because an attribute would become part of the scheduler's saved state
+        scheduler.__class__ = type(kind.__name__, (kind,), {"step": step})
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", UserWarning)  # about a step before the optimizer's
+        scheduler.step()

@@ -1,8 +1,8 @@
 """Lets a learner leave in time after a signal, such as SIGTERM before a spot machine is reclaimed.
 
 The handler only records the time. From then on `step()` returns False, and `close` sends the
-remaining work in the time that is left. A second signal ends the process immediately. Loops have to
-opt in with `leave_on`.
+remaining work in the time that is left. A second signal ends the process immediately, except under
+`atoll run`. Other loops have to opt in with `leave_on`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import time
 from collections.abc import Sequence
 from types import FrameType
 
+from atoll.access import site
 from atoll.learner.errors import JoinError
 
 RESERVE_S = 5.0
@@ -62,6 +63,8 @@ class LeaveSignal:
         return max(0.0, self.left_s(leave_s) - reserve_s), reserve_s / 2
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
+        if self.is_given and site.is_supervised():
+            return  # the scheduler, the launcher and `atoll run` may each send one
         if self.is_given:
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)

@@ -120,7 +120,8 @@ class Ranks:
                 f"this learner's processes couldn't reach each other: {why}. "
                 f"{self._who_is_late()}. If torchrun restarted them, set {OWN_STORE}=1 in its "
                 "environment. If they are on several machines, set GLOO_SOCKET_IFNAME to the "
-                "network interface that connects them"
+                "network interface that connects them",
+                retryable=True,
             ) from error
         finally:
             warning.cancel()
@@ -201,16 +202,16 @@ class Ranks:
 
     def agreed(self, work: Callable[[], T]) -> T:
         """Run the function in every process. If one fails, all raise its error."""
-        mine = ""
+        mine = ("", False)
         try:
             done = work()
         except (LinkError, ValueError) as error:
-            mine = str(error) or type(error).__name__
-        said = self.exchange(mine)
+            mine = (str(error) or type(error).__name__, getattr(error, "retryable", False))
+        said, retryable = zip(*self.exchange(mine), strict=True)
         if any(said):
             rank = next(rank for rank, text in enumerate(said) if text)
             at = "" if len(set(said)) == 1 or rank == 0 else f"process {rank}: "
-            raise JoinError(f"{at}{said[rank]}")
+            raise JoinError(f"{at}{said[rank]}", retryable[rank])
         return done
 
     def boxes(self, tensors: Mapping[str, Tensor]) -> list[dict[str, Box]]:

@@ -1,0 +1,76 @@
+"""`atoll run`: make a training command one site of a run."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from atoll.access import site
+from atoll.blobs.places import address_of, is_bucket
+from atoll.cli.output import log_to_stderr
+from atoll.core.ids import LONGEST_NAME, is_name
+from atoll.core.settings import LEAVE_S, SettingsError
+from atoll.launch.supervisor import Site, Supervisor
+from atoll.links.endpoint import find_invite
+
+WAIT_S = 300.0
+"""How long to wait for a run to start in a bucket."""
+
+
+def run(
+    command: Annotated[
+        list[str], typer.Argument(metavar="-- COMMAND", help="The command that trains.")
+    ],
+    invite: Annotated[str, typer.Option(envvar=site.INVITE, help="The run's invite or bucket.")],
+    name: Annotated[
+        str, typer.Option(envvar=site.NAME, help="This site's name. Keep it across restarts.")
+    ],
+    checkpoint: Annotated[
+        Path | None,
+        typer.Option(
+            envvar=site.CHECKPOINT,
+            help="File for the optimizer's state. Default: .atoll/NAME.optimizer.",
+        ),
+    ] = None,
+    leave_s: Annotated[
+        float,
+        typer.Option(
+            metavar="S", min=0, help="Seconds allowed after SIGTERM to send the remaining work."
+        ),
+    ] = LEAVE_S,
+    start_s: Annotated[
+        float,
+        typer.Option(
+            metavar="S", min=0, help="Stop a command that hasn't joined after S seconds; 0: never."
+        ),
+    ] = 3600.0,
+) -> None:
+    """Make a training command one site of a run, without changing it.
+
+    For example: atoll run --invite run.invite --name site-a -- trl sft --config sft.yaml
+
+    This works with every trainer built on Hugging Face's Trainer, with Lightning and torchtitan,
+    and as a best effort with any other PyTorch loop. A command that crashes is started again.
+
+    Exit codes: 0 the run is over; 2 a mistake that a restart won't cure; 75 it was told to stop;
+    1 it keeps failing, but may work later.
+    """
+    if not is_name(name):
+        raise SettingsError(f"--name {name!r}: use 1 to {LONGEST_NAME} letters, digits, - and _")
+    if shutil.which(command[0]) is None:
+        raise SettingsError(
+            f"{command[0]!r} isn't a command that can be run here: check its name, and activate "
+            "the environment that has it"
+        )
+    log_to_stderr("info")
+    # Launchers may change the working directory.
+    place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
+    checkpoint = (checkpoint or Path(".atoll", f"{name}.optimizer")).absolute()
+    me = Site(command, find_invite(place, WAIT_S), place, name, checkpoint, leave_s, start_s)
+    code, why = Supervisor(me).run()
+    print(f"atoll: {name}: {why}", file=sys.stderr)
+    raise typer.Exit(code)

@@ -1,0 +1,117 @@
+"""Turns torchtitan's `Trainer` into a learner. `atoll run` does this for torchtitan 0.4 and later.
+
+torchtitan has no callbacks, so a few methods of one trainer are wrapped. Its learning rate and its
+end follow the run, and it validates and saves the merged model.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from zlib import crc32
+
+import torch.distributed as dist
+
+from atoll.core.plans import Plan
+from atoll.integrations.trainers import figures_of_run, leave_if_told, step_of_run
+from atoll.learner import JoinError, Learner, join, lr_by_progress
+
+log = logging.getLogger("atoll.learner")
+
+
+def shuffle_per_site(config: Any, name: str) -> None:
+    """Give the site its own order of the data. It never changes: checkpoints rely on it."""
+    if getattr(config.dataloader, "shuffle", False):
+        config.dataloader.seed = crc32(f"{config.dataloader.seed}/{name}".encode()) >> 1
+    else:
+        log.warning(
+            "the data isn't shuffled, so sites with the same data train on the same batches: set "
+            "shuffle=True in the dataloader's config, or give each site its own data"
+        )
+
+
+class TitanLearner:
+    """Call `connect` before `trainer.train()`. It joins once any checkpoint is loaded."""
+
+    learner: Learner
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._engine, self._config = trainer, trainer.engine, trainer.config
+        self._goes_on = True
+
+    def connect(self) -> None:
+        """Wrap the trainer's methods."""
+        trainer, metrics = self._trainer, self._trainer.metrics_processor
+        for owner, name, wrapper in (
+            (self._engine, "load_checkpoint", self._load_and_join),
+            (self._engine, "optim_step", self._step),
+            (self._engine, "save_checkpoint", self._save),
+            (trainer, "should_continue_training", self._should_continue),
+            (getattr(trainer, "validator", None), "validate", self._validate),
+            (metrics, "log", self._show_loss),
+            (metrics, "log_validation", self._show_held_out_loss),
+            (metrics.logger, "log", self._log),
+        ):
+            if owner is not None:
+                setattr(owner, name, partial(wrapper, getattr(owner, name)))
+
+    def _load_and_join(self, load: Callable[[], bool]) -> bool:
+        is_loaded, engine, config = load(), self._engine, self._config
+        if engine.parallelism_context.pp_enabled:
+            raise JoinError("pipeline parallelism isn't supported: use data or tensor parallelism")
+        optimizers = list(engine.optim.optimizers)
+        rate = float(optimizers[0].defaults["lr"])
+        plan = Plan(config.training.steps, learning_rate=rate, clipping=config.optim.max_norm)
+        self.learner = join(engine.model_parts[0], optimizers, plan=plan)
+        for each in engine.optim.lr_schedulers:
+            lr_by_progress(each, config.training.steps)
+        return is_loaded
+
+    def _step(self, step: Callable[[], Any]) -> Any:
+        norm, trainer = step(), self._trainer
+        context = self._engine.parallelism_context
+        num_replicas = context.get_mesh("dp").size() if context.dp_enabled else 1
+        tokens = self._config.training.num_tokens_per_microbatch_per_dp_rank * num_replicas
+        tokens *= trainer.gradient_accumulation_steps
+        self._goes_on = self.learner.step(tokens=tokens // dist.get_world_size())
+        if not self._goes_on:
+            leave_if_told(self.learner)
+        return norm
+
+    def _save(self, save: Callable[..., bool], last_step: bool = False) -> bool:
+        """The last step is the run's, not the config's."""
+        asked, last_step = self._config.checkpointer, not self._goes_on
+        step = self._engine.num_completed_steps
+        if asked is None or not (last_step or step % asked.interval == 0):
+            return save(last_step=False)
+        with self.learner.merged("saving"):
+            is_saved = save(last_step=last_step)
+            self._engine.checkpointer.maybe_wait_for_staging()  # until it has copied the weights
+        return is_saved
+
+    def _should_continue(self, _own: Callable[[], bool]) -> bool:
+        if not self._goes_on:
+            self.learner.close()
+        return self._goes_on
+
+    def _validate(self, validate: Callable[..., None], *args: Any) -> None:
+        with self.learner.merged():
+            validate(*args)
+
+    def _show_loss(
+        self, own: Callable[..., None], step: int, loss: float, *args: Any, **more: Any
+    ) -> None:
+        self.learner.show(loss=loss)
+        own(step, loss, *args, **more)
+
+    def _show_held_out_loss(
+        self, own: Callable[..., None], loss: float, *args: Any, **more: Any
+    ) -> None:
+        self.learner.show(eval_loss=loss)
+        own(loss, *args, **more)
+
+    def _log(self, own: Callable[..., None], metrics: dict[str, Any], _step: int) -> None:
+        step = step_of_run(self.learner, self._config.training.steps)[0]
+        own(metrics | figures_of_run(self.learner), step)

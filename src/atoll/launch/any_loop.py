@@ -1,0 +1,156 @@
+"""Joins a run from a training loop that Atoll knows nothing about. This is a best effort.
+
+An optimizer's first step shows that training has begun, and which parameters are trained. The model
+is the smallest module that has them all, which leaves out wrappers and averaged copies.
+
+A loop may have several optimizers, as in a GAN. Their updates are skipped until each has stepped
+once. Then the last one is known, after whose step it is safe to install new weights, and the model
+joins as it was initialised.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import secrets
+from collections.abc import Iterable
+from typing import Any, TypeVar
+from weakref import WeakSet
+from zlib import crc32
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, RandomSampler
+
+from atoll.access import site
+from atoll.integrations.trainers import leave_if_told, shuffle_per_learner
+from atoll.learner import JoinError, Learner, join
+from atoll.learner.attach import Forwards
+from atoll.learner.errors import TrainingOver
+from atoll.learner.learning_rate import current_learner
+
+T = TypeVar("T")
+MAX_SKIPPED = 20
+"""How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
+FOUND = (
+    "found %s, trained by %s. Atoll doesn't know this training loop: its learning rate follows its "
+    "own steps, what it saves includes work that isn't merged, and it is ended when the run is "
+    "over. Get the result with `atoll export`"
+)
+BY_HAND = "Call atoll.attach(model, optimizer) in the script instead"
+
+log = logging.getLogger("atoll.learner")
+_shuffled = WeakSet[DataLoader[Any]]()
+
+
+class AnyLoop:
+    """Watches the steps of all optimizers in this process."""
+
+    def __init__(self) -> None:
+        self._learner: Learner | None = None
+        self._trained: dict[Optimizer, set[int]] = {}
+        """The parameters of each optimizer that has stepped, in the order of their first steps."""
+        self._num_skipped = 0
+
+    @property
+    def is_ours(self) -> bool:
+        """False if the script has joined by itself."""
+        return current_learner() is self._learner
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Join, once all optimizers are known."""
+        if not self.is_ours or (self._learner is not None and optimizer in self._trained):
+            return
+        if not (trained := _trained_by(optimizer)):
+            return  # it optimizes something else, such as an adversarial input
+        if self._learner is not None:
+            site.refuse(
+                f"the command began to train with a second {type(optimizer).__name__}, which "
+                f"isn't part of the run. A run trains one model once. {BY_HAND}"
+            )
+        self._trained[optimizer] = trained
+        self._num_skipped += 1
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None
+        is_waiting = any(
+            each not in self._trained and _trained_by(each) for each in _all(Optimizer)
+        )
+        if not is_waiting or self._num_skipped >= MAX_SKIPPED:
+            self._join()
+
+    def _join(self) -> None:
+        working = dict(self._trained)
+        for each in self._trained:  # a wrapper steps before the optimizers that do its work
+            if working[each] <= {
+                n for other in working if other is not each for n in working[other]
+            }:
+                del working[each]
+        modules = [each for each in _all(nn.Module) if "_modules" in vars(each)]
+        owners = [_owner_of(each, modules) for each in working.values()]
+        if len(working) > 1 and (whole := _owner_of(set().union(*working.values()), modules)):
+            owners = [whole] if hasattr(type(whole), "save_pretrained") else owners
+        models = [each for each in dict.fromkeys(owners) if each is not None]
+        if None in owners:
+            site.refuse(f"an optimizer trains parameters of several separate modules. {BY_HAND}")
+        model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        try:
+            learner = self._learner = join(model, list(working))
+        except JoinError as error:  # the script might catch it, and train on alone
+            raise SystemExit(f"atoll: {error}") from None
+        if learner.data_group.index == 0:
+            log.warning(FOUND, _names(models), _names(working))
+        forwards = Forwards(learner)
+        for watched in models:
+            forwards.watch(watched)
+
+        def stepped(*_: object) -> None:
+            # A loop may never call the model as a whole. Then every step counts the same.
+            tokens, forwards.tokens = forwards.tokens or 1, 0
+            if not learner.step(tokens=tokens, loss=forwards.loss, applied=not self._num_skipped):
+                leave_if_told(learner)
+                learner.close()
+                raise TrainingOver
+            self._num_skipped = 0
+
+        learner.hooks.append([*working][-1].register_step_post_hook(stepped))
+
+
+def shuffle_per_site(loader: DataLoader[Any]) -> None:
+    """Give a loader an order of its own. The loop reads it before the learner has joined."""
+    if loader in _shuffled:
+        return
+    _shuffled.add(loader)
+    # The processes of one site need the same seed. On one machine they share the file of events,
+    # whose name is new after every restart.
+    is_one_machine = os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE")
+    seed = crc32((os.environ[site.NAME] + is_one_machine * os.environ[site.EVENTS]).encode())
+    if isinstance(loader.sampler, RandomSampler) and loader.sampler.generator is None:
+        loader.sampler.generator = torch.Generator().manual_seed(secrets.randbits(63))
+    elif torch.is_grad_enabled():  # otherwise it is for evaluation
+        shuffle_per_learner(loader, seed)
+
+
+def _trained_by(optimizer: Optimizer) -> set[int]:
+    tensors = (
+        each for group in vars(optimizer).get("param_groups", ()) for each in group["params"]
+    )
+    return {id(each) for each in tensors if isinstance(each, nn.Parameter) and each.requires_grad}
+
+
+def _owner_of(trained: set[int], modules: list[nn.Module]) -> nn.Module | None:
+    """The smallest module with these parameters, or the transformers or PEFT model around it."""
+    owners = [each for each in modules if trained <= {*map(id, each.parameters())}]
+    owners.sort(key=lambda each: sum(1 for _ in each.modules()))
+    pretrained = [each for each in owners if hasattr(type(each), "save_pretrained")]
+    return pretrained[-1] if pretrained else next(iter(owners), None)
+
+
+def _all(kind: type[T]) -> list[T]:
+    return [each for each in gc.get_objects() if issubclass(type(each), kind)]
+
+
+def _names(things: Iterable[object]) -> str:
+    return " and ".join(type(each).__name__ for each in things)

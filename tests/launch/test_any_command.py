@@ -1,0 +1,151 @@
+"""`atoll run` with loops that know nothing of Atoll, and with commands that can't work."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from atoll.launch import boot
+from cli.served import command
+from examples.test_examples import wait_until
+from launch.sites import Run, pid_of, run
+
+__all__ = ["run"]  # a fixture
+pytestmark = pytest.mark.slow
+FOREVER = ("--steps", 10**9)
+LOOP = """
+import copy, os, time, torch
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 8))
+average, trained = copy.deepcopy(model), model
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+    trained = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.Adam(model.parameters(), 0.01)
+rows = torch.randn(4096, 8)
+loader = torch.utils.data.DataLoader(rows, 16, shuffle=True)
+# before
+for epoch in range(int(os.environ.get("EPOCHS", 10**6))):
+    for number, batch in enumerate(loader):
+        if not epoch and not number:
+            print("first row", batch[0, 0].item())
+        optimizer.zero_grad()
+        (trained(batch) - 2 * batch).square().mean().backward()
+        optimizer.step()
+        time.sleep(0.01)
+"""
+GAN = """
+import time, torch
+nets = {name: torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in "abc")) for name in "gd"}
+g, d = (torch.optim.Adam(each.parameters()) for each in nets.values())
+while True:
+    fake = nets["g"](torch.randn(8, 4))
+    for optimizer, loss in ((d, lambda: nets["d"](fake.detach())), (g, lambda: nets["d"](fake))):
+        optimizer.zero_grad()
+        loss().square().mean().backward()
+        optimizer.step()
+    time.sleep(0.01)
+"""
+
+
+def test_two_unedited_loops_learn_together_and_one_is_restarted(run: Run) -> None:
+    script = run.begin(*FOREVER).script(LOOP)
+    ann, bob = run.site("ann", *script), run.site("bob", *script)
+    wait_until(lambda: (run.home / ".atoll/bob.optimizer").exists())
+    ann.is_merged()
+    bob.crash()
+    run.stop()
+    said = [each.exits_with(0) for each in (ann, bob)]
+    assert "found Sequential, trained by Adam" in said[0] and "atoll export" in said[0]
+    assert "killed by signal 9; starting it again" in said[1] and "state was restored" in said[1]
+    rows = [line for each in said for line in each.splitlines() if line.startswith("first row")]
+    assert len(set(rows)) == len(rows) == 3, "the script's seed is the same everywhere"
+    found = load_file(run.export() / "model.safetensors")
+    assert (found["1.weight"] @ found["0.weight"] - 2 * torch.eye(8)).abs().max() < 0.3
+
+
+def test_both_networks_of_a_gan_are_found_whichever_steps_first(run: Run) -> None:
+    site = run.begin("--steps", 150, "--learners", 1).site("ann", *run.script(GAN))
+    said = site.exits_with(0)
+    assert "found Sequential and Sequential" in said and "starting it again" not in said
+    assert len(load_file(run.export() / "model.safetensors")) == 12
+
+
+def test_site_leaves_in_order_past_a_launcher_even_if_told_twice(run: Run) -> None:
+    _, script = run.begin(*FOREVER).script(LOOP)
+    site = run.site("ann", "sh", "-c", f"{sys.executable} {script} && touch published")
+    pid = pid_of(site.is_merged())
+    for each in (site.process.pid, pid, site.process.pid, pid):
+        os.kill(each, signal.SIGTERM)
+    assert "sending its remaining work" in site.exits_with(75)
+    assert "SIGTERM" in run.status()["degraded"] and not (run.home / "published").exists()
+
+
+def test_learner_does_not_outlive_atoll_run(run: Run) -> None:
+    site = run.begin(*FOREVER).site("ann", *run.script(LOOP))
+    site.is_merged()
+    site.process.kill()
+    wait_until(lambda: "SIGTERM" in run.status()["degraded"])
+
+
+@pytest.mark.heavy
+def test_crashes_mistakes_and_signals_get_past_torchrun(run: Run) -> None:
+    torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
+    site = run.begin(*FOREVER).site("ann", *torchrun, run.script(LOOP)[1])
+    site.crash()
+    site.process.terminate()
+    assert "of its training was merged or sent" in site.exits_with(75)
+    other = run.site(
+        "bob", *torchrun, run.script(LOOP.replace("16)", "17)").replace("(16", "(17"))[1]
+    )
+    said = other.exits_with(2)
+    assert "doesn't match the run" in said.splitlines()[-1] and "starting it again" not in said
+
+
+def test_script_that_calls_atoll_is_left_alone_and_so_is_a_sitecustomize(run: Run) -> None:
+    own = run.home / "own"
+    own.mkdir()
+    (own / "sitecustomize.py").write_text("MINE = 'my own sitecustomize'")
+    joins = "import atoll, sitecustomize; print(sitecustomize.MINE); atoll.attach(model, optimizer)"
+    script = run.begin("--steps", 60, "--learners", 1).script(LOOP.replace("# before", joins))
+    paths = f"{own}{os.pathsep}{Path(boot.__file__).parents[3]}"
+    said = run.site("ann", *script, PYTHONPATH=paths).exits_with(0)
+    assert "my own sitecustomize" in said and "ann joined run" in said and "found" not in said
+
+
+HIDES_ATOLL = "import sys; sys.modules['atoll'] = None\n"
+SECOND_MODEL = "torch.optim.SGD(average.parameters()).step()"
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "why"),
+    [
+        ((), "print('nothing to do')", "without joining the run: it hasn't started a Trainer"),
+        ((), "1 / 0", "exited with code 1, and has failed 3 times in a row"),
+        ((), HIDES_ATOLL + LOOP, "can't import Atoll: install it there"),
+        ((), LOOP, "`atoll init --steps`"),
+        (FOREVER, LOOP, "the run isn't over. Let its loop run for longer"),
+        (FOREVER, LOOP + SECOND_MODEL, "A run trains one model once"),
+    ],
+    ids=["never trains", "crashes", "no Atoll", "no length", "too short", "two models"],
+)
+def test_mistake_is_said_with_its_fix(run: Run, options: tuple[str], code: str, why: str) -> None:
+    site = run.begin(*options).site("ann", *run.script(code), EPOCHS="1")
+    assert why in site.exits_with(2).splitlines()[-1]
+
+
+def test_command_that_escapes_the_hook_does_not_train_on_alone(run: Run) -> None:
+    python, script = run.begin(*FOREVER).script(LOOP)
+    site = run.site("ann", "--start-s", 1, "--", python, "-I", script)
+    assert "don't use `python -I`" in site.exits_with(2)
+
+
+def test_missing_command_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert command("run", "--invite", "x", "--name", "a", "--", "no-such-trainer", "--json") == 2
+    assert "'no-such-trainer' isn't a command" in capsys.readouterr().err
