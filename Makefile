@@ -22,7 +22,7 @@ SEEDS ?= 1000
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras demo docs test test-slow test-all check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-llamafactory demo docs test test-slow test-all check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
@@ -63,6 +63,19 @@ $(DOCS_STAMP): $(STAMP)
 setup: $(STAMP)
 
 setup-extras: $(EXTRAS_STAMP)
+
+# LLaMA-Factory pins older libraries, so it gets an environment of its own on top of .venv. It
+# imports torchaudio and torchvision, whose builds on PyPI don't work with torch's CPU build.
+LLAMA := build/llamafactory
+SITE_PACKAGES := -c 'import site; print(site.getsitepackages()[0])'
+$(LLAMA)/bin/llamafactory-cli: $(EXTRAS_STAMP)
+	$(BIN)/python -m venv $(LLAMA)
+	$(BIN)/python $(SITE_PACKAGES) > "$$($(LLAMA)/bin/python $(SITE_PACKAGES))/under.pth"
+	$(LLAMA)/bin/pip install --quiet --no-compile llamafactory==0.9.5 "$$(grep '^torch==' constraints.txt)"
+	$(LLAMA)/bin/pip uninstall --quiet --yes torchaudio torchvision
+	touch "$$($(LLAMA)/bin/python $(SITE_PACKAGES))/torchaudio.py" $@
+
+setup-llamafactory: $(LLAMA)/bin/llamafactory-cli
 
 demo: $(STAMP)
 	@$(BIN)/atoll demo

@@ -65,6 +65,7 @@ plugins:
 nav:
   - Guide:
       - Start: README.md
+      - Your trainer: docs/trainers.md
       - Your loop: docs/your-loop.md
       - How it works: docs/method.md
       - Fine-tuning: docs/fine-tuning.md

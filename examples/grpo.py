@@ -50,7 +50,7 @@ def main() -> None:
         share_of_s,
         GRPOConfig(
             "taught-here",
-            max_steps=options.steps,  # more than needed: the Trainer stops when the run ends
+            max_steps=options.steps,
             learning_rate=options.rate,
             per_device_train_batch_size=16,
             num_generations=8,

@@ -56,6 +56,9 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
                 "pace_s": paces[name],
                 "figures": {
                     "loss": 2 + 6 * math.exp(-second / seconds * 5) + dice.gauss(0, 0.08),
+                    "eval_loss": 2.2
+                    + 6 * math.exp(-(second // 40 * 40) / seconds * 5)
+                    + paces[name],
                     "grad_norm": 0.8 + dice.expovariate(4),
                     "rewards/accuracies": 0.5 + 0.4 * second / seconds + dice.gauss(0, 0.02),
                 },
@@ -86,6 +89,8 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
             "trained": trained,
             "merged": merged,
             "budget": budget,
+            "merged_steps": merged // STEP_TOKENS,
+            "budget_steps": budget // STEP_TOKENS,
             "data_pass": 1,
             "repeated_items": 96,
             "tally": {

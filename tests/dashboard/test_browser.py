@@ -115,5 +115,7 @@ def test_a_saved_run_opens_without_a_syncer(tmp_path: Path, page: Any, num_islan
     point = "const m = document.getElementById('moment'); m.value = arguments[0];"
     page.execute_script(f"{point} m.dispatchEvent(new Event('input'))", "500")
     until(lambda: "tokens, loss" in text(page, "#then"), "what was at that moment")
-    assert page.execute_script("return document.querySelectorAll('.island').length") == num_islands
+    assert ("island-2" if num_islands == 3 else "median") in text(page, "#loss .u-legend")
+    assert ("island-2" in text(page, "#heldOut .u-legend")) == (num_islands == 3)
+    assert text(page, "#loss .u-legend").startswith("steps")
     assert complaints(page) == []

@@ -59,6 +59,8 @@ class Reader:
         match shlex.split(line, comments=True):
             case ["atoll", "init", run, *options]:
                 self._init(run, options)
+            case ["atoll", "run", *_]:
+                pass  # tests/launch runs it with the real trainers
             case ["atoll", "plan" | "doctor", *_] as words:
                 self._finish(*words[1:])
             case ["atoll", "move", *_] as words:

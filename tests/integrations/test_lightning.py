@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -39,6 +40,10 @@ class ByHand(lightning.LightningModule):  # type: ignore[misc,name-defined]
         return [torch.optim.Adam(layer.parameters()) for layer in self.body]
 
 
+def stop(trainer: Any, _: object) -> None:
+    trainer.should_stop = True  # otherwise only the run ends the training
+
+
 @pytest.mark.filterwarnings("ignore")
 def test_manual_optimization_counts_one_step_per_turn(
     syncer: ScriptedSyncer, tmp_path: Path
@@ -50,7 +55,7 @@ def test_manual_optimization_counts_one_step_per_turn(
         accelerator="cpu",
         default_root_dir=tmp_path,
         max_epochs=1,
-        callbacks=[callback],
+        callbacks=[callback, lightning.callbacks.LambdaCallback(on_train_epoch_end=stop)],
         logger=False,
     )
     trainer.fit(ByHand(), torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4))
@@ -88,7 +93,7 @@ def test_gan_gets_no_new_weights_between_its_two_optimizers(
         accelerator="cpu",
         default_root_dir=tmp_path,
         max_epochs=1,
-        callbacks=[callback],
+        callbacks=[callback, lightning.callbacks.LambdaCallback(on_train_epoch_end=stop)],
         logger=False,
     )
     trainer.fit(Gan(syncer), torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4))

@@ -31,6 +31,10 @@ BRIEF_S = 5.0
 """If merging resumes within this time, no event is recorded for the stop."""
 MAX_EVENTS = 1000
 MAX_CHANGES = 5000
+MAX_CURVES = 12
+"""With more learners than this, the page shows their median and range instead of a curve each."""
+HELD_OUT = ("eval_loss", "val_loss", "val/loss", "valid_loss", "validation_loss")
+"""What trainers call their held-out loss. They evaluate the merged model."""
 
 JUMP = 1.25
 """If the held-out loss exceeds the best one by more than this factor, it isn't just noise."""
@@ -74,6 +78,10 @@ class Sample(NamedTuple):
     grace_s: float = 0.0
     shown: dict[str, float] = {}  # noqa: RUF012  # never changed
     """Medians of other figures that the training loops report, by name."""
+    steps: int = 0
+    """Merged steps; 0 if the run is counted in tokens."""
+    sites: dict[str, tuple[float | None, float | None]] = {}  # noqa: RUF012  # never changed
+    """Each site's loss, and the merged model's last loss on that site's held-out data."""
 
 
 class Event(NamedTuple):
@@ -293,6 +301,12 @@ class History:
             for name, value in each["figures"].items():
                 figures.setdefault(name, []).append(value)
         losses = figures.pop("loss", [])
+        sites = {}
+        for name, each in status["learners"].items() if len(learners) <= MAX_CURVES else ():
+            own = each["figures"] if each["state"] != AWAY else {}
+            held_out = next((key for key in HELD_OUT if key in own), "")
+            sites[name] = (own.get("loss"), own.get(held_out))
+            figures.pop(held_out, None)
         tally, counts = status["tally"], status["counts"]
         saved = (status["merged"], tally["learners_merged"], tally["learners_live"])
         totals = (*saved, counts["bytes_in"], counts["bytes_out"])
@@ -320,6 +334,8 @@ class History:
             tally["waited_s"],
             tally["grace_s"],
             {name: median(values) for name, values in sorted(figures.items())},
+            status.get("merged_steps", 0),
+            sites,
         )
 
 

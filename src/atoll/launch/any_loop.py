@@ -100,7 +100,7 @@ class AnyLoop:
             learner = self._learner = join(model, list(working))
         except JoinError as error:  # the script might catch it, and train on alone
             raise SystemExit(f"atoll: {error}") from None
-        if learner.data_group.index == 0:
+        if learner.data_group.group == 0:
             log.warning(FOUND, _names(models), _names(working))
         forwards = Forwards(learner)
         for watched in models:

@@ -1,0 +1,132 @@
+"""`atoll run` with the real trainers, from their ordinary configs."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from atoll.dashboard.history import load_history
+from integrations.test_examples_of_libraries import tiny_gpt2
+from launch.sites import Run, run
+
+__all__ = ["run"]  # a fixture
+pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore")]
+LLAMA_FACTORY = Path(__file__).resolve().parents[2] / "build/llamafactory/bin/llamafactory-cli"
+TRL = (sys.executable, "-c", "from trl.cli import main; main()")
+TEXTS = {"ann": "to be, or not to be: ", "bob": "that is the question. "}
+
+
+def write_rows(path: Path, text: str, num_rows: int) -> None:
+    path.parent.mkdir(exist_ok=True)
+    rows = (json.dumps({"text": (3 * text)[at % len(text) :][:32]}) for at in range(num_rows))
+    path.write_text("\n".join(rows))
+
+
+def write_config(path: Path, **settings: object) -> str:
+    path.write_text("".join(f"{key}: {value}\n" for key, value in settings.items()))
+    return path.name
+
+
+def assert_equal(saved: Path, exported: Path) -> None:
+    torch.testing.assert_close(load_file(saved), load_file(exported), rtol=0, atol=0)
+
+
+def test_trl_adds_up_the_sites_epochs_and_saves_the_merged_adapter(run: Run) -> None:
+    pytest.importorskip("trl")
+    base, sites = tiny_gpt2(run.begin(K="2").home), []  # so that neither can finish alone
+    for name, text in TEXTS.items():
+        write_rows(run.home / name / "train.json", text, 400)
+        write_rows(run.home / name / "test.json", text, 4)
+        config = write_config(
+            run.home / f"{name}.yaml",
+            **{"model_name_or_path": base, "dataset_name": name, "output_dir": f"out-{name}"},
+            **{"num_train_epochs": 2, "per_device_train_batch_size": 2, "warmup_steps": 100},
+            **{"learning_rate": 0.01, "logging_steps": 5, "eval_strategy": "steps"},
+            **{"eval_steps": 100, "use_peft": True, "use_cpu": True, "bf16": False},
+        )
+        more = {"HF_DATASETS_CACHE": str(run.home / "cache")}
+        sites.append(run.site(name, *TRL, "sft", "--config", config, **more))
+    said = [each.exits_with(0) for each in sites]
+    assert "the budget of 800 steps was reached" in said[0] and "800/800" in said[0]
+    exported = run.export() / "adapter_model.safetensors"
+    for name in TEXTS:
+        assert_equal(run.home / f"out-{name}" / exported.name, exported)
+    logged = re.findall(r"'learning_rate': '(\S+)',.*'run_progress': '(\S+)',", "".join(said))
+    late = [(float(rate), 800 * float(share)) for rate, share in logged if float(share) > 0.6]
+    assert late, said[0]
+    for rate, step in late:  # one machine's schedule: 100 steps of warm-up, then linear
+        assert math.isclose(rate, 0.01 * (800 - step) / 700, abs_tol=5e-4)
+    curves = [
+        each.sites["ann"]
+        for each in load_history(run.folder.blobs()).figures
+        if "ann" in each.sites
+    ]
+    held_out = [loss for _, loss in curves if loss is not None]
+    assert held_out[-1] < held_out[0]
+
+
+LIGHTNING = """
+import sys, time, torch, lightning
+
+class Doubles(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.body = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 8))
+
+    def training_step(self, batch):
+        time.sleep(0.02)
+        self.log("loss", loss := (self.body(batch) - 2 * batch).square().mean())
+        return loss
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.parameters())
+        steps = self.trainer.estimated_stepping_batches
+        schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, total_steps=steps)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+lightning.seed_everything(0)
+loader = torch.utils.data.DataLoader(torch.randn(800, 8), 16, shuffle=True)
+logger = lightning.pytorch.loggers.CSVLogger(sys.argv[1], version=0)
+last = lightning.pytorch.callbacks.ModelCheckpoint(sys.argv[1], "last", enable_version_counter=False)
+trainer = lightning.Trainer(max_epochs=12, logger=logger, callbacks=[last], log_every_n_steps=5)
+trainer.fit(Doubles(), loader, ckpt_path="last")
+"""
+
+
+def test_lightning_resumes_and_its_last_checkpoint_is_the_merged_model(run: Run) -> None:
+    pytest.importorskip("lightning")
+    site = run.begin().site("ann", *run.script(LIGHTNING), "out")
+    site.crash()
+    assert "the budget of 600 steps was reached" in site.exits_with(0)
+    saved = torch.load(run.home / "out/last.ckpt", weights_only=False)["state_dict"]
+    torch.testing.assert_close(dict(saved), load_file(run.export() / "model.safetensors"))
+    assert (saved["body.1.weight"] @ saved["body.0.weight"] - 2 * torch.eye(8)).abs().max() < 0.1
+    header, *rows = (run.home / "out/lightning_logs/version_0/metrics.csv").read_text().split()
+    last = dict(zip(header.split(","), rows[-1].split(","), strict=True))
+    assert int(last["step"]) == pytest.approx(600 * float(last["run_progress"]), abs=1)
+
+
+@pytest.mark.skipif(not LLAMA_FACTORY.exists(), reason="needs `make setup-llamafactory`")
+def test_llama_factory_saves_the_merged_adapter(run: Run) -> None:
+    base = tiny_gpt2(run.begin("--learners", 1).home)
+    write_rows(run.home / "data/rows.json", TEXTS["ann"], 400)
+    about = {"rows": {"file_name": "rows.json", "columns": {"prompt": "text"}}}
+    (run.home / "data/dataset_info.json").write_text(json.dumps(about))
+    config = write_config(
+        run.home / "lora.yaml",
+        **{"model_name_or_path": base, "stage": "pt", "do_train": True, "dataset": "rows"},
+        **{"finetuning_type": "lora", "lora_target": "c_attn", "cutoff_len": 32},
+        **{"output_dir": "out", "max_steps": 200, "learning_rate": 0.01, "report_to": "none"},
+    )
+    more = {"HF_DATASETS_CACHE": str(run.home / "cache")}
+    said = run.site("ann", LLAMA_FACTORY, "train", config, **more).exits_with(0)
+    assert "the budget of 200 steps was reached" in said
+    adapter = "adapter_model.safetensors"
+    assert_equal(run.home / "out" / adapter, run.export() / adapter)
