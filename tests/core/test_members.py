@@ -868,7 +868,7 @@ def test_wrong_position_is_refused_but_the_rest_of_the_message_counts(
     ("changes", "word"),
     [
         ({"run": ""}, "run"),
-        ({"budget_tokens": 0}, "budget_tokens"),
+        ({"budget_steps": 1}, "budget_tokens"),
         ({"max_away_s": 0.0}, "max_away_s"),
         ({"dataset_items": 10}, "lease_items"),
         ({"dataset_items": 10, "lease_items": 1, "num_streams": 1}, "num_streams"),

@@ -46,10 +46,19 @@ def test_trl_adds_up_the_sites_epochs_and_saves_the_merged_adapter(run: Run) -> 
         write_rows(run.home / name / "test.json", text, 4)
         config = write_config(
             run.home / f"{name}.yaml",
-            **{"model_name_or_path": base, "dataset_name": name, "output_dir": f"out-{name}"},
-            **{"num_train_epochs": 2, "per_device_train_batch_size": 2, "warmup_steps": 100},
-            **{"learning_rate": 0.01, "logging_steps": 5, "eval_strategy": "steps"},
-            **{"eval_steps": 100, "use_peft": True, "use_cpu": True, "bf16": False},
+            model_name_or_path=base,
+            dataset_name=name,
+            output_dir=f"out-{name}",
+            num_train_epochs=2,
+            per_device_train_batch_size=2,
+            warmup_steps=100,
+            learning_rate=0.01,
+            logging_steps=5,
+            eval_strategy="steps",
+            eval_steps=100,
+            use_peft=True,
+            use_cpu=True,
+            bf16=False,
         )
         more = {"HF_DATASETS_CACHE": str(run.home / "cache")}
         sites.append(run.site(name, *TRL, "sft", "--config", config, **more))
@@ -121,9 +130,17 @@ def test_llama_factory_saves_the_merged_adapter(run: Run) -> None:
     (run.home / "data/dataset_info.json").write_text(json.dumps(about))
     config = write_config(
         run.home / "lora.yaml",
-        **{"model_name_or_path": base, "stage": "pt", "do_train": True, "dataset": "rows"},
-        **{"finetuning_type": "lora", "lora_target": "c_attn", "cutoff_len": 32},
-        **{"output_dir": "out", "max_steps": 200, "learning_rate": 0.01, "report_to": "none"},
+        model_name_or_path=base,
+        stage="pt",
+        do_train=True,
+        dataset="rows",
+        finetuning_type="lora",
+        lora_target="c_attn",
+        cutoff_len=32,
+        output_dir="out",
+        max_steps=200,
+        learning_rate=0.01,
+        report_to="none",
     )
     more = {"HF_DATASETS_CACHE": str(run.home / "cache")}
     said = run.site("ann", LLAMA_FACTORY, "train", config, **more).exits_with(0)

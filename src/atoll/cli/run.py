@@ -11,7 +11,7 @@ import typer
 
 from atoll.access import site
 from atoll.blobs.places import address_of, is_bucket
-from atoll.cli.output import log_to_stderr
+from atoll.cli.output import AsJson, log_to_stderr, print_json
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.settings import LEAVE_S, SettingsError
 from atoll.launch.supervisor import Site, Supervisor
@@ -48,6 +48,7 @@ def run(
             metavar="S", min=0, help="Stop a command that hasn't joined after S seconds; 0: never."
         ),
     ] = 3600.0,
+    as_json: AsJson = False,
 ) -> None:
     """Make a training command one site of a run, without changing it.
 
@@ -70,7 +71,11 @@ def run(
     # Launchers may change the working directory.
     place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
     checkpoint = (checkpoint or Path(".atoll", f"{name}.optimizer")).absolute()
-    me = Site(command, find_invite(place, WAIT_S), place, name, checkpoint, leave_s, start_s)
+    me = Site(
+        command, find_invite(place, WAIT_S), place, name, checkpoint, leave_s, start_s, as_json
+    )
     code, why = Supervisor(me).run()
     print(f"atoll: {name}: {why}", file=sys.stderr)
+    if as_json:
+        print_json({"command": "run", "name": name, "code": code, "why": why})
     raise typer.Exit(code)

@@ -17,6 +17,7 @@ import logging
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -61,6 +62,8 @@ class Site:
     leave_s: float
     start_s: float
     """How long the command may take to begin training; 0 means no limit."""
+    keeps_stdout: bool
+    """Whether the command's output goes to standard error instead."""
 
     def environment(self, events: Path) -> dict[str, str]:
         """The environment of the command."""
@@ -200,8 +203,12 @@ class Supervisor:
             fcntl.flock(file, fcntl.LOCK_EX)
             events = Path(file.name)
             # In a session of its own, so that Ctrl-C doesn't end a launcher before its learner.
-            environment = self._site.environment(events)
-            process = subprocess.Popen(self._site.command, env=environment, start_new_session=True)
+            process = subprocess.Popen(
+                self._site.command,
+                env=self._site.environment(events),
+                stdout=sys.stderr if self._site.keeps_stdout else None,
+                start_new_session=True,
+            )
             try:
                 self._watch(process, events, attempt)
                 fcntl.flock(file, fcntl.LOCK_UN)  # tells the learners to leave
