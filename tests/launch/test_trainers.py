@@ -83,6 +83,7 @@ def test_trl_adds_up_the_sites_epochs_and_saves_the_merged_adapter(run: Run) -> 
 
 LIGHTNING = """
 import sys, time, torch, lightning
+from lightning.pytorch.callbacks import ModelCheckpoint
 
 class Doubles(lightning.LightningModule):
     def __init__(self):
@@ -103,7 +104,7 @@ class Doubles(lightning.LightningModule):
 lightning.seed_everything(0)
 loader = torch.utils.data.DataLoader(torch.randn(800, 8), 16, shuffle=True)
 logger = lightning.pytorch.loggers.CSVLogger(sys.argv[1], version=0)
-last = lightning.pytorch.callbacks.ModelCheckpoint(sys.argv[1], "last", enable_version_counter=False)
+last = ModelCheckpoint(sys.argv[1], "last", enable_version_counter=False)
 trainer = lightning.Trainer(max_epochs=12, logger=logger, callbacks=[last], log_every_n_steps=5)
 trainer.fit(Doubles(), loader, ckpt_path="last")
 """
