@@ -7,11 +7,11 @@ from dataclasses import replace
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.messages import News, Standing
-from atoll.core.plans import Plan
+from atoll.core.plans import SitePlan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import SyncerCore
 
-REEFS = Plan(steps=300, epochs=3.0, rows=800, data="reefs", learning_rate=1e-4, clipping=1.0)
+REEFS = SitePlan(steps=300, epochs=3.0, rows=800, data="reefs", learning_rate=1e-4, clipping=1.0)
 DESERTS = replace(REEFS, steps=150, rows=400, data="deserts")
 
 
@@ -31,7 +31,7 @@ class Run:
             elif isinstance(effect, fx.Send) and effect.message.refused != "replaced":
                 self.news[effect.message.learner] = effect.message
 
-    def join(self, name: str, plan: Plan | None) -> News:
+    def join(self, name: str, plan: SitePlan | None) -> News:
         if member := self.core.state.roster.members.get(name):
             self.tell(ev.Disconnected(name, member.process, "it crashed"))
         self.tell(Standing(name, f"p{len(self.records)}", "l", 1, plan=plan))

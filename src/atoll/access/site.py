@@ -35,7 +35,7 @@ Kind = Literal["python", "joining", "joined", "unreachable", "mistake", "left", 
 _has_left = threading.Event()
 
 
-class Event(NamedTuple):
+class SiteEvent(NamedTuple):
     """A line in the file of events."""
 
     kind: Kind
@@ -58,7 +58,7 @@ def tell(kind: Kind, text: str = "") -> None:
         _has_left.clear()
         threading.Thread(target=_leave_when_told, name="atoll-run", daemon=True).start()
     with suppress(OSError), Path(os.environ[EVENTS]).open("a", encoding="utf-8") as file:
-        file.write(json.dumps(Event(kind, os.getpid(), text)) + "\n")
+        file.write(json.dumps(SiteEvent(kind, os.getpid(), text)) + "\n")
 
 
 def refuse(why: str) -> NoReturn:
@@ -68,13 +68,13 @@ def refuse(why: str) -> NoReturn:
     raise SystemExit(MISTAKE)  # `except Exception` must not let the script train on alone
 
 
-def events_in(path: Path) -> list[Event]:
+def events_in(path: Path) -> list[SiteEvent]:
     """The events so far. A line that is still being written is left out."""
     try:
         lines = path.read_text(encoding="utf-8").split("\n")[:-1]
     except OSError:
         return []
-    return [Event(*json.loads(line)) for line in lines]
+    return [SiteEvent(*json.loads(line)) for line in lines]
 
 
 def _leave_when_told() -> None:

@@ -14,7 +14,7 @@ from atoll.blobs.places import address_of, is_bucket
 from atoll.cli.output import AsJson, log_to_stderr, print_json
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.settings import LEAVE_S, SettingsError
-from atoll.launch.supervisor import Site, Supervisor
+from atoll.launch.supervisor import SiteCommand, Supervisor
 from atoll.links.endpoint import find_invite
 
 WAIT_S = 300.0
@@ -71,7 +71,7 @@ def run(
     # Launchers may change the working directory.
     place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
     checkpoint = (checkpoint or Path(".atoll", f"{name}.optimizer")).absolute()
-    me = Site(
+    me = SiteCommand(
         command, find_invite(place, WAIT_S), place, name, checkpoint, leave_s, start_s, as_json
     )
     code, why = Supervisor(me).run()

@@ -1,6 +1,6 @@
 """What the sites' configs say about the run: how long it is, and whether they agree.
 
-A run file doesn't need a budget. A trainer tells the syncer its `Plan` when it joins, and the run
+A run file doesn't need a budget. A trainer tells the syncer its `SitePlan` when it joins, and the run
 is then as long as it would be on one machine with all the data. Three epochs, for example:
 
     who joins   its data    steps on its own   the run's length
@@ -31,7 +31,7 @@ NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted 
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SitePlan:
     """What a site would do on its own, according to its config. 0 means unknown, or none."""
 
     steps: int = 0
@@ -50,7 +50,7 @@ class Plan:
         return {f"plan_{each.name}": str(getattr(self, each.name)) for each in fields(self)}
 
     @classmethod
-    def from_record(cls, record: Mapping[str, str]) -> Plan | None:
+    def from_record(cls, record: Mapping[str, str]) -> SitePlan | None:
         """Read what `to_record` wrote, if anything."""
         if "plan_steps" not in record:
             return None
@@ -67,7 +67,7 @@ class Plan:
         }
 
 
-def length_of(plans: Iterable[Plan]) -> int:
+def length_of(plans: Iterable[SitePlan]) -> int:
     """The run's length in steps; 0 if no plan has one."""
     fixed = 0
     by_data: dict[str, int] = {}
@@ -79,7 +79,7 @@ def length_of(plans: Iterable[Plan]) -> int:
     return min(LARGEST_BUDGET, max(fixed, total(by_data.values())))
 
 
-def difference(plans: Mapping[str, Plan]) -> str:
+def difference(plans: Mapping[str, SitePlan]) -> str:
     """How some of these plans differ, as in "the length is 3 epochs at a, but 2 epochs at b"."""
     found: dict[str, dict[str, str]] = {}
     for place, plan in plans.items():

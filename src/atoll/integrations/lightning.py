@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from atoll.access.invite import Invite
-from atoll.core.plans import Plan
+from atoll.core.plans import SitePlan
 from atoll.integrations.trainers import (
     check_invite,
     close_with_merged_model,
@@ -158,7 +158,7 @@ class AtollCallback(Callback):
         close_with_merged_model(self.learner, self._pause)
 
 
-def _plan_of(trainer: Trainer) -> Plan:
+def _plan_of(trainer: Trainer) -> SitePlan:
     """What the config says. Lightning has to create the data loaders to count their batches."""
     steps = trainer.estimated_stepping_batches
     steps = int(steps) if 0 < steps < math.inf else 0
@@ -167,7 +167,7 @@ def _plan_of(trainer: Trainer) -> Plan:
     # They have begun to read, in the same order as at every other site. Have them made again.
     trainer.fit_loop._combined_loader = None  # noqa: SLF001
     rate = trainer.optimizers[0].defaults.get("lr") if trainer.optimizers else 0.0
-    return Plan(steps, epochs, *data, float(rate or 0), float(trainer.gradient_clip_val or 0))
+    return SitePlan(steps, epochs, *data, float(rate or 0), float(trainer.gradient_clip_val or 0))
 
 
 def _allow_more(trainer: Trainer, epoch: int, step: int) -> None:

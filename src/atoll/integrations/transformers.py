@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from atoll.access.invite import Invite
-from atoll.core.plans import Plan
+from atoll.core.plans import SitePlan
 from atoll.integrations.trainers import (
     check_invite,
     close_with_merged_model,
@@ -107,7 +107,7 @@ class AtollCallback(TrainerCallback):
         options = with_default_checkpoint(args.output_dir, self._name, self._options)
         epochs = 0.0 if args.max_steps > 0 else float(args.num_train_epochs)
         settings = float(args.learning_rate), max(0.0, args.max_grad_norm or 0.0)
-        plan = Plan(state.max_steps, epochs, *fingerprint(train_dataloader.dataset), *settings)
+        plan = SitePlan(state.max_steps, epochs, *fingerprint(train_dataloader.dataset), *settings)
         self.learner = self._join(
             model, optimizer, tokenizer=processing_class, options=options, plan=plan
         )

@@ -51,7 +51,7 @@ log = logging.getLogger("atoll.run")
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class SiteCommand:
     """A command, and its part in a run. `place` is where `invite` was read from."""
 
     command: Sequence[str]
@@ -93,7 +93,7 @@ class Attempt:
 
     status: int | None = None
     """Its exit code, or minus the signal that killed it. None if we had to stop it."""
-    events: list[site.Event] = field(default_factory=list)
+    events: list[site.SiteEvent] = field(default_factory=list)
     trained_s: float = 0.0
 
     def has(self, kind: site.Kind) -> bool:
@@ -120,7 +120,7 @@ class Attempt:
 class Supervisor:
     """Call `run` in the main thread."""
 
-    def __init__(self, me: Site) -> None:
+    def __init__(self, me: SiteCommand) -> None:
         self._site = me
         self._stop_by_s: float | None = None
 

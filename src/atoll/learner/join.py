@@ -32,7 +32,7 @@ from torch import Tensor, nn
 from atoll.access import AccessError, site
 from atoll.access.invite import Invite
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.plans import Plan
+from atoll.core.plans import SitePlan
 from atoll.core.settings import LEAVE_S
 from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
@@ -107,7 +107,7 @@ def join(
     params: Mapping[str, Tensor] | None = None,
     tokenizer: Any = None,
     options: IslandOptions = IslandOptions(),
-    plan: Plan | None = None,
+    plan: SitePlan | None = None,
 ) -> Learner:
     """Join a run. When this returns, the model has the run's current parameters.
 
@@ -443,7 +443,7 @@ def _make_processes(
     run: _Run,
     name: str,
     options: IslandOptions,
-    plan: Plan | None,
+    plan: SitePlan | None,
 ) -> tuple[OneProcess | Together, ModelAccess]:
     """Create the object that does the driver's jobs in this process, and its `ModelAccess`."""
     tensors = LocalParts(local.tensors(), local.model)
