@@ -1,6 +1,6 @@
 """What the sites' configs say about the run: how long it is, and whether they agree.
 
-A run file doesn't need a budget. A trainer tells the syncer its `SitePlan` when it joins, and the run
+A run file doesn't need a budget. A trainer sends its `SitePlan` when it joins, and the run
 is then as long as it would be on one machine with all the data. Three epochs, for example:
 
     who joins   its data    steps on its own   the run's length
