@@ -59,9 +59,9 @@ class FarBlobs:
         self._wait(1, READ_USD)
         return self._inner.get(name, max_bytes)
 
-    def names(self, folder: str, after: str = "") -> list[str]:
+    def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
         self._wait(1, WRITE_USD)
-        return self._inner.names(folder, after)
+        return self._inner.names(folder, after, most)
 
     def delete(self, names: Iterable[str]) -> None:
         if all_ := list(names):

@@ -294,22 +294,23 @@ class Attack:
         """Write letters, some of them damaged or with a wrong name."""
         dice = self.dice
         for number in range(until):
-            place = Postbox("guest", str(number // 3))
+            place = Postbox(
+                "guest", dice.choice(["guest", "guest", "", "honest"]), str(number // 3)
+            )
             data = body(dice)
             request = Asked(
                 self._number(),
                 dice.choice([*METHODS, "GET /x\r\n", "\u00e4"]),
                 dice.choice([path(dice), changed(path(dice), dice)]),
-                headers(dice) if dice.random() < 0.8 else {"A\r\nB": "c\r\nd"},
                 data,
-                dice.choice([(), (), ("log/000000000001",), (place.parts("../../../../log"),)]),
+                dice.choice(["", "ticket"]),
             )
             frame = encode(Standing("guest", "p", self.layout.fingerprint(), number + 1))
             letter = Letter(
                 dice.choice([number, *NUMBERS]),
-                dice.randrange(3),
                 changed(frame, dice),
-                (request,),
+                (request,) * dice.choice([0, 1, 1, 2]),
+                dice.random() < 0.1,
             )
             name = place.letter(number)
             if dice.random() < 0.05:

@@ -30,11 +30,11 @@ class MemoryBlobs:
         body = self._bodies.get(name)
         return b"" if body and len(body) > max_bytes else body
 
-    def names(self, folder: str, after: str = "") -> list[str]:
+    def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
         """See `Blobs`."""
         with self._lock:
             below = f"{folder}/" if folder else ""
-            return sorted(n for n in self._bodies if n.startswith(below) and n > after)
+            return sorted(n for n in self._bodies if n.startswith(below) and n > after)[:most]
 
     def delete(self, names: Iterable[str]) -> None:
         """See `Blobs`."""

@@ -67,6 +67,7 @@ def test_names_of_a_folder_are_sorted(blobs: Blobs) -> None:
     assert blobs.names("in/site-1") == [name for name in sorted(made) if "site-1" in name]
     middle = sorted(made)[500]
     assert blobs.names("in", after=middle) == sorted(made)[501:]
+    assert blobs.names("in", middle, 3) == sorted(made)[501:504]
     assert blobs.names("nothing") == []
     assert len(blobs.names("")) == 1003
 
@@ -95,7 +96,7 @@ def test_a_store_that_overwrites_is_refused() -> None:
 
 def test_a_store_that_lists_late_is_refused() -> None:
     class Late(MemoryBlobs):
-        def names(self, folder: str, after: str = "") -> list[str]:
+        def names(self, folder: str, after: str = "", most: int = 0) -> list[str]:
             return []
 
     with pytest.raises(LateListing):

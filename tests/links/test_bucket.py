@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import json
 import os
 import shutil
@@ -11,13 +12,17 @@ import sys
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import timedelta
+from hashlib import sha256
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
-from atoll.blobs import BucketFailed
+from atoll.blobs import BucketFailed, listing
 from atoll.blobs.places import check_store, store_at
 from atoll.run.run_folder import free_port
 from cli.served import atoll, environment
@@ -25,7 +30,7 @@ from cli.served import atoll, environment
 WEED = Path(sys.executable).with_name("weed")
 KEYS = {"accessKey": "key", "secretKey": "secret"}
 GUEST = {"accessKey": "guest", "secretKey": "guest-secret"}
-"""A policy as in docs/without-a-server.md: read the run, and write letters of site-b."""
+"""A policy as in docs/without-a-server.md: read the run, and write to the folders of site-b."""
 LIMIT_S = 240.0
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900)]
@@ -40,8 +45,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subproce
     home.mkdir()
     actions = ["Admin", "Read", "List", "Tagging", "Write"]
     identities = [{"name": "us", "credentials": [KEYS], "actions": actions}]
-    letters = [f"Write:runs/reef/in/{name}/*" for name in ("site-b", "-")]
-    actions = ["Read:runs", "List:runs", *letters]
+    actions = ["Read:runs", "List:runs", *(f"Write:runs/reef/{to}/site-b/*" for to in ("in", "up"))]
     identities += [{"name": "guest", "credentials": [GUEST], "actions": actions}]
     (home / "s3.json").write_text(json.dumps({"identities": identities}))
     port = free_port()
@@ -109,6 +113,43 @@ def test_real_s3_server_passes_the_store_check(
         store_at("s3://runs/promises").create("log/1", b"")
 
 
+def put_oddly(key: str) -> None:
+    """Write a file under a name that our own client refuses, with a request signed by hand."""
+    host, path = os.environ["AWS_ENDPOINT_URL"].removeprefix("http://"), f"/runs/{quote(key)}"
+    now, digest = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), sha256(b"x").hexdigest()
+    headers = {"host": host, "x-amz-content-sha256": digest, "x-amz-date": now}
+    lines, names = "".join(f"{k}:{v}\n" for k, v in headers.items()), ";".join(headers)
+    request = sha256(f"PUT\n{path}\n\n{lines}\n{names}\n{digest}".encode()).hexdigest()
+    scope, signature = f"{now[:8]}/us-east-1/s3/aws4_request", b"AWS4secret"
+    for each in (*scope.split("/"), f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{request}"):
+        signature = hmac.digest(signature, each.encode(), "sha256")
+    who = f"Credential=key/{scope},SignedHeaders={names},Signature={signature.hex()}"
+    with closing(HTTPConnection(host)) as connection:
+        connection.request(
+            "PUT", path, b"x", headers | {"Authorization": f"AWS4-HMAC-SHA256 {who}"}
+        )
+        assert connection.getresponse().status == 200
+
+
+def test_odd_names_only_hide_their_own_folder(
+    server: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listing, "PAGE", 5)
+    blobs, odd = (
+        store_at("s3://runs/reef"),
+        ["a\tb", "\x01", "a%b", "a*b?#", "a\\b", "\u00e9", "a/"],
+    )
+    for number, name in enumerate(odd):
+        put_oddly(f"reef/in/guest-{number}/{name}")
+    for number in range(30):
+        blobs.create(f"in/flood/{number}", b"")
+    honest = {name: [f"in/{name}/1"] for name in (".any", "flood-2", "flood0", "site-z")}
+    assert all(blobs.create(name, b"") for [name] in honest.values())
+    found = listing.by_folder(blobs, "in")
+    assert honest.items() <= found.items() and len(found["flood"]) < 10
+    assert "in/site-z/1" in blobs.names("")
+
+
 class Machines:
     """Processes that share nothing but the bucket."""
 
@@ -150,6 +191,7 @@ def test_run_in_a_bucket_survives_killed_syncers(
         "init", tmp_path / "reef", "--at", "s3://runs", "--learners", 3, "--tokens", 2_500_000
     )
     assert made.returncode == 0, made.stderr
+    assert atoll("invite", tmp_path / "reef", "site-b").returncode == 0
     for number in range(3):
         shutil.copytree(tmp_path / "reef", tmp_path / f"machine-{number}")
 
@@ -158,7 +200,8 @@ def test_run_in_a_bucket_survives_killed_syncers(
         machines.start(f"syncer-{number}", "syncer", folder / "reef.toml", *options)
 
     def learn(name: str, *options: object) -> None:
-        where = ("--invite", "s3://runs/reef", "--name", name, "--tapes", tmp_path / "tapes")
+        invite = tmp_path / "reef" / "site-b.invite" if name == "site-b" else "s3://runs/reef"
+        where = ("--invite", invite, "--name", name, "--tapes", tmp_path / "tapes")
         keys = GUEST if name == "site-b" else KEYS
         machines.start(name, "learner", *where, *options, keys=keys)
 
@@ -171,6 +214,7 @@ def test_run_in_a_bucket_survives_killed_syncers(
     learn("site-c")
     logs = tmp_path / "site-b.log"
     wait(merged(10), "the first merges", logs)
+    put_oddly("reef/in/former-guest/a\tb")
     machines.kill("syncer-0")
     wait(merged(30), "merges under the syncer of a learner", logs)
     sync(2, "--standby")
@@ -194,5 +238,6 @@ def test_run_in_a_bucket_survives_killed_syncers(
     assert (tmp_path / "model" / "model.safetensors").exists()
     assert atoll("export", "s3://runs/reef", "--out", "s3://runs/models/reef").returncode == 0
     assert "model.safetensors" in store_at("s3://runs/models/reef").names("")
-    assert atoll("rm", tmp_path / "machine-0", "--yes").returncode == 0
+    removed = atoll("rm", tmp_path / "machine-0", "--yes")
+    assert removed.returncode == 0 and "in/former-guest, where a file" in removed.stderr
     assert not (tmp_path / "machine-0").exists() and store_at("s3://runs/reef").names("") == []

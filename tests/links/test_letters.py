@@ -4,16 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.access.passes import issue, new_secret
-from atoll.links.letters import Asked, Letter, Postbox, Reply, claim_in, open_letter, seal
+from atoll.access.passes import Role, issue, new_secret
+from atoll.links.letters import (
+    Asked,
+    Letter,
+    Postbox,
+    Reply,
+    claim_in,
+    folder_of,
+    open_letter,
+    postbox_in,
+    seal,
+)
 
-PLACE = Postbox("site-a", "5f3c91")
+PLACE = Postbox("site-a", "site-a", "5f3c91")
 
 
 def test_sealed_letter_can_be_opened() -> None:
     pass_ = issue(new_secret(), "site-a")
-    asked = Asked(1, "PUT", "/layout", {"a": "b"}, b"\x00\xff\n", ("in/site-a/5f3c91/parts/x/0",))
-    letter = Letter(7, 1, "standing", (asked,))
+    asked = Asked(1, "PUT", "/layout", b"\x00\xff\n")
+    letter = Letter(7, "standing", (asked,))
     body = seal(pass_, PLACE.letter(3), letter)
     assert open_letter(pass_, PLACE.letter(3), body, Letter) == letter
     assert claim_in(body) == pass_.claim
@@ -23,7 +33,7 @@ def test_sealed_letter_can_be_opened() -> None:
 def test_changed_letter_is_ignored(change: str) -> None:
     secret = new_secret()
     pass_, name = issue(secret, "site-a"), PLACE.letter(3)
-    body = seal(pass_, name, Letter(7, 1, "standing"))
+    body = seal(pass_, name, Letter(7, "standing"))
     match change:
         case "name":
             name = PLACE.letter(4)
@@ -41,4 +51,19 @@ def test_changed_letter_is_ignored(change: str) -> None:
 
 def test_reply_cannot_be_opened_as_a_letter() -> None:
     pass_, name = issue(new_secret()), PLACE.reply(1)
-    assert open_letter(pass_, name, seal(pass_, name, Reply(1, ("frame",))), Letter) is None
+    assert (
+        open_letter(pass_, PLACE.letter(1), seal(pass_, name, Reply("", "frame")), Letter) is None
+    )
+
+
+def test_names_say_whose_file_it_is() -> None:
+    assert postbox_in(PLACE.letter(3)) == postbox_in(PLACE.reply(3)) == (PLACE, 3)
+    assert postbox_in(f"{PLACE.letter(3)}/x") is None
+
+
+def test_no_two_invites_share_a_folder_unless_both_are_operators() -> None:
+    secret = new_secret()
+    passes = [issue(secret, name) for name in ("*", "any", "a*", "aany", "operators", "a-*")]
+    boss = issue(secret, "a", Role.OPERATOR)
+    folders = [folder_of(each) for each in (*passes, boss, boss.watch_only())]
+    assert len(set(folders)) == len(folders)

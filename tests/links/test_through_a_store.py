@@ -2,30 +2,52 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
+import msgspec
 import pytest
 import torch
 from torch import nn
 
 import atoll
 from atoll.access.invite import INVITE, Invite, invite_to, text_of
-from atoll.access.passes import Role, issue
-from atoll.blobs import StoreError
+from atoll.access.passes import Pass, Role, issue
+from atoll.blobs import StoreError, listing
 from atoll.blobs.folder import FolderBlobs
+from atoll.blobs.interface import ANY, Blobs
 from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
 from atoll.learner.follower import follow_run
-from atoll.links.endpoint import find_invite
-from atoll.links.letters import IN, NOBODY, TO, Asked, Letter, Postbox, Reply, open_letter, seal
-from atoll.links.relay import MAX_PROCESSES
-from atoll.run.watcher import ask_to_revoke, fetch_status
-from atoll.syncer import pages
+from atoll.learner.run_terms import FirstContact
+from atoll.links import conversation
+from atoll.links.endpoint import endpoint_of, find_invite
+from atoll.links.letters import (
+    IN,
+    MAX_OPEN,
+    TO,
+    Asked,
+    Letter,
+    Postbox,
+    Reply,
+    folder_of,
+    open_letter,
+    seal,
+)
+from atoll.run.watcher import UnreachableError, ask_to_revoke, fetch_status
+from atoll.run_log.entries import Revoked
+from atoll.run_log.identity import reserve
+from atoll.run_log.reader import read_run
+from atoll.syncer import allowance, mailbox, pages
 from atoll.tensors.describe import tensors_of
-from atoll.wire.protocol import HISTORY
+from atoll.wire.model_files import ModelFiles
+from atoll.wire.protocol import HISTORY, PROTOCOL, STATUS
 from syncer.client import ROOT, RUN, SECRET, serving, settings_of, until
 
 
@@ -108,7 +130,7 @@ def test_next_syncer_continues_with_the_same_learners(tmp_path: Path) -> None:
 def test_revoked_learner_ends_and_cannot_join_again(tmp_path: Path) -> None:
     anybody = invite_to(RUN, (), "", SECRET, f"{tmp_path}/{RUN}")
     operator = anybody.with_pass(SECRET, "*", Role.OPERATOR)
-    own = anybody.with_pass(SECRET, "site-a", Role.LEARNER)
+    own = anybody.with_pass(SECRET, "site-a", Role.TRUSTED)
     with serving(tmp_path, settings_of(), new=True, letters=True):
         with joined("", "site-a", own) as it:
             train_until(it, 1)
@@ -120,102 +142,207 @@ def test_revoked_learner_ends_and_cannot_join_again(tmp_path: Path) -> None:
             with pytest.raises(JoinError, match=why) as refused:
                 atoll.join(model_of(1), invite=own, name=name)
             assert not refused.value.retryable
-        another = anybody.with_pass(SECRET, "site-a", Role.LEARNER)
+        another = anybody.with_pass(SECRET, "site-a", Role.TRUSTED)
         with joined("", "site-a", another) as it:
             train_until(it, 2)
 
 
-def test_letters_of_strangers_are_removed_and_change_nothing(
+def post(blobs: Blobs, pass_: Pass, letter: Letter, number: int = 1, token: str = "0") -> Postbox:
+    """Write a letter by hand."""
+    place = Postbox(folder_of(pass_), "", token)
+    blobs.create(place.letter(number), seal(pass_, place.letter(number), letter))
+    return place
+
+
+def reply_to(blobs: Blobs, pass_: Pass, place: Postbox, number: int = 1) -> Reply:
+    name = place.reply(number)
+    reply = open_letter(pass_, name, until(lambda: blobs.get(name), "the reply"), Reply)
+    assert reply is not None
+    return reply
+
+
+def test_invite_of_an_earlier_run_is_refused_with_the_reason(tmp_path: Path) -> None:
+    reserve(FolderBlobs(tmp_path / RUN), "another", RUN)
+    with pytest.raises(JoinError, match="is from an earlier run") as refused:
+        atoll.join(model_of(1), invite=f"{tmp_path}/{RUN}", name="site-a")
+    assert not refused.value.retryable
+
+
+def test_bad_files_are_removed_and_hurt_nobody_else(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    blobs, place = FolderBlobs(tmp_path / RUN), Postbox("site-a", "0")
+    blobs, guest = FolderBlobs(tmp_path / RUN), issue(SECRET, "guest")
+    names = (Postbox("guest", "guest", f"{token:x}").letter(1) for token in count())
+    not_utf8 = msgspec.msgpack.encode({"frame": "XX"}).replace(b"XX", b"\xff\xfe")
+    too_deep = b"\x81\xa1x" + 100_000 * b"\x91"
+    many = msgspec.msgpack.encode(Letter(asked=(Asked(1, "GET", STATUS),) * 10_000))
     with serving(tmp_path, settings_of(), new=True, letters=True):
-        blobs.create(place.letter(1), b"rubbish")
-        forged = find_invite(f"{tmp_path}/{RUN}").pass_
-        blobs.create(place.letter(2), seal(forged, "another name", Letter(0, 1, "{}")))
+        for text in (not_utf8, too_deep, many, msgspec.msgpack.encode(Letter(heard=-1))):
+            name = next(names)
+            signature = guest.sign(name.encode() + b"\n" + text)
+            blobs.create(name, f"{guest.claim}\n{signature}\n".encode() + text)
+        for body in (b"", b"rubbish", seal(guest, "another name", Letter())):
+            blobs.create(next(names), body)
+        for name in (f"{IN}/x", f"{IN}/guest/x", f"{IN}/guest/\u00e9/1"):
+            blobs.create(name, b"")
+        with suppress(StoreError):  # some file systems refuse names that aren't UTF-8
+            blobs.create(f"{IN}/guest/\udcff", b"")
         until(lambda: not blobs.names(IN), "that they are gone")
         assert blobs.names(TO) == []
-    assert "its sender's invite is missing" in caplog.text
-
-
-@pytest.mark.parametrize("way", ["..", "relative", "absolute"])
-def test_letter_of_a_guest_cannot_delete_files_of_others(tmp_path: Path, way: str) -> None:
-    blobs, place = FolderBlobs(tmp_path / RUN), Postbox("guest", "0")
-    own = place.parts("x")
-    start = {"..": f"{own}/../../../../../", "relative": "", "absolute": f"{blobs.root}/"}[way]
-    log = f"{start}log/000000000001"
-    assert blobs.create(f"{own}/0", b"") and blobs.create(f"{own}/1", b"")
-    with (
-        serving(tmp_path, settings_of(), new=True, letters=True),
-        joined(tmp_path, "site-a") as learner,
-    ):
-        train_until(learner, 1)
-        assert blobs.get(log), "the guest's letter names the log"
-        path = f"{ROOT}/contributions/guest.1.1/0/commit"
-        asked = (
-            Asked(1, "POST", path, parts=(log,)),
-            Asked(2, "POST", path, parts=(f"{own}/0", log)),  # refused before it gets to the log
-            Asked(3, "POST", path, parts=(f"{own}/1",)),
-        )
-        letter = place.letter(1)
-        blobs.create(letter, seal(issue(SECRET, "guest"), letter, Letter(0, asked=asked)))
-        until(lambda: blobs.get(f"{own}/1") is None, "that the last request is answered")
-    assert blobs.get(log)
-
-
-def test_guest_cannot_write_into_the_operators_postbox(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    blobs, place = FolderBlobs(tmp_path / RUN), Postbox(NOBODY, "0")
-    with (
-        serving(tmp_path, settings_of(), new=True, letters=True),
-        joined(tmp_path, "site-a") as learner,
-    ):
-        first, second = place.letter(1), place.letter(2)
-        blobs.create(first, seal(issue(SECRET, "*", Role.OPERATOR), first, Letter(0)))
-        until(lambda: blobs.get(first) is None, "that it is read")
-        stop = Letter(0, asked=(Asked(1, "POST", f"{ROOT}/stop"),))
-        blobs.create(second, seal(issue(SECRET, "guest"), second, stop))
-        until(lambda: "ignored a message" in caplog.text, "that it is ignored")
-        train_until(learner, 3)
-
-
-def test_invalid_letters_do_not_block_other_learners(tmp_path: Path) -> None:
-    blobs = FolderBlobs(tmp_path / RUN)
-    with serving(tmp_path, settings_of(), new=True, letters=True):
-        for name in (f"{IN}/x", f"{IN}/site-b/x", f"{IN}/site-b/\u00e9/1"):
-            blobs.create(name, b"x.learner.1.0.0.0\n\n")
-        with suppress(StoreError):  # some file systems refuse names that aren't UTF-8
-            blobs.create(f"{IN}/site-b/0/\udcff", b"x.learner.1.0.0.0\n\n")
-        far = Postbox("site-b", "0").letter(1)  # it has read more than anybody can write
-        blobs.create(far, seal(issue(SECRET, "site-b"), far, Letter(heard=10**15)))
+        post(blobs, guest, Letter(heard=10**10, frame="{"))
         with joined(tmp_path, "site-a") as learner:
             train_until(learner, 1)
+    assert caplog.text.count("ignored a message in in/guest") == 1
+    assert "Traceback" not in caplog.text
 
 
-def test_connections_for_letters_of_one_learner_are_limited(tmp_path: Path) -> None:
-    blobs = FolderBlobs(tmp_path / RUN)
-    with serving(tmp_path, settings_of(), new=True, letters=True) as service:
-        for token in range(MAX_PROCESSES + 5):
-            name = Postbox("guest", str(token)).letter(1)
-            blobs.create(name, seal(issue(SECRET, "guest"), name, Letter(0, link=1, frame="x")))
-        until(lambda: not blobs.names(IN), "that they are read")
-        links = [each for each in threading.enumerate() if each.name == "atoll-control"]
-        assert len(service._relay._callers) == MAX_PROCESSES
-        until(lambda: sum(each.is_alive() for each in links) <= 2 * MAX_PROCESSES + 1, "their end")
-
-
-def test_slow_requests_in_letters_do_not_block_others(
+def test_folder_that_is_flooded_or_stuck_does_not_hold_up_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pages, "LOOK_S", 1000.0)
-    blobs = FolderBlobs(tmp_path / RUN)
+    blobs, is_over, get = FolderBlobs(tmp_path / RUN), threading.Event(), FolderBlobs.get
+
+    def stuck(blobs: FolderBlobs, name: str, max_bytes: int = ANY) -> bytes | None:
+        if name.startswith(f"{IN}/-guest/"):
+            is_over.wait()
+        return get(blobs, name, max_bytes)
+
+    monkeypatch.setattr(FolderBlobs, "get", stuck)
+    monkeypatch.setattr(listing, "PAGE", 20)
+    monkeypatch.setattr(mailbox, "MAX_THREADS", 18)
+    for token in range(100):  # they come first in a listing
+        post(blobs, issue(SECRET, "-guest"), Letter(), token=str(token))
+    assert len(listing.by_folder(blobs, IN)["-guest"]) == 20
     with serving(tmp_path, settings_of(), new=True, letters=True):
-        name = Postbox("guest", "0").letter(1)
-        waits = [Asked(number, "GET", f"{HISTORY}?after=1e15") for number in range(1, 20)]
-        blobs.create(name, seal(issue(SECRET, "guest"), name, Letter(0, asked=tuple(waits))))
+        try:
+            with joined(tmp_path, "site-a") as learner:
+                train_until(learner, 1)
+        finally:
+            is_over.set()
+
+
+def test_commands_in_letters_get_the_checks_of_the_network(tmp_path: Path) -> None:
+    blobs, guest = FolderBlobs(tmp_path / RUN), issue(SECRET, "guest")
+    with serving(tmp_path, settings_of(), new=True, letters=True):
+        for token, (pass_, asked, protocol, status) in enumerate(
+            [
+                (guest, Asked(1, "GET", f"{ROOT}/settings"), PROTOCOL, 200),
+                (guest, Asked(1, "GET", f"{ROOT}/settings"), PROTOCOL - 1, 426),
+                (guest, Asked(1, "GET", f"{ROOT}x/settings"), PROTOCOL, 404),
+                (guest, Asked(1, "POST", f"{ROOT}/stop", ticket="x"), PROTOCOL, 403),
+                (guest, Asked(1, "POST", f"{ROOT}/%73top"), PROTOCOL, 404),
+                (guest, Asked(1, "POST", f"{ROOT}/evaluation?loss=9"), PROTOCOL, 403),
+                (guest.watch_only(), Asked(1, "PUT", f"{ROOT}/layout"), PROTOCOL, 403),
+                (issue(SECRET, "late", Role.LEARNER, 1), Asked(1, "GET", STATUS), PROTOCOL, 403),
+            ]
+        ):
+            place = post(blobs, pass_, Letter(asked=(asked,), protocol=protocol), token=str(token))
+            assert reply_to(blobs, pass_, place).answered[0].status == status, asked
+        place = post(blobs, guest.watch_only(), Letter(frame="{}"), token="a")
+        refused = reply_to(blobs, guest.watch_only(), place).refused
+        assert refused is not None and b"only allows watching" in refused.body
+
+
+def test_guest_cannot_touch_another_postbox(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    blobs, boss = FolderBlobs(tmp_path / RUN), issue(SECRET, "*", Role.OPERATOR)
+    guest = issue(SECRET, "guest")
+    with serving(tmp_path, settings_of(), new=True, letters=True):
+        theirs = post(blobs, boss, Letter())
+        reply_to(blobs, boss, theirs)
+        for name in (theirs.letter(2), theirs._replace(token="1").letter(1)):
+            blobs.create(name, seal(guest, name, Letter(heard=1)))
+        own = post(blobs, guest, Letter(heard=1))  # with the same token
+        reply_to(blobs, guest, own, 2)
+        until(lambda: not blobs.names(IN), "that they are read")
+        assert blobs.names(f"{TO}/{theirs.folder}") == [theirs.reply(1)]
+    assert f"ignored a message in in/{theirs.folder}" in caplog.text
+
+
+def test_order_runs_once_however_often_its_letters_are_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blobs, copies, create = FolderBlobs(tmp_path / RUN), dict[str, bytes](), FolderBlobs.create
+    operator = find_invite(f"{tmp_path}/{RUN}").with_pass(SECRET, "*", Role.OPERATOR)
+
+    def overheard(blobs: FolderBlobs, name: str, body: bytes) -> bool:
+        if name.startswith(IN) and b"/revoke" in body:
+            copies[name] = body
+        return create(blobs, name, body)
+
+    def replay() -> None:
+        for name, body in [*copies.items()] * 2:
+            create(blobs, name, body)
+            until(lambda: not blobs.names(IN), "that it is read")
+        assert fetch_status(operator)
+
+    monkeypatch.setattr(FolderBlobs, "create", overheard)
+    with serving(tmp_path, settings_of(), new=True, letters=True):
+        ask_to_revoke(operator, "site-a")
+        replay()
+    with serving(tmp_path, settings_of(), letters=True):
+        replay()
+    assert len(copies) >= 2
+    assert [each.name for each in read_run(blobs).facts if isinstance(each, Revoked)] == ["site-a"]
+
+
+def test_order_that_a_takeover_interrupts_is_not_repeated_and_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blobs, create = FolderBlobs(tmp_path / RUN), FolderBlobs.create
+    operator = find_invite(f"{tmp_path}/{RUN}").with_pass(SECRET, "*", Role.OPERATOR)
+
+    def revoked() -> int:
+        return sum(isinstance(each, Revoked) for each in read_run(blobs).facts)
+
+    def mute(blobs: FolderBlobs, name: str, body: bytes) -> bool:
+        if name.startswith(TO) and revoked():
+            raise StoreError("503 Slow Down")
+        return create(blobs, name, body)
+
+    monkeypatch.setattr(conversation, "REPEAT_S", 0.5)
+    with ThreadPoolExecutor(1) as pool:
+        with serving(tmp_path, settings_of(), new=True, letters=True):
+            monkeypatch.setattr(FolderBlobs, "create", mute)
+            order = pool.submit(ask_to_revoke, operator, "site-a")
+            until(revoked, "the revocation")
+        monkeypatch.setattr(FolderBlobs, "create", create)
+        with (
+            serving(tmp_path, settings_of(), letters=True),
+            pytest.raises(UnreachableError, match="may not have been carried out"),
+        ):
+            order.result()
+    assert revoked() == 1
+
+
+def test_processes_of_a_guest_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(allowance, "MAX_CONNECTIONS", 3)
+    blobs, guest = FolderBlobs(tmp_path / RUN), issue(SECRET, "guest")
+    with serving(tmp_path, settings_of(), new=True, letters=True) as service:
+        for token in range(8):
+            post(blobs, guest, Letter(), token=str(token))
+        until(lambda: not blobs.names(IN), "that they are read")
+        assert len(service._mailbox.senders) == 3
+
+
+def test_slow_commands_do_not_block_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "LOOK_S", 1000.0)
+    with serving(tmp_path, settings_of(), new=True, letters=True):
+        waits = [Asked(number, "GET", f"{HISTORY}?after=1e15") for number in range(MAX_OPEN)]
+        post(FolderBlobs(tmp_path / RUN), issue(SECRET), Letter(asked=tuple(waits)))
         with joined(tmp_path, "site-a") as learner:
             train_until(learner, 1)
+
+
+def test_large_tokenizer_travels_both_ways(tmp_path: Path) -> None:
+    files = ModelFiles({"tokenizer.json": json.dumps({"vocab": 4 * mailbox.SMALL_BYTES * "a"})})
+    endpoint = replace(endpoint_of(find_invite(f"{tmp_path}/{RUN}")), learner="site-a")
+    with (
+        serving(tmp_path, settings_of(), new=True, letters=True),
+        closing(FirstContact(endpoint, time.monotonic() + 60.0)) as contact,
+    ):
+        contact.send_model_files(files)
+        assert contact.model_files().texts == files.texts
 
 
 def test_reply_that_cannot_be_written_is_written_later(
@@ -240,38 +367,20 @@ def test_reply_that_cannot_be_written_is_written_later(
 
 
 def test_learner_whose_reply_was_deleted_gets_another_when_it_reconnects(tmp_path: Path) -> None:
-    blobs, place, pass_ = FolderBlobs(tmp_path / RUN), Postbox("a", "0"), issue(SECRET)
+    blobs, pass_ = FolderBlobs(tmp_path / RUN), issue(SECRET)
     with serving(tmp_path, settings_of(), new=True, letters=True):
-        for link in (1, 2):
-            name = place.letter(link)
-            blobs.create(name, seal(pass_, name, Letter(heard=0, link=link)))
-            until(lambda: blobs.get(place.reply(1)), "the reply that it waits for")
+        for number in (1, 2):
+            place = post(blobs, pass_, Letter(), number)
+            reply_to(blobs, pass_, place)
             blobs.delete([place.reply(1)])
 
 
-def test_refusal_is_answered_even_if_its_parts_cannot_be_deleted(
+def test_silent_process_is_forgotten_and_its_replies_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    blobs, place, pass_ = FolderBlobs(tmp_path / RUN), Postbox("guest", "0"), issue(SECRET, "guest")
-    part, delete, failed = f"{place.parts('x')}/0", FolderBlobs.delete, threading.Event()
-
-    def flaky(blobs: FolderBlobs, names: Iterable[str]) -> None:
-        names = list(names)
-        if part in names:
-            failed.set()
-            raise StoreError("503 Slow Down")
-        delete(blobs, names)
-
-    monkeypatch.setattr(FolderBlobs, "delete", flaky)
-    blobs.create(part, b"")
-    with (
-        serving(tmp_path, settings_of(), new=True, letters=True),
-        joined(tmp_path, "site-a") as learner,
-    ):
-        train_until(learner, 1)
-        asked = Asked(1, "POST", f"{ROOT}/contributions/guest.1.1/0/commit", parts=(part,))
-        blobs.create(place.letter(1), seal(pass_, place.letter(1), Letter(0, asked=(asked,))))
-        body = until(lambda: blobs.get(place.reply(1)), "the reply")
-    reply = open_letter(pass_, place.reply(1), body, Reply)
-    assert failed.is_set()
-    assert reply is not None and [each.number for each in reply.answered] == [1]
+    for name in ("ALIVE_S", "SILENT_S", "SWEEP_S"):
+        monkeypatch.setattr(mailbox, name, 0.5)
+    blobs, pass_ = FolderBlobs(tmp_path / RUN), issue(SECRET)
+    with serving(tmp_path, settings_of(), new=True, letters=True):
+        reply_to(blobs, pass_, post(blobs, pass_, Letter()))
+        until(lambda: not blobs.names(TO), "the sweep")

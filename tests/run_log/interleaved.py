@@ -119,9 +119,9 @@ class _Way(MemoryBlobs):
         self.pause()
         return self._scheduler.store.get(name, max_bytes=max_bytes)
 
-    def names(self, folder: str, after: str = "") -> list[str]:
+    def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
         self.pause()
-        return self._scheduler.store.names(folder, after)
+        return self._scheduler.store.names(folder, after, most)
 
     def delete(self, names: Iterable[str]) -> None:
         for name in names:

@@ -13,10 +13,14 @@ requests, the link is slower than we thought, and the upload starts again with f
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import lru_cache
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from atoll.blobs import BucketFailed, StoreError
@@ -32,7 +36,10 @@ FIRST_BYTES_PER_S = 250_000
 LEAST_BYTES_PER_S = 1000
 """An upload that is even slower than this counts as stalled."""
 MARGIN = 4
+LISTING_THREADS = 16
 SCHEMES = ("s3", "gs", "az")
+
+log = logging.getLogger("atoll.store")
 
 
 class BucketBlobs:
@@ -88,11 +95,28 @@ class BucketBlobs:
             except FileNotFoundError:
                 return None
 
-    def names(self, folder: str, after: str = "") -> list[str]:
-        """See `Blobs`."""
+    def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
+        """See `Blobs`. A guest's folder with a name that the client can't read looks empty."""
+        from obstore.exceptions import BaseError
+
         with self._errors():
-            pages = self._store.list(folder, offset=after or None)
-            return sorted(each["path"] for page in pages for each in page)
+            try:
+                pages = self._store.list(folder, offset=after or None)
+                return sorted(islice((each["path"] for page in pages for each in page), most))
+            except BaseError as error:
+                if "Error performing" in str(error):  # the request failed, not its content
+                    raise
+            # A name with a tab or two slashes fails the whole listing. Guests write two levels
+            # down, such as in `in/site-a`, so list each folder at that level by itself.
+            if "/" in folder:
+                _warn_of_odd_name(f"{self.address}/{folder}")
+                return []
+            level = self._store.list_with_delimiter(folder)
+        below = [each for each in level["common_prefixes"] if f"{each}0" > after]
+        with ThreadPoolExecutor(LISTING_THREADS) as pool:
+            lists = pool.map(lambda each: self.names(each, after, most), below)
+            names = chain((each["path"] for each in level["objects"]), *lists)
+            return sorted(name for name in names if name > after)[:most]
 
     def delete(self, names: Iterable[str]) -> None:
         """See `Blobs`."""
@@ -109,6 +133,12 @@ class BucketBlobs:
             yield
         except (BaseError, FileNotFoundError) as error:  # the latter if there is no such bucket
             raise BucketFailed(self.address, error) from error
+
+
+@lru_cache(maxsize=1024)  # so each folder is mentioned once
+def _warn_of_odd_name(folder: str) -> None:
+    text = "ignoring %s, where a file has a name that can't be listed: delete that folder by hand"
+    log.warning(text, folder)
 
 
 def _open(address: str, stall_s: float) -> Any:

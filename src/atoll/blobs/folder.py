@@ -65,11 +65,12 @@ class FolderBlobs:
             return b"" if is_endless or status.st_size > max_bytes else path.read_bytes()
         return None
 
-    def names(self, folder: str, after: str = "") -> list[str]:
+    def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
         """See `Blobs`."""
         with read_errors(self.root / folder):
             paths = [path for path in (self.root / folder).rglob("*") if path.is_file()]
-        return sorted(n for path in paths if (n := path.relative_to(self.root).as_posix()) > after)
+        names = (path.relative_to(self.root).as_posix() for path in paths)
+        return sorted(name for name in names if name > after)[:most]
 
     def delete(self, names: Iterable[str]) -> None:
         """See `Blobs`."""

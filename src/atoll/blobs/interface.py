@@ -29,8 +29,10 @@ class Blobs(Protocol):
         empty.
         """
 
-    def names(self, folder: str, after: str = "") -> list[str]:
-        """The names of the files below a folder that sort after `after`, in byte order."""
+    def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
+        """The names of the files below a folder that sort after `after`, in byte order. If there
+        are more than `most`, only the first ones.
+        """
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete files. Some of them may be gone already."""

@@ -10,8 +10,9 @@ import typer
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.core.settings import SettingsError
 from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run.watcher import fetch_status
+from atoll.run.watcher import ENTRY_S, fetch_status
 from atoll.run_log.identity import RUN_ID
+from atoll.run_log.reader import is_being_written
 
 
 def rm(
@@ -27,7 +28,8 @@ def rm(
     folder.own_secret()  # only the run's owner may delete it
     invite = invite_at(run)
     blobs, where = folder.blobs(), f"{folder.place}/{invite.run}"
-    if fetch_status(invite):
+    # A syncer that is slow to answer letters still writes its log.
+    if fetch_status(invite) or (folder.is_shared and is_being_written(blobs, ENTRY_S)):
         raise SettingsError(f"run {invite.run!r} is still running: stop its syncer first")
     names = blobs.names("") if folder.is_shared else []
     if not yes:

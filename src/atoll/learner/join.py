@@ -415,7 +415,7 @@ def _cannot_join(
     """The error to raise. It names the run, the address and the fix, if known."""
     at = "" if endpoint is None or str(endpoint) in str(why) else f" at {endpoint}"
     retryable = retryable or getattr(why, "retryable", False)
-    if isinstance(why, LinkBrokenError):
+    if isinstance(why, LinkBrokenError) and not (endpoint and endpoint.store):
         why = f"{why}; {CHECK_SYNCER}"
     elif isinstance(why, RefusedError) and why.status == 401:
         why = OTHER_INVITE

@@ -131,7 +131,8 @@ class FirstContact:
                 if str(error) != said:
                     said = str(error)
                     until = time.strftime("%H:%M:%S", time.localtime(time.time() + left_s))
-                    fix = f"; {CHECK_SYNCER}" if isinstance(error, LinkBrokenError) else ""
+                    is_port = isinstance(error, LinkBrokenError) and not self.endpoint.store
+                    fix = f"; {CHECK_SYNCER}" if is_port else ""
                     log.warning("waiting for the syncer until %s: %s%s", until, said, fix)
             time.sleep(min(left_s, pause_s * (0.5 + random.random())))
             pause_s = min(LONGEST_PAUSE_S, 2 * pause_s)

@@ -7,7 +7,7 @@ There are two subclasses of `Transport` (`transport.py`), and `choice.py` picks 
     requests              bulk_connection.py     conversation.py
     control messages      control_link.py        conversation.py
     format                atoll.wire             letters.py
-    the syncer's end      atoll.syncer           relay.py, which forwards to atoll.syncer
+    the syncer's end      atoll.syncer           atoll.syncer.mailbox
     helpers               packets.py, forks.py
 
 Both use `endpoint.py` (where the syncer is, and who we are), `transfer_threads.py`, `Request` and
@@ -19,8 +19,8 @@ A third transport needs:
    `transfer_threads.Connection` and a `transport.Control`.
 2. A field in `Endpoint` and the invite that selects it, and a case in `choice.transport_for`.
    Watchers and followers don't use that: add a case to `run/watcher.py` and `learner/follower.py`.
-3. Something on the syncer's machine that forwards to its HTTP server, as `relay.py` does. That
-   keeps all checks of untrusted input in one place.
+3. An end in the syncer that makes calls (`syncer/commands.py`) and links (`syncer/link.py`), as the
+   mailbox does. That keeps all checks of untrusted input in one place.
 """
 
 from __future__ import annotations

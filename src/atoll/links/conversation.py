@@ -1,53 +1,74 @@
-"""The learner's end of the store transport: sends requests and control messages as letters.
+"""A process's end of the mailbox: sends its commands and control messages as letters.
 
 One thread writes letters, and another polls for replies (see `letters.py` for the format). Callers
 only change the state that the next letter is made from, and wake the writer. One lock, `_changed`,
-guards that state. With no open request and no control connection, neither thread touches the store,
-so an idle conversation costs nothing.
+guards that state. While the process waits for nothing, neither thread touches the store.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import secrets
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
+
+from msgspec.structs import replace
 
 from atoll.blobs import StoreError
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import store_at
 from atoll.core import events as ev
-from atoll.links import GivenUpError, LinkBrokenError
+from atoll.links import GivenUpError, LinkBrokenError, LinkError
 from atoll.links.bulk_connection import Answer, Request, refusal_in
 from atoll.links.endpoint import Endpoint
-from atoll.links.letters import NOBODY, Asked, Letter, Postbox, Reply, open_letter, seal
+from atoll.links.letters import (
+    ALIVE_S,
+    LONGEST_BYTES,
+    MAX_OPEN,
+    Asked,
+    Letter,
+    Postbox,
+    Reply,
+    folder_of,
+    open_letter,
+    seal,
+)
+from atoll.run_log import OtherRun
+from atoll.run_log.identity import check_run
+from atoll.wire.protocol import is_order
 
 GAP_S = 1.0
 """How long to delay a letter that only carries a new frame. Buckets charge for every write."""
-SILENT_S = 20.0
-"""After this long without a reply, assume the syncer is gone. It writes every `relay.ALIVE_S`."""
+REPEAT_S = 2 * ALIVE_S
+"""After this long without a reply, write again: the syncer that read the letter may have died."""
+SILENT_S = 4 * ALIVE_S
+"""After this long, assume that there is no syncer."""
 
 
 class Conversation:
-    """Sends requests and implements `transport.Control` for a store. Threads start on first use."""
+    """Sends commands and implements `transport.Control` for a store. Threads start on first use."""
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
-        self.place = Postbox(endpoint.learner or NOBODY, secrets.token_hex(8))
+        self.place = Postbox(folder_of(endpoint.pass_), endpoint.learner, secrets.token_hex(8))
         self._changed = threading.Condition()
         self._tell = tell
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Asked, Future[Answer]]] = {}
-        """The unanswered requests, by number. Every letter repeats them."""
-        self._num_links = self._link = 0
-        """`_link` numbers the control connection (0 for none), so we can spot stale replies."""
+        """The open commands, by number. Every letter repeats them."""
+        self._frame = ""
         self._heard = 0
         """The number of the last reply that was read."""
-        self._frame = ""
-        self._is_up = self._is_new = self._is_urgent = self._is_closing = False
-        """`_is_new`: there is something to write. `_is_urgent`: write it without `GAP_S`."""
+        self._wants_news = self._is_up = self._is_closing = False
+        """`_wants_news` from `connect` on, and `_is_up` once a syncer has replied."""
+        self._write_at_s = math.inf
+        """When the next letter is due."""
+        self._silent_since_s = math.inf
+        """When the last reply came, or the first letter was written. Infinite until then."""
         self._store: Blobs | None = None
         self._threads: list[threading.Thread] = []
 
@@ -60,45 +81,46 @@ class Conversation:
                 self._store = store_at(self.endpoint.store)
             return self._store
 
-    def ask(
-        self, request: Request, parts: tuple[str, ...] = (), limit_s: float | None = None
-    ) -> Answer:
-        """Send a request and wait for its answer. `parts` names the files that it commits.
+    def ask(self, request: Request, limit_s: float | None = None) -> Answer:
+        """Send a command and wait for its answer.
 
         Raises RefusedError, or LinkBrokenError if no syncer answers (within `limit_s`, if given).
         """
+        if len(request.body) > LONGEST_BYTES - (1 << 16):
+            raise LinkError(
+                f"{request.path} has {len(request.body)} bytes, but a run in a store takes only "
+                f"{LONGEST_BYTES}: use a run with a server"
+            )
         answered: Future[Answer] = Future()
         with self._changed:
             if self._is_closing:
                 raise GivenUpError("this learner has left")
-            number, headers = next(self._numbers), dict(request.headers)
-            asked = Asked(number, request.method, request.path, headers, bytes(request.body), parts)
-            self._asked[number] = (asked, answered)
-            self._write_soon(is_urgent=True)
+            asked = Asked(next(self._numbers), request.method, request.path, bytes(request.body))
+            self._asked[asked.number] = (asked, answered)
+            self._write_within(0.0)
         try:
             answer = answered.result(limit_s)
         except TimeoutError:
             with self._changed:
-                self._asked.pop(number, None)
+                self._asked.pop(asked.number, None)
             raise LinkBrokenError(f"{self.endpoint}: no answer for {limit_s:g} s") from None
         if answer.status >= 300:
             raise refusal_in(answer.status, answer.body)
         return answer
 
     def connect(self) -> None:
-        """Ask for a control connection, unless there is one."""
+        """Find out whether a syncer is there. Until it replies, no frames are written."""
         with self._changed:
-            if not self._link:
-                self._frame = ""
-                self._link = self._num_links = self._num_links + 1
-                self._write_soon(is_urgent=True)
+            if not self._wants_news:
+                self._wants_news = True
+                self._write_within(0.0)
 
     def send(self, frame: str) -> None:
-        """Send a frame over the control connection. It replaces one that is still waiting."""
+        """Send a frame. It replaces one that is still waiting."""
         with self._changed:
             if self._is_up:
-                is_first, self._frame = not self._frame, frame
-                self._write_soon(is_urgent=is_first)
+                self._write_within(GAP_S if self._frame else 0.0)
+                self._frame = frame
 
     def close(self, limit_s: float) -> None:
         """Write the last letter, and wait up to `limit_s` for the threads to end."""
@@ -108,10 +130,10 @@ class Conversation:
         until_s = time.monotonic() + limit_s
         for thread in self._threads:
             thread.join(max(0.0, until_s - time.monotonic()))
-        self._fail("this learner has left")
+        self._fail(LinkBrokenError("this learner has left"))
 
-    def _write_soon(self, is_urgent: bool) -> None:
-        self._is_new, self._is_urgent = True, self._is_urgent or is_urgent
+    def _write_within(self, delay_s: float) -> None:
+        self._write_at_s = min(self._write_at_s, time.monotonic() + delay_s)
         if not self._threads:
             for task in (self._write, self._read):
                 thread = threading.Thread(target=task, name="atoll-letters", daemon=True)
@@ -119,62 +141,81 @@ class Conversation:
                 thread.start()
         self._changed.notify_all()
 
-    def _fail(self, why: str) -> None:
-        """The syncer can't be reached: fail all open requests, and the control connection."""
-        with self._changed:
-            asked, self._asked = self._asked, {}
-            for _, answered in asked.values():
-                answered.set_exception(LinkBrokenError(f"{self.endpoint}: {why}"))
-            self._disconnected(why)
+    @property
+    def _is_waiting(self) -> bool:
+        return self._wants_news or bool(self._asked)
 
-    def _disconnected(self, why: str) -> None:
-        if self._link:
-            self._link, self._is_up = 0, False
-            self._tell(ev.LinkDown(f"{self.endpoint}: {why}"))
+    def _fail(self, error: LinkError) -> None:
+        """The syncer can't be reached: fail all open commands, and stop waiting for news."""
+        with self._changed:
+            asked, self._asked, self._silent_since_s = self._asked, {}, math.inf
+            for _, answered in asked.values():
+                answered.set_exception(error)
+            self._hang_up(str(error))
+
+    def _hang_up(self, why: str) -> None:
+        if self._wants_news and not self._is_closing:
+            self._wants_news, self._is_up, self._frame = False, False, ""
+            self._tell(ev.LinkDown(why))
+
+    def _store_failed(self, error: StoreError) -> None:
+        self._fail(LinkBrokenError(str(error), retryable=not isinstance(error, OtherRun)))
+        with self._changed:  # callers try again at once
+            self._changed.wait_for(lambda: self._is_closing, GAP_S)
 
     # ------------------------------------------------------------ writing
 
     def _write(self) -> None:
+        is_checked = False
         for number in itertools.count(1):
-            letter = self._next_letter()
-            name = self.place.letter(number)
+            letter, name = self._next_letter(), self.place.letter(number)
             try:
+                if not is_checked:  # another run's syncer couldn't even tell us what is wrong
+                    check_run(self.store(), self.endpoint.run_id)
+                    is_checked = True
                 self.store().create(name, seal(self.endpoint.pass_, name, letter))
             except StoreError as error:
-                self._fail(str(error))
-            if self._is_closing and not letter.link and not letter.asked:
+                self._store_failed(error)
+            if letter.is_last:
                 return
+            with self._changed:
+                if self._is_waiting:  # only from now on, since a large letter takes a while
+                    self._silent_since_s = min(self._silent_since_s, time.monotonic())
 
     def _next_letter(self) -> Letter:
         with self._changed:
-            self._changed.wait_for(lambda: self._is_new or self._is_closing)
-            self._changed.wait_for(lambda: self._is_urgent or self._is_closing, GAP_S)
-            if not self._is_new:
-                return Letter(self._heard, frame=self._frame)  # goodbye: no link, no requests
-            self._is_new = self._is_urgent = False
-            asked = tuple(each for each, _ in self._asked.values())
-            return Letter(self._heard, self._link, self._frame, asked)
+            wrote_s = time.monotonic()
+            while not self._is_closing:
+                repeat_s = max(wrote_s, self._silent_since_s) + REPEAT_S
+                due_s = min(self._write_at_s, repeat_s if self._is_waiting else math.inf)
+                if due_s <= time.monotonic():
+                    break
+                self._changed.wait(min(REPEAT_S, due_s - time.monotonic()))
+            else:
+                return Letter(self._heard, self._frame, is_last=True)
+            self._write_at_s = math.inf
+            asked = [each for each, _ in self._asked.values()]
+            return Letter(self._heard, self._frame, tuple(asked[:MAX_OPEN]))
 
     # ------------------------------------------------------------ reading
 
     def _read(self) -> None:
-        heard_s = time.monotonic()
-        while not self._is_closing:
-            if not (self._link or self._asked):
-                with self._changed:
-                    self._changed.wait_for(lambda: self._link or self._asked or self._is_closing)
-                heard_s = time.monotonic()
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._is_waiting or self._is_closing)
+                if self._is_closing:
+                    return
             name = self.place.reply(self._heard + 1)
             try:
                 body = self.store().get(name)
             except StoreError as error:
-                self._fail(str(error))
+                self._store_failed(error)
                 continue
             if body is not None:
-                heard_s = time.monotonic()
                 self._take(open_letter(self.endpoint.pass_, name, body, Reply))
-            elif time.monotonic() > heard_s + SILENT_S:
-                self._fail(f"the syncer hasn't written anything for {SILENT_S:g} s")
+            elif time.monotonic() > self._silent_since_s + SILENT_S:
+                why = f"no syncer has replied for {SILENT_S:g} s (is `atoll syncer` running?)"
+                self._fail(LinkBrokenError(f"{self.endpoint}: {why}"))
             else:
                 time.sleep(self.store().look_s)
 
@@ -184,18 +225,26 @@ class Conversation:
             self._heard += 1
             if reply is None:
                 return
+            if reply.answered and len(self._asked) > MAX_OPEN:
+                self._write_within(0.0)
             for each in reply.answered:
-                _, answered = self._asked.pop(each.number, (None, None))
-                if answered is not None:
-                    answered.set_result(Answer(each.status, {}, each.body))
-            if reply.link != self._link or not self._link:
+                with suppress(KeyError):  # its caller has given up
+                    self._asked.pop(each.number)[1].set_result(Answer(each.status, {}, each.body))
+            for asked, answered in self._asked.values():
+                # Only once: with the ticket of the next syncer, the order could run again.
+                if is_order(asked.path) and not asked.ticket:
+                    self._asked[asked.number] = (replace(asked, ticket=reply.ticket), answered)
+                    self._write_within(0.0)
+            self._silent_since_s = time.monotonic() if self._is_waiting else math.inf
+            if not self._wants_news:
                 return
-            if not self._is_up and not reply.down:
+            if not self._is_up:
                 self._is_up = True
                 self._tell(ev.LinkUp())
-            for frame in reply.frames:
-                self._tell(frame)
+            if reply.frame:
+                self._tell(reply.frame)
             if reply.refused is not None:
-                self._tell(refusal_in(reply.refused.status, reply.refused.body))
-            if reply.down:
-                self._disconnected(reply.down)
+                error = refusal_in(reply.refused.status, reply.refused.body)
+                if error.status == 403:
+                    self._tell(error)
+                self._hang_up(f"{self.endpoint}: {error}")

@@ -88,8 +88,9 @@ class StoreTransport(Transport):
     def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
         """See `Transport`."""
         self.pace.take(len(body))
+        name = upload_name(self._talk.place.folder, self.endpoint.learner, place, tile)
         with _as_link_errors():
-            self.store().create(upload_name(self.endpoint.learner, place, tile), body)
+            self.store().create(name, body)
 
     def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
         """See `Transport`."""

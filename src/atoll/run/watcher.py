@@ -27,6 +27,7 @@ from atoll.links import LinkError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint, endpoint_of
+from atoll.links.letters import OLD_TICKET
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run_log import OtherRun
 from atoll.run_log.identity import check_run
@@ -214,6 +215,9 @@ def ask_to_retire(invite: Invite, learner: str) -> None:
 def _order(invite: Invite, path: str, action: str) -> None:
     _, why = _ask(invite, "POST", f"{ROOT}/{invite.run}/{path}", STOP_S)
     if why:
+        if invite.store:  # raises if the store is to blame
+            check_run(blobs := store_at(invite.store), invite.run_id)
+            is_being_written(blobs, 0.0)
         raise UnreachableError(
             f"can't {action}, because the syncer for run {invite.run!r} isn't responding ({why}): "
             "restart the syncer, then try again"
@@ -248,6 +252,8 @@ def _ask(
                     f"the syncer at {endpoint} doesn't accept this invite to run "
                     f"{invite.run!r}: copy the invite again"
                 ) from error
+            if error.code == OLD_TICKET:
+                raise UnreachableError(error.sentence) from error
             if error.code and not error.retryable:
                 raise RefusedHereError(error.sentence) from error
             no_syncer = f"it returned HTTP {error.status}, so it isn't a syncer"

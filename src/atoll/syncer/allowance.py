@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from typing import Protocol
 
 from atoll.access.passes import Pass
 from atoll.syncer import Refusal
@@ -32,6 +33,16 @@ BYTE_S = 5e-7
 """The price of a byte in a message of more than 8 kB. Each message is also recorded on disk."""
 COSTLY_S = 0.1
 """The price of everything else, such as the status, or a new connection."""
+
+
+class Caller(Protocol):
+    """A network connection, or a process that writes letters."""
+
+    def is_closing(self) -> bool:
+        """Whether it has ended."""
+
+    def abort(self) -> None:
+        """End it."""
 
 
 class Budget:
@@ -62,9 +73,9 @@ class Allowance:
         self.messages = Budget(num_learners)
         """Separate, so that a busy `atoll watch` doesn't make its site look silent."""
         self.max_connections = MAX_CONNECTIONS * num_learners
-        self._connections: list[asyncio.Transport] = []
+        self._connections: list[Caller] = []
 
-    async def admit(self, connection: asyncio.Transport | None, price_s: float) -> None:
+    async def admit(self, connection: Caller | None, price_s: float) -> None:
         """Wait until it is this request's turn. Raises Refusal if that would take too long."""
         if self.requests.wait_s > LONGEST_WAIT_S:
             raise Refusal(429, "rate", "too many requests with this invite: try again", 5)

@@ -1,4 +1,4 @@
-"""HTTP handlers for everything but fragments: status, metrics, settings, layout, operator commands.
+"""The commands for everything but fragments: status, settings, layout, the operator's orders.
 
 The first learner's layout becomes the run's, once it is on disk. Later ones are compared with it.
 """
@@ -25,7 +25,8 @@ from atoll.core.reasons import Reason
 from atoll.core.syncer_state import INITIAL
 from atoll.dashboard.history import History
 from atoll.syncer import Refusal
-from atoll.syncer.authorize import HEALTH, PAGE, PASS, learner_of, read_body
+from atoll.syncer.authorize import HEALTH, PAGE
+from atoll.syncer.commands import Call, Command, Result
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.metrics import StatusCollector
 from atoll.syncer.model_files import SavedFiles
@@ -86,23 +87,29 @@ class Pages:
         self._next_s: dict[tuple[str, str], float] = {}
         """By path and sender: when the next large body is allowed; infinite during an upload."""
 
-    def routes(self, root: str) -> list[web.RouteDef]:
+    def routes(self) -> list[web.RouteDef]:
+        """What only browsers and monitors ask for."""
         return [
             web.get(HEALTH, self.health),
             web.get("/metrics", self.metrics),
-            web.get(STATUS, self.status),
             web.get(PAGE, self.page),
-            web.get(HISTORY, self.history),
-            web.get(f"{root}/{SETTINGS}", self.settings),
-            web.get(f"{root}/{RUN_FILE}", self.run_file),
-            web.get(f"{root}/{LAYOUT}", self.get_layout),
-            web.put(f"{root}/{LAYOUT}", self.put_layout),
-            web.get(f"{root}/{MODEL_FILES}", self.get_model_files),
-            web.put(f"{root}/{MODEL_FILES}", self.put_model_files),
-            web.post(f"{root}/{STOP}", self.stop),
-            web.post(f"{root}/{RETIRE}", self.retire),
-            web.post(f"{root}/{REVOKE}", self.revoke),
-            web.post(f"{root}/{EVALUATION}", self.evaluation),
+        ]
+
+    def commands(self, root: str) -> list[Command]:
+        """What can also be asked in a letter."""
+        return [
+            Command("GET", STATUS, self.status),
+            Command("GET", HISTORY, self.history),
+            Command("GET", f"{root}/{SETTINGS}", self.settings),
+            Command("GET", f"{root}/{RUN_FILE}", self.run_file),
+            Command("GET", f"{root}/{LAYOUT}", self.get_layout),
+            Command("PUT", f"{root}/{LAYOUT}", self.put_layout),
+            Command("GET", f"{root}/{MODEL_FILES}", self.get_model_files),
+            Command("PUT", f"{root}/{MODEL_FILES}", self.put_model_files),
+            Command("POST", f"{root}/{STOP}", self.stop),
+            Command("POST", f"{root}/{RETIRE}", self.retire),
+            Command("POST", f"{root}/{REVOKE}", self.revoke),
+            Command("POST", f"{root}/{EVALUATION}", self.evaluation),
         ]
 
     async def health(self, _: web.Request) -> web.Response:
@@ -112,10 +119,10 @@ class Pages:
         response.force_close()  # no pass is needed here, so don't keep the connection open
         return response
 
-    async def status(self, _: web.Request) -> web.Response:
+    async def status(self, _: Call) -> Result:
         """The run's status as JSON."""
         plain = await self._status() | {"events": self._history.past.events[-NEWEST_EVENTS:]}
-        return web.Response(body=msgspec.json.encode(plain), content_type="application/json")
+        return Result(body=msgspec.json.encode(plain))
 
     async def _status(self) -> dict[str, Any]:
         """The status. Concurrent requests share a result, so that they don't delay decisions."""
@@ -134,52 +141,49 @@ class Pages:
         response.force_close()  # same reason as in `health`
         return response
 
-    async def history(self, request: web.Request) -> web.Response:
+    async def history(self, call: Call) -> Result:
         """The history since `?after=`. If there is nothing new, this waits up to ten seconds."""
-        after = _number(request, "after")
-        # A request that came through a bucket must not wait, because it blocks a relay thread. We
-        # recognize it by its pass: the only other client is the local page, which has none.
-        is_letter = self._context.in_bucket and "Authorization" in request.headers
-        for _ in range(0 if is_letter else LOOKS):
+        after = _number(call, "after")
+        for _ in range(LOOKS):
             if self._history.past.at > after:
                 break
             await asyncio.sleep(LOOK_S)
         body = msgspec.json.encode(self._history.since(after))
-        return web.Response(body=body, content_type="application/json")
+        return Result(body=body)
 
     async def metrics(self, _: web.Request) -> web.Response:
         """The status for Prometheus."""
         body = await self._work(generate_latest, StatusCollector(await self._status()))
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
-    async def settings(self, _: web.Request) -> web.Response:
+    async def settings(self, _: Call) -> Result:
         """The settings that learners need."""
         run, log = self._driver.run, self._context.log
         layout = run.parameters.fingerprint if run else ""
         plain = self._context.settings.for_learners(log.epoch, layout)
         plain["conventions"] = (await self._work(self._files.read))[1]
-        return web.Response(body=msgspec.json.encode(plain), content_type="application/json")
+        return Result(body=msgspec.json.encode(plain))
 
-    async def run_file(self, _: web.Request) -> web.Response:
+    async def run_file(self, _: Call) -> Result:
         """The run file, for the built-in trainer."""
         text = self._context.run_file
         if not text:
             raise Refusal(404, "no_run_file", "this syncer was started without a run file")
-        return web.Response(text=text, content_type="application/toml")
+        return Result(body=text.encode(), content_type="application/toml")
 
-    async def stop(self, _: web.Request) -> web.Response:
+    async def stop(self, _: Call) -> Result:
         """End the run now, after its last rounds."""
         await self._control.answer(self._driver.stop_asked, "stopped by the operator")
-        return web.Response(status=202)
+        return Result(202)
 
-    async def retire(self, request: web.Request) -> web.Response:
+    async def retire(self, call: Call) -> Result:
         """Stop expecting the site `?learner=` to come back."""
-        await self._control.answer(self._driver.retire_asked, request.query.get("learner", ""))
-        return web.Response(status=202)
+        await self._control.answer(self._driver.retire_asked, call.query.get("learner", ""))
+        return Result(202)
 
-    async def revoke(self, request: web.Request) -> web.Response:
+    async def revoke(self, call: Call) -> Result:
         """Remove the learner `?name=`. Revoke passes issued up to now, or `?issued=` if later."""
-        name, issued_ms = request.query.get("name", ""), _number(request, "issued")
+        name, issued_ms = call.query.get("name", ""), _number(call, "issued")
         issued_ms = int(min(LARGEST, max(0, issued_ms)))
         saved = await self._control.answer(self._driver.revoke_asked, name, issued_ms)
         try:
@@ -190,38 +194,38 @@ class Pages:
                 "undo it"
             )
             raise Refusal(409, "disk", f"{text}: {why.sentence}") from None
-        return web.Response(status=202)
+        return Result(202)
 
-    async def evaluation(self, request: web.Request) -> web.Response:
+    async def evaluation(self, call: Call) -> Result:
         """Record the held-out `?loss=` of the merged model, for the run's page."""
-        loss, pass_ = _number(request, "loss"), request[PASS]
+        loss, pass_ = _number(call, "loss"), call.pass_
         if pass_.is_guest:
             text = "a guest can't report a held-out loss: use run.invite"
             raise Refusal(403, "role", text)
         best, best_at = self._history.best_held_out()
         self._history.held_out = loss
         await self._control.answer(self._driver.held_out_measured, loss, best, best_at)
-        return web.Response(status=202)
+        return Result(202)
 
     # ------------------------------------------------------------ layout
 
-    async def get_layout(self, _: web.Request) -> web.Response:
+    async def get_layout(self, _: Call) -> Result:
         """The run's layout; 404 until a learner has sent it."""
         run = self._driver.run
         if run is None:
             raise Refusal(404, "no_layout", "no learner has sent the layout yet: PUT it")
-        return web.Response(body=run.parameters.layout_json, content_type="application/json")
+        return Result(body=run.parameters.layout_json)
 
-    async def put_layout(self, request: web.Request) -> web.Response:
+    async def put_layout(self, call: Call) -> Result:
         """201: it is now the run's layout; 200: it already was; 409: the run's layout differs."""
-        run, num_bytes = self._driver.run, request.content_length or 0
+        run, num_bytes = self._driver.run, call.num_bytes or 0
         if run is not None and num_bytes > 2 * len(run.parameters.layout_json) + SMALL_BYTES:
             # Reading it could take a minute.
             text = "its model has far more tensors than the run's"
-            await self._blame(request, text)
+            await self._blame(call, text)
             raise Refusal(409, "layout", text)
-        is_new = await self._take_model(request, LAYOUT_BYTES, self._take_layout)
-        return web.Response(status=201 if is_new else 200)
+        is_new = await self._take_model(call, LAYOUT_BYTES, self._take_layout)
+        return Result(201 if is_new else 200)
 
     def _take_layout(self, raw: bytes) -> bool:
         """On a worker: save a layout, or compare it with the run's. Returns whether it is new."""
@@ -244,31 +248,31 @@ class Pages:
 
     # ------------------------------------------------------------ the model's files
 
-    async def get_model_files(self, _: web.Request) -> web.Response:
+    async def get_model_files(self, _: Call) -> Result:
         """The files that are exported next to the weights."""
         body = (await self._work(self._files.read))[0]
-        return web.Response(body=body, content_type="application/json")
+        return Result(body=body)
 
-    async def put_model_files(self, request: web.Request) -> web.Response:
+    async def put_model_files(self, call: Call) -> Result:
         """201: saved; 200: the run already has some; 409: they conflict with those."""
         run = self._driver.run
-        if request[PASS].is_guest and run is not None and run.state.phase != INITIAL:
+        if call.pass_.is_guest and run is not None and run.state.phase != INITIAL:
             # A guest that joins late can't change what is exported: its files are only compared
             # with ours. Skip that if they are much larger, since 64 MB stalls the syncer for
             # seconds.
             ours, conventions = await self._work(self._files.read)
-            if conventions is None or (request.content_length or 0) > 2 * len(ours) + SMALL_BYTES:
-                return web.Response(status=200)
+            if conventions is None or (call.num_bytes or 0) > 2 * len(ours) + SMALL_BYTES:
+                return Result(200)
         try:
-            is_new = await self._take_model(request, MODEL_FILES_BYTES, self._files.save)
+            is_new = await self._take_model(call, MODEL_FILES_BYTES, self._files.save)
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
         except StoreError as error:
             raise Refusal(507, "disk", f"can't save the model's files: {error}", 5) from error
-        return web.Response(status=201 if is_new else 200)
+        return Result(201 if is_new else 200)
 
     async def _take_model(
-        self, request: web.Request, limit_bytes: int, take: Callable[[bytes], bool]
+        self, call: Call, limit_bytes: int, take: Callable[[bytes], bool]
     ) -> bool:
         """Read a large body, and pass it to `take` on a worker.
 
@@ -276,8 +280,8 @@ class Pages:
         process. If `take` finds that the learner's model doesn't match the run, the status shows
         that.
         """
-        name, pass_, took_s = learner_of(request), request[PASS], 0.0
-        who = (request.path, name if pass_.name == ANYBODY else pass_.name)
+        name, pass_, took_s = call.learner, call.pass_, 0.0
+        who = (call.path, name if pass_.name == ANYBODY else pass_.name)
         now_s = time.monotonic()
         self._next_s = {each: at_s for each, at_s in self._next_s.items() if at_s > now_s}
         if who in self._next_s or [*self._next_s.values()].count(math.inf) >= LARGE_BODIES:
@@ -293,23 +297,23 @@ class Pages:
                 took_s = time.thread_time() - began_s
 
         try:
-            return await self._work(take_and_time, await read_body(request, limit_bytes))
+            return await self._work(take_and_time, await call.body(limit_bytes))
         except Refusal as refused:
             if refused.status == 409:
-                await self._blame(request, refused.sentence)
+                await self._blame(call, refused.sentence)
             raise
         finally:
             self._next_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - USUAL_S)
 
-    async def _blame(self, request: web.Request, why: str) -> None:
-        if request[PASS].admits(name := learner_of(request)):
+    async def _blame(self, call: Call, why: str) -> None:
+        if call.pass_.admits(name := call.learner):
             await self._control.answer(self._driver.blame, name, Reason(ANOTHER_MODEL, why))
 
 
-def _number(request: web.Request, name: str) -> float:
+def _number(call: Call, name: str) -> float:
     """A number in the query; 0 if it is missing."""
     try:
-        number = float(request.query.get(name, "0"))
+        number = float(call.query.get(name, "0"))
     except ValueError:
         number = math.nan
     if not math.isfinite(number):

@@ -30,7 +30,6 @@ from atoll.blobs.interface import Blobs
 from atoll.blobs.places import check_store, is_bucket
 from atoll.core.syncer_state import TRAINING
 from atoll.dashboard.history import History
-from atoll.links.relay import Relay
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.pool import MergerPool, PoolOptions
 from atoll.run_log import Fenced, OtherRun, documents
@@ -40,11 +39,12 @@ from atoll.run_log.reader import Recovered, blobs_of, read_run_in
 from atoll.run_log.writer import Writer, begin_run, take_over
 from atoll.syncer import Refusal, SyncerError
 from atoll.syncer.accept import IDLE_S, Connections, MeteredHandler, RequestLog, listen
-from atoll.syncer.authorize import guard
+from atoll.syncer.authorize import guard, route
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.control_socket import ControlSocket
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.health import DEGRADED, STOPPED
+from atoll.syncer.mailbox import SyncerMailbox
 from atoll.syncer.open_run import check_initial_file
 from atoll.syncer.pages import Pages
 from atoll.syncer.recovery import layout_refusal, recover
@@ -111,7 +111,7 @@ class SyncerService:
         self._is_running = False
         self._connections = Connections()
         self._runner: web.AppRunner | None = None
-        self._relay: Relay | None = None
+        self._mailbox: SyncerMailbox | None = None
         self._mergers: MergerPool | None = None
         self._last_problem = ""
         self._log_again_s: dict[str, float] = {}
@@ -136,10 +136,6 @@ class SyncerService:
             listener, context = listen(service.host, service.port), self.driver.context
             asyncio.run_coroutine_threadsafe(self._serve(listener), context.control.loop).result()
             self.address = Address(service.host, listener.getsockname()[1])
-            if options.letters:
-                run = self.settings.run.run
-                self._relay = Relay(context.log.blobs, run, options.secret, self.address)
-                self._relay.start()
         except BaseException:
             self.stop()
             raise
@@ -164,9 +160,6 @@ class SyncerService:
 
     def stop(self) -> None:
         """Stop everything, and write a final snapshot unless there was an error. Idempotent."""
-        relay, self._relay = self._relay, None
-        if relay is not None:
-            relay.stop()
         if self._is_running:
             self._is_running = False
             self._shut_down(snapshot=self.error is None, has_ended=self.ended.is_set())
@@ -286,13 +279,14 @@ class SyncerService:
         return blobs, recovered, writer
 
     async def _serve(self, listener: socket.socket) -> None:
-        """Start the HTTP server, on the control thread."""
+        """Start the HTTP server and the mailbox, on the control thread."""
         root, context, tls = f"{ROOT}/{{run}}", self.driver.context, self.options.tls
         checks: Any = guard(self.options.secret, context, self._connections, is_local=tls is None)
         app = web.Application(middlewares=[checks])
         app.add_routes(ControlSocket(self.driver).routes(root))
-        app.add_routes(Pages(self.driver, self._history).routes(root))
-        app.add_routes(self._transfers.routes(root))
+        pages = Pages(self.driver, self._history)
+        commands = [*pages.commands(root), *self._transfers.commands(root)]
+        app.add_routes([*pages.routes(), *map(route, commands)])
         app.router.add_route("*", "/{anything:.*}", _nothing_here)
         self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=GOODBYE_S)
         await self._runner.setup()
@@ -308,6 +302,9 @@ class SyncerService:
         )
         self._connections.open(listener, tls, handler, self._hand_over)
         self._sweeping = asyncio.create_task(self._sweep())
+        if self.options.letters:
+            self._mailbox = SyncerMailbox(self.driver, self.options.secret, commands, self._fail)
+            self._mailbox.open()
 
     # ------------------------------------------------------------ running
 
@@ -367,6 +364,8 @@ class SyncerService:
         self._sweeping.cancel()
         await asyncio.wait([self._sweeping])
         await self._connections.close()
+        if self._mailbox is not None:
+            await self._mailbox.close()
         if snapshot:  # so that open pages show the last status
             self._history.look(status_of(self.driver))
         self.driver.close_all("the syncer is stopping")

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from atoll.blobs import DiskFull, StoreError
 from atoll.blobs.folder import FolderBlobs
+from atoll.blobs.listing import by_folder
 from atoll.merger import MergerFailed
 from atoll.merger.orders import FULL
 from atoll.merger.pool import MergerPool
@@ -60,7 +61,6 @@ class _Taken(Struct, frozen=True):
     """Complete, except for `kept`."""
     merged: int
     spent: int
-    learners: list[str]
     trouble: str = ""
     """Why a fragment couldn't be folded."""
 
@@ -140,7 +140,7 @@ class Snapshots:
             kept=(),
             revoked=dict(context.revocations),
         )
-        return _Taken(snapshot, run.state.merged, run.state.spent, list(run.state.roster.members))
+        return _Taken(snapshot, run.state.merged, run.state.spent)
 
     def write_last(self) -> None:
         """Write the last snapshot. Everything else has stopped, so this may block the thread."""
@@ -199,7 +199,7 @@ class Snapshots:
             self.newest = snapshot
             self._context.counts.snapshots += 1
             remove_unneeded(self._blobs, snapshot)
-            self._remove_left_uploads(taken.learners)
+            self._remove_left_uploads()
         except StoreError as error:
             trouble = (
                 "can't write a snapshot. Nothing is lost, because everything is in the log: "
@@ -246,12 +246,14 @@ class Snapshots:
         ]
         return replace(snapshot, kept=retention.kept([*before, kept]))
 
-    def _remove_left_uploads(self, learners: list[str]) -> None:
+    def _remove_left_uploads(self) -> None:
         """Delete the tiles of uploads that were given up. Mergers delete all that they read."""
         now_s, before, self._left_s = time.monotonic(), self._left_s, {}
-        for learner in learners if self._context.in_bucket else ():
+        folders: dict[str, list[str]] = {}
+        with suppress(StoreError):
+            folders = by_folder(self._blobs, UPLOADS) if self._context.in_bucket else {}
+        for names in folders.values():
             with suppress(StoreError):  # a guest's odd file name mustn't affect the others
-                names = self._blobs.names(f"{UPLOADS}/{learner}")
                 self._left_s |= {name: before.get(name, now_s) for name in names}
                 self._blobs.delete(name for name in names if self._left_s[name] < now_s - LEFT_S)
 

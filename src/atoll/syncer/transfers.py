@@ -23,20 +23,20 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
 from atoll.access.passes import Pass, Role, Secret, presented
 from atoll.core import events as ev
 from atoll.core.contributions import MISCOUNTED
 from atoll.core.ids import Cut, CutId
 from atoll.core.reasons import Reason
+from atoll.links.letters import folder_of
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.orders import Denied, Permit, Receive, SendFile, SendFolded, TileRequest
 from atoll.run_log.chain import ALL, Chain, Stored
 from atoll.syncer import Refusal, starting
 from atoll.syncer.accept import Connections
-from atoll.syncer.allowance import CHEAP_S, COSTLY_S, Allowance
-from atoll.syncer.authorize import PASS, read_body
+from atoll.syncer.allowance import CHEAP_S, COSTLY_S
+from atoll.syncer.commands import Call, Command, PassChecks, Result
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.uploads import Reserved
 from atoll.tensors.tiles import Tile, bytes_of, file_bytes
@@ -94,25 +94,28 @@ class TransferDesk:
     def __init__(self, driver: SyncerDriver, secret: Secret, connections: Connections) -> None:
         self._driver, self._secret, self._connections = driver, secret, connections
         self._context, self._control = driver.context, driver.context.control
+        self._checks = PassChecks(driver.context)
         self._initial_lock = threading.Lock()
         """Held while version 0 of a fragment is logged, because the first complete one wins."""
 
-    def routes(self, root: str) -> list[web.RouteDef]:
+    def commands(self, root: str) -> list[Command]:
         """The requests that come to the syncer itself."""
 
-        async def chain(request: web.Request) -> web.Response:
-            found = self.chain(request.match_info["fragment"], request.query.get("base", "-1"))
-            return web.Response(body=msgspec.json.encode(found), content_type="application/json")
+        async def chain(call: Call) -> Result:
+            found = self.chain(call.match["fragment"], call.query.get("base", "-1"))
+            return Result(body=msgspec.json.encode(found))
 
-        async def commit(request: web.Request) -> web.Response:
-            cut, fragment = request.match_info.get("cut"), request.match_info["fragment"]
+        async def commit(call: Call) -> Result:
+            cut, fragment = call.match.get("cut"), call.match["fragment"]
             num_tiles = len(self._tiles(self._fragment(fragment)))
-            raw = await read_body(request, COMMIT_BYTES + DIGEST_BYTES * num_tiles)
-            body = msgspec.json.encode(await self.commit(request[PASS], cut, fragment, raw))
-            return web.Response(body=body, content_type="application/json")
+            raw = await call.body(COMMIT_BYTES + DIGEST_BYTES * num_tiles)
+            return Result(
+                body=msgspec.json.encode(await self.commit(call.pass_, cut, fragment, raw))
+            )
 
-        commits = (web.post(f"{root}/{each}/{COMMIT}", commit) for each in (CONTRIBUTION, INITIAL))
-        return [web.get(f"{root}/{FRAGMENT}", chain, allow_head=False), *commits]
+        paths = (f"{root}/{each}/{COMMIT}" for each in (CONTRIBUTION, INITIAL))
+        commits = (Command("POST", path, commit) for path in paths)
+        return [Command("GET", f"{root}/{FRAGMENT}", chain), *commits]
 
     # ------------------------------------------------------------ commits
 
@@ -162,7 +165,8 @@ class TransferDesk:
         """Have the mergers check an upload. Then pass the cut to the core, or log version 0."""
         context, uploads, mergers = self._context, self._driver.uploads, self._driver.mergers
         upload, numbers = reserved.upload, range(len(digests) if context.in_bucket else 0)
-        files = tuple(upload_name(target.learner, target.place, tile) for tile in numbers)
+        which = (folder_of(pass_), target.learner, target.place)
+        files = tuple(upload_name(*which, tile) for tile in numbers)
         try:
             found = await context.workers.check(mergers.check, upload, digests, files)
             if uploads.find(reserved.key) is not reserved:
@@ -292,7 +296,7 @@ class TransferDesk:
         return asyncio.run_coroutine_threadsafe(self._admit(request), self._control.loop)
 
     async def _admit(self, request: TileRequest) -> Permit:
-        """The same checks as for other requests (`authorize.py`), then those for a tile."""
+        """The same checks as for other requests (`commands.py`), then those for a tile."""
         context, headers = self._context, request.headers
         has_pass, guest, max_connections = False, "", 0
         action: Denied | Receive | SendFile | SendFolded
@@ -300,15 +304,10 @@ class TransferDesk:
             if (pass_ := presented(headers.get("authorization", ""), self._secret)) is None:
                 raise Refusal(401, "unauthorized", "this needs the pass from the run's invite")
             learner = headers.get(LEARNER_HEADER.lower(), "")
-            context.revocations.check(pass_, learner)
-            if pass_.is_guest:
-                allowance = context.allowances.setdefault(pass_.claim, Allowance(pass_))
+            if allowance := self._checks.allowance(pass_):
                 guest, max_connections = pass_.name, allowance.max_connections
-                is_costly = (
-                    self._connections.is_new(request.connection) or ".folded" in request.path
-                )
-                await allowance.admit(None, COSTLY_S if is_costly else CHEAP_S)
-                context.revocations.check(pass_, learner)
+            is_costly = self._connections.is_new(request.connection) or ".folded" in request.path
+            await self._checks.admit(pass_, learner, None, COSTLY_S if is_costly else CHEAP_S)
             # Only now, or a guest whose requests are refused could make any number of handshakes.
             self._connections.admit_handed(request.connection)
             has_pass = True

@@ -1,0 +1,93 @@
+"""The driver's links to learners, each over a WebSocket or through the mailbox.
+
+Everything here runs on the control thread.
+"""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from atoll.access.passes import Pass
+from atoll.core.messages import Standing
+from atoll.syncer import Refusal
+from atoll.syncer.allowance import BYTE_S, CHEAP_S, COSTLY_S, Budget
+from atoll.wire.frames import decode
+
+if TYPE_CHECKING:  # it imports this module
+    from atoll.syncer.driver import SyncerDriver
+
+REFUSED = 1008
+GOING_AWAY = 1001
+PENALTY = 10
+"""A message is charged this many times the CPU time that it took to decode."""
+
+
+class Link(ABC):
+    """Carries the control messages of one process."""
+
+    def __init__(self, pass_: Pass) -> None:
+        self.pass_ = pass_
+        self.learner = ""
+        self.process = ""
+        self.received = self.sent = 0
+        """Bytes of tiles that the learner has uploaded and downloaded."""
+        self.why = ""
+        """Why the syncer closed this link; empty if it hasn't."""
+
+    @abstractmethod
+    def send(self, frame: str) -> None:
+        """Send a message soon."""
+
+    @abstractmethod
+    def close(self, code: int, reason: str) -> None:
+        """Send what is waiting, then close with this reason. The driver hears of it in `gone`."""
+
+
+async def hear(driver: SyncerDriver, link: Link, frame: str, budget: Budget) -> None:
+    """Pass a learner's message to the driver, and charge for it. Raises WireError."""
+    began_s = time.thread_time()
+    standing = decode(frame, Standing)
+    took_s = time.thread_time() - began_s
+    driver.context.control.ask(driver.heard, link, standing)
+    # Incarnation 0 means a request to join, which is more work for the syncer.
+    price_s = CHEAP_S if standing.incarnation else COSTLY_S
+    num_bytes = len(frame.encode()) if link.pass_.is_guest else 0
+    await budget.spend(max(price_s, PENALTY * took_s, BYTE_S * num_bytes))
+
+
+class LinkBook(dict[tuple[str, str], Link]):
+    """The control connections, keyed by learner and process."""
+
+    def greet(self, link: Link, said: Standing, members: Callable[[], list[str]]) -> None:
+        """Register a link when its first message arrives. Raises Refusal if its invite is full, or
+        if a later message comes from another learner or process.
+        """
+        who = (said.learner, said.process)
+        if not link.learner:
+            self._check_room(link.pass_, said.learner, members())
+            link.learner, link.process = who
+            if before := self.get(who):
+                before.close(GOING_AWAY, "the same process opened a newer connection")
+            self[who] = link
+        elif who != (link.learner, link.process):
+            raise Refusal(403, "foreign", f"this connection belongs to {link.learner}")
+
+    def _check_room(self, pass_: Pass, learner: str, members: list[str]) -> None:
+        """Raise Refusal if an invite such as `gpu-*` already has as many learners as it allows.
+
+        This counts all names that match, because after a restart the syncer no longer knows which
+        pass each learner joined with.
+        """
+        others = {*members, *(name for name, _ in self)} - {learner}
+        if 0 < pass_.learners <= len([1 for name in others if pass_.admits(name)]):
+            raise Refusal(
+                503,
+                "full",
+                f"this invite allows {pass_.learners} learners named {pass_.name} at a time, and "
+                "that limit has been reached: stop one, or create an invite with a higher limit: "
+                f"`atoll invite FOLDER '{pass_.name}' --learners {2 * pass_.learners}`",
+                retry_s=1,
+            )
