@@ -224,7 +224,7 @@ def test_batch_norm_statistics_are_exact_with_every_codec(
                 return min(each["version"] for each in fetch_status(invite)["fragments"]) > 9
 
             until(is_merged, "ten merges")
-        published = from_syncer(invite).tensors
+        published = dict(from_syncer(invite).tensors)
     assert torch.allclose(published["0.running_var"], batch.var(0), rtol=0.02)
     assert torch.allclose(published["0.running_mean"], batch.mean(0), rtol=0.02)
 
