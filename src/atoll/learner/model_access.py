@@ -38,14 +38,15 @@ from torch import Tensor
 
 from atoll.core.ids import CutId
 from atoll.tensors import Layout
+from atoll.tensors.codecs import decode_range
 from atoll.tensors.flat import gather, rows_of, scatter_
 from atoll.tensors.published import Published
-from atoll.tensors.tile_files import TileFile, packed, unpack_
+from atoll.tensors.tile_files import TileFile, packed
 from atoll.tensors.tiles import Tile, TileSpan
 
 CUTS_AT_ONCE = 2
 BLOCK_NUMEL = 1 << 19
-"""An install works on this many values at a time: 2 MiB of each of four tensors."""
+"""A CPU works on this many values at a time, so that they stay in its cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +57,10 @@ class Accepted:
     files: Sequence[TileFile]
     scale: float
 
-    def of(self, tile: Tile) -> Tensor:
-        """The values of one tile. Don't write to them."""
-        values = self.files[tile.number].values()
+    def of(self, tile: Tile, span: TileSpan) -> Tensor:
+        """Some values of a tile. Don't write to them."""
+        file = self.files[tile.number]
+        values = decode_range(file.codec, file.parts, span.at, span.at + span.numel)
         return values if self.scale == 1.0 else values * self.scale
 
     def flat(self) -> Tensor:
@@ -66,7 +68,8 @@ class Accepted:
         numel = sum(span.numel for tile in self.tiles for span in tile.spans)
         work = torch.empty(numel, dtype=torch.float32, device="cpu")
         for tile in self.tiles:
-            unpack_(tile, self.of(tile), work)
+            for span in tile.blocks(BLOCK_NUMEL):
+                work[span.in_fragment] = self.of(tile, span)
         return work
 
 
@@ -95,16 +98,16 @@ class Received:
         accepted = self.accepted.flat() if isinstance(self.accepted, Accepted) else self.accepted
         return self.published, self.base, accepted
 
-    def spans(self, tile: Tile) -> Iterator[tuple[TileSpan, Received]]:
-        """The values for each span of a tile. Buffers are always set to the published values."""
-        if self.base is None or self.rule == "set" or tile.is_buffer:
-            yield from ((e, Received("set", self.published[e.in_fragment])) for e in tile.spans)
-            return
-        work = self.accepted.of(tile) if isinstance(self.accepted, Accepted) else self.accepted
-        for span in tile.spans:
-            at = span.in_tile if isinstance(self.accepted, Accepted) else span.in_fragment
-            published, base = self.published[span.in_fragment], self.base[span.in_fragment]
-            yield span, Received(self.rule, published, base, None if work is None else work[at])
+    def within(self, tile: Tile, span: TileSpan, like: Tensor) -> Received:
+        """The values for a span, on the device of this parameter, and with `base` rounded to its
+        dtype.
+        """
+        assert self.base is not None, "keep needs a base"
+        at, accepted = span.in_fragment, self.accepted
+        if accepted is not None:
+            accepted = accepted.of(tile, span) if isinstance(accepted, Accepted) else accepted[at]
+        part = Received(self.rule, self.published[at], self.base[at].to(like.dtype), accepted)
+        return part.each(lambda tensor: tensor.to(like.device))
 
 
 @dataclass(eq=False, slots=True)
@@ -171,7 +174,7 @@ class DriversModel(ABC):
         If a buffer didn't change, the published value is sent, because a bf16 model only holds a
         rounded copy of it.
         """
-        for span in tile.spans:
+        for span in tile.blocks(BLOCK_NUMEL):
             now, published = copied[span.in_fragment], base[span.in_fragment]
             held = published.to(self.dtypes[span.piece.name])
             if tile.is_buffer:
@@ -264,10 +267,14 @@ class ModelAccess(DriversModel):
         buffers = [rows.flatten().float() for piece, rows in pieces if piece.is_buffer]
         measured = torch.cat(buffers) if buffers else None
         flats = {piece: rows.detach().reshape(-1) for piece, rows in pieces}
+        block_numel = BLOCK_NUMEL if self.device.type == "cpu" else self.layout.tile_numel
         for tile in self.layout.tiles[job.fragment]:
-            for span, values in received.spans(tile):
+            for span in tile.blocks(block_numel):
                 target = flats[span.piece].narrow(0, span.start - span.piece.offset, span.numel)
-                _install_span(target, values)
+                if received.rule == "set" or tile.is_buffer:
+                    target.copy_(received.published[span.in_fragment])
+                else:
+                    target.copy_(receive_(target.float(), received.within(tile, span, target)))
         for piece, rows in pieces:
             if not rows.is_contiguous():  # then `reshape` may have made a copy
                 rows.copy_(flats[piece].view(rows.shape))
@@ -390,19 +397,6 @@ class Staging:
         return self.host[: self._numel]
 
 
-def _install_span(target: Tensor, received: Received) -> None:
-    """Install in some of a parameter's values. On a CPU, work in blocks that stay in the cache."""
-    if received.base is None:
-        target.copy_(received.published)
-        return
-    step = BLOCK_NUMEL if target.is_cpu else len(target)
-    for at in (slice(start, start + step) for start in range(0, len(target), step)):
-        part = received.each(lambda tensor: tensor[at].to(target.device))  # noqa: B023
-        assert part.base is not None, "only keep has a base"
-        values = target[at]
-        values.copy_(receive_(values.float(), replace(part, base=part.base.to(target.dtype))))
-
-
 @torch.no_grad()
 def receive_(theta: Tensor, received: Received) -> Tensor:
     """Install a version in `theta`, in place."""
@@ -413,7 +407,7 @@ def receive_(theta: Tensor, received: Received) -> Tensor:
             assert received.base is not None, "keep needs a base"
             theta.sub_(received.base)
             if received.accepted is not None:
-                assert isinstance(received.accepted, Tensor), "`spans` has decoded it"
+                assert isinstance(received.accepted, Tensor), "`within` has decoded it"
                 theta.sub_(received.accepted)
             return theta.add_(received.published)
         case _:
