@@ -32,8 +32,7 @@ from atoll.run.watcher import fetch_status
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
-from syncer.client import ROOT as RUN_ROOT
-from syncer.client import RUN, SECRET, Client, bytes_of, serving, settings_of, until
+from syncer.client import RUN, SECRET, Client, serving, settings_of, until
 
 ROOT = Path(__file__).resolve().parents[2]
 ISLAND = Path(__file__).with_name("island_process.py")
@@ -156,16 +155,15 @@ def test_next_learner_completes_version_0_if_the_first_one_dies(tmp_path: Path) 
         gone.bring_layout()
         gone.hello()
         gone.expect(words.Initialise)
-        brought = bytes_of(gather(layout, 0, tensors_of(first)))
-        gone.http.put_parts(f"{RUN_ROOT}/initial/0", brought)
-        assert gone.http.commit(f"{RUN_ROOT}/initial/0", "fp32", brought).status == 202
+        brought = gather(layout, 0, tensors_of(first))
+        gone.initial({0: brought})
         gone.close()
         invite = invite_to(RUN, (Address("127.0.0.1", port),), "", SECRET)
-        rest = bytes_of(gather(layout, 1, tensors_of(next_one)))
+        rest = gather(layout, 1, tensors_of(next_one))
         options = IslandOptions(join_s=20.0)
         with atoll.join(next_one, invite=invite, name="a", options=options):
-            held = [bytes_of(gather(layout, p, tensors_of(next_one))) for p in range(2)]
-    assert held == [brought, rest]
+            held = [gather(layout, p, tensors_of(next_one)) for p in range(2)]
+    assert all(map(torch.equal, held, [brought, rest]))
 
 
 def test_joining_with_a_large_model_may_take_longer_than_the_limit(tmp_path: Path) -> None:
