@@ -36,7 +36,7 @@ def test_run_learns_from_a_site_with_a_gpu(islands: Islands, site: str) -> None:
     folder = islands.home / "runs" / "reef"
     model = new_model()
     assert loss_of(model) > 1.0
-    model.load_state_dict(from_store("reef", folder, FolderBlobs(folder)).tensors)
+    model.load_state_dict(from_store(islands.invite, folder, FolderBlobs(folder)).tensors)
     assert loss_of(model) < 0.2
     for seen in ends:
         assert seen["faults"] == []
