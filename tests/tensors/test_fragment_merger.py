@@ -146,7 +146,7 @@ def test_work_far_stronger_than_the_others_is_left_out(
     assert one.strays == (broken.name,)
     assert_same(one.state, other.state)
     assert merger.merge(start(merger), arrived).strays == ()
-    fresh = merger_of(fragment)
+    fresh, broken = merger_of(fragment), contribution("a", fragment, codec, size=0.2)
     assert fresh.merge(start(fresh), [broken]).strays == (), "nothing says yet what is usual"
 
 
