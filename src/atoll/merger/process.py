@@ -80,7 +80,7 @@ class MergerProcess:
     def _lost(self, error: Exception) -> None:
         if isinstance(error, MergerLost):
             with suppress(subprocess.TimeoutExpired):
-                self.process.wait(1.0)
+                self.process.wait(5.0)
             how = f"has ended with code {self.process.returncode}"
             if self.process.returncode == -9:
                 how = "was killed, perhaps because this machine ran out of memory"
