@@ -1,5 +1,5 @@
-"""A run whose result is known exactly: each step adds `STEP` to each weight, and the outer optimizer
-applies all work once. So a cut that is lost, or merged twice, shows in the model.
+"""A run whose result is known exactly: each step adds `STEP` to every weight, and the outer
+optimizer applies all work once. So a cut that is lost, or merged twice, shows in the model.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from torch import nn
 import atoll
 from atoll.access.invite import Invite
 from atoll.blobs.interface import Blobs
+from atoll.core import contributions
 from atoll.merger.pool import MergerPool
 from atoll.run.parameters import from_store
 from atoll.syncer.settings import SyncerSettings
@@ -76,6 +77,7 @@ class Counter:
 
 def interrupt_merge(number: int, strike: Callable[[MergerPool], None]) -> None:
     """In this process, call `strike` when only the first merger has written its part of a merge."""
+    contributions.MANY_ROUNDS = 1 << 30  # or the work of a long outage would be scaled down
     merge, merges = MergerPool.merge, []
 
     def interrupted(pool: MergerPool, order: Any) -> Any:

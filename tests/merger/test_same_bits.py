@@ -58,7 +58,7 @@ def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[
             numbers = (10 * version, 10 * version + 1)
             for number in numbers:
                 upload(number)
-            found.append(mergers.measure(0, numbers, None if version == 1 else version))
+            found.append(mergers.measure(0, chain, numbers, None if version == 1 else version, 1.0))
             parts = tuple(Ingredient(number, 0.5, 0.5, False) for number in numbers)
             name = version_name(0, version, 1, 0, STEP)
             chain = extended(

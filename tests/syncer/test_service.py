@@ -102,6 +102,12 @@ def test_whole_round_works_with_tls(tmp_path: Path) -> None:
             plain.sendall(b"GET /healthz HTTP/1.1\r\n\r\n")
             assert not plain.recv(100).startswith(b"HTTP/1.1 200")
         client.leave()
+        idle = Http(service.address.port, "localhost", tls=tls)
+        assert idle.status()
+    with closing(idle):
+        plain = idle._connections["http/1.1"].sock
+        assert plain.recv(1) == b""  # the syncer's goodbye
+        assert socket.socket.recv(plain, 1) == b"", "it doesn't wait for ours"
 
 
 def test_invite_of_another_run_fails_at_once(tmp_path: Path) -> None:

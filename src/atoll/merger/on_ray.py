@@ -68,7 +68,7 @@ class MergerActor:
     def _finished(self, result: Future[Any], started: Future[Any]) -> None:
         if (error := started.exception()) is not None:
             why = " ".join(str(error).split())[-400:]
-            if "No module named" in str(error):
+            if "No module named" in str(error) or "pickle.loads" in str(error):
                 why += ": install the same version of Atoll on every machine of the cluster"
             result.set_exception(MergerLost(f"{self._name} is lost: {why}"))
         elif isinstance(found := started.result(), Failure):

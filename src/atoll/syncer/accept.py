@@ -16,9 +16,11 @@ import ssl
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
+from weakref import WeakSet
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -145,6 +147,7 @@ class Connections:
         """The new connections that are with a merger, by number."""
         self._numbers = count(1)
         self._arriving: set[asyncio.Task[None]] = set()
+        self._served = WeakSet[socket.socket]()
         self._is_closed = False
         self._logged_s = -LOG_AGAIN_S
 
@@ -172,6 +175,15 @@ class Connections:
             task.cancel()
         if self._arriving:
             await asyncio.wait(self._arriving)
+
+    async def break_off(self) -> None:
+        """End the connections that are left. TLS waits for a goodbye that idle clients never send,
+        so they would stay open after the loop has ended.
+        """
+        for connection in list(self._served):
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+        await asyncio.sleep(0.01)  # for the loop to close them
 
     def _watch(self) -> None:
         """Wait for connections. We avoid `sock_accept`: cancelling it can lose a connection."""
@@ -214,6 +226,7 @@ class Connections:
             async with asyncio.timeout(HANDSHAKE_S):
                 lane = await self._lane_of(connection)
             if lane is None:
+                self._served.add(connection)
                 await self._loop.connect_accepted_socket(lambda: protocol, connection, **handshake)
             else:
                 self._handed[number] = protocol

@@ -370,6 +370,7 @@ class SyncerService:
             self._history.look(status_of(self.driver))
         self.driver.close_all("the syncer is stopping")
         await runner.cleanup()
+        await self._connections.break_off()
 
 
 def _connect_to_ray(address: str, is_shared: bool) -> None:
