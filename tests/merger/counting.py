@@ -72,7 +72,7 @@ class Counter:
 
         found = {each for weight in self.model.parameters() for each in weight.unique().tolist()}
         assert found == {FIRST + STEP * self.num_steps}, (found, self.num_steps)
-        until(is_exact, f"the export has exactly {self.num_steps} steps")
+        until(lambda: is_exact() or time.sleep(1), f"{self.num_steps} steps are exported", LIMIT_S)
 
 
 def interrupt_merge(number: int, strike: Callable[[MergerPool], None]) -> None:

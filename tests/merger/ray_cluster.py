@@ -14,17 +14,14 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
-from msgspec.structs import replace
 from ray.cluster_utils import Cluster
 
 from atoll.access.invite import invite_to
-from atoll.merger import on_ray
 from atoll.merger.pool import MergerPool
 from atoll.run_log.reader import blobs_of, read_run
 from atoll.run_log.versions import stored_model
-from atoll.syncer.main import MISTAKE, STOPPED, ProcessOptions, serve_run
+from atoll.syncer.main import STOPPED, ProcessOptions, serve_run
 from atoll.syncer.service import SyncerOptions
 from merger import counting
 from syncer.client import RUN, SECRET, until
@@ -66,12 +63,6 @@ def main(root: Path) -> None:
         training.result()
     chains = stored_model(read_run(blobs)).chains.values()
     assert {each.newest.num_spares for each in chains} == {2}, "two machines are left"
-
-    # The actors find another folder at the run's path.
-    start = on_ray.start_actors
-    with patch.object(on_ray, "start_actors", lambda a, b: start(replace(a, store="/tmp/-"), b)):
-        options = SyncerOptions(root, SECRET, letters=True)
-        assert serve_run(settings, options, ProcessOptions()) == MISTAKE
 
 
 if __name__ == "__main__":

@@ -12,10 +12,13 @@ from pathlib import Path
 import pytest
 
 import forked
+from atoll.blobs.folder import FolderBlobs
+from atoll.merger.on_ray import _Actor
+from atoll.merger.orders import Assignment
 from atoll.run.run_folder import free_port
 from atoll.syncer import SyncerError
 from atoll.syncer.service import SyncerOptions, SyncerService
-from syncer.client import SECRET, settings_of
+from syncer.client import SECRET, layout_of, settings_of
 
 ALONE = ["unshare", "-r", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
 """Ray listens on all addresses, and its processes outlive their parent."""
@@ -36,6 +39,15 @@ def test_run_on_a_server_is_told_to_move(tmp_path: Path) -> None:
 def test_missing_ray_names_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "ray", None)
     assert "pip install 'atoll[ray]'" in refusal(tmp_path, "auto")
+
+
+def test_actor_that_cannot_see_the_run_says_so(tmp_path: Path) -> None:
+    FolderBlobs(tmp_path).create("log/000000000005", b"an entry")
+    assignment = Assignment(layout_of().to_dict(), "bf16", 0, 1, str(tmp_path), "", 0, 1)
+    for last_entry in (4, 5):  # a snapshot may have deleted the entry meanwhile
+        assert _Actor(assignment, f"log/{last_entry:012d}").call("ping") is None
+    old_copy = _Actor(assignment, "log/000000000006")
+    assert "mount that folder at the same path" in old_copy.call("ping").sentence
 
 
 @pytest.mark.heavy
@@ -68,4 +80,3 @@ def test_run_loses_nothing_if_a_machine_is_removed_during_a_merge(tmp_path: Path
         )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "starting again with new mergers" in done.stderr
-    assert "mount that folder at the same path" in done.stderr
