@@ -190,7 +190,7 @@ def ping(one: Scripted, stop: threading.Event, pid: int, found: list[tuple[float
     time, which leaves out waiting for a core.
     """
     clock = (~pid << 3) | 2  # Linux's ID for the processor time of a process
-    while not stop.wait(0.02):
+    while not stop.wait(0.04):
         began_s, began_cpu_s = time.monotonic(), time.clock_gettime(clock)
         one.socket.ping().wait(WAIT_S)
         found.append((time.monotonic() - began_s, time.clock_gettime(clock) - began_cpu_s))

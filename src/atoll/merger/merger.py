@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
@@ -53,6 +53,7 @@ from atoll.tensors.merge import (
     peak,
     products,
 )
+from atoll.tensors.raw_bytes import fresh_bytes
 from atoll.tensors.settings import LARGE_NUMEL
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
@@ -113,8 +114,6 @@ class Merger:
         """A tile may arrive just after its upload was dropped, and mustn't bring it back."""
         self._newest: deque[dict[str, TileFile]] = deque(maxlen=KEPT_STEPS)
         """The files of the last steps. Every learner is about to download them."""
-        self._free: defaultdict[int, list[Tensor]] = defaultdict(list)
-        """The memory of the last dropped uploads, by size. Fresh memory is slower than TLS."""
 
     def close(self) -> None:
         """Finish the work in progress."""
@@ -141,16 +140,13 @@ class Merger:
         held = self._held(upload)
         with self._lock:
             earlier, held.stop_receiving[tile] = held.stop_receiving.get(tile), stop
-            free, is_dropped = self._free[num_bytes], upload.number in self._dropped
-            raw = free.pop() if free else None
-            if raw is None:  # the sizes have changed, so let go of memory that nobody needs
-                self._free.pop(next((size for size, e in self._free.items() if e), 0), None)
+            is_dropped = upload.number in self._dropped
         if earlier is not None:
             earlier()
         if is_dropped:
             stop()
         try:
-            yield torch.empty(num_bytes, dtype=torch.uint8) if raw is None else raw
+            yield fresh_bytes(num_bytes)
         finally:
             with self._lock:
                 if held.stop_receiving.get(tile) is stop:
@@ -218,9 +214,6 @@ class Merger:
                 self._dropped.popitem(last=False)
             held = self._uploads.pop(upload, None) or _Held(None)
             stops = list(held.stop_receiving.values())
-            if self._free:  # otherwise tiles come from a bucket, and nobody would take it again
-                for each in held.tiles.values():
-                    self._free[len(each.file.raw)].append(each.file.raw)
         for stop in stops:
             stop()
 

@@ -80,17 +80,14 @@ class OwedTiles:
     def _new_home(self, tile: Tile) -> Tensor | int:
         if 2 * tile.size <= self._room_bytes:
             self._room_bytes -= 2 * tile.size
-            return torch.empty(tile.size, dtype=torch.bfloat16)
+            return torch.frombuffer(_pages(2 * tile.size), dtype=torch.bfloat16)
         self._file_bytes += _pages_bytes(tile)
         return self._file_bytes - _pages_bytes(tile)
 
     def _buffer(self, tile: Tile) -> memoryview:
         """This thread's memory for a tile from the file."""
         if len(getattr(self._local, "pages", b"")) < _pages_bytes(tile):
-            self._local.pages = mmap.mmap(-1, _pages_bytes(tile), flags=mmap.MAP_PRIVATE)
-            if sys.platform == "linux":
-                with suppress(OSError):  # the kernel pins each page for a direct read or write
-                    self._local.pages.madvise(mmap.MADV_HUGEPAGE)
+            self._local.pages = _pages(_pages_bytes(tile))
         return memoryview(self._local.pages)[: _pages_bytes(tile)]
 
     def _descriptor(self) -> int:
@@ -115,6 +112,15 @@ class OwedTiles:
                 error,
             )
         return False
+
+
+def _pages(num_bytes: int) -> mmap.mmap:
+    """Memory outside the heap, where state that stays would split up the room for uploads."""
+    pages = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE)
+    if sys.platform == "linux":
+        with suppress(OSError):
+            pages.madvise(mmap.MADV_HUGEPAGE)
+    return pages
 
 
 def _pages_bytes(tile: Tile) -> int:

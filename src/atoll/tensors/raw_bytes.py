@@ -1,4 +1,4 @@
-"""The bytes of a CPU tensor as a buffer, without a copy and without numpy.
+"""The bytes of a CPU tensor as a buffer, without a copy.
 
 The view keeps the tensor alive. Only little-endian machines work.
 """
@@ -8,9 +8,18 @@ from __future__ import annotations
 import ctypes
 import sys
 
+import numpy as np
+import torch
 from torch import Tensor
 
 assert sys.byteorder == "little", "payloads and digests are defined over little-endian bytes"
+
+
+def fresh_bytes(num_bytes: int) -> Tensor:
+    """Uninitialised memory for a file. It comes from numpy, because torch asks for aligned blocks,
+    which glibc rarely reuses for the next file of the same size.
+    """
+    return torch.from_numpy(np.empty(num_bytes, np.uint8))
 
 
 def byte_view(tensor: Tensor) -> memoryview:

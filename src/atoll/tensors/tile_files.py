@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from atoll.tensors.codecs import Payload, as_uint8, decode_range, encode, is_finite, split
-from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.raw_bytes import byte_view, fresh_bytes
 from atoll.tensors.settings import CODECS, Codec
 from atoll.tensors.tiles import HEADER_BYTES, MAGIC, Tile, file_bytes
 
@@ -29,7 +29,7 @@ class TileFile:
     @classmethod
     def empty(cls, codec: Codec, size: int) -> TileFile:
         """A file whose values still have to be written."""
-        raw = torch.empty(file_bytes(codec, size), dtype=torch.uint8)
+        raw = fresh_bytes(file_bytes(codec, size))
         byte_view(raw)[:HEADER_BYTES] = MAGIC + codec.encode()
         return cls(codec, size, raw)
 
