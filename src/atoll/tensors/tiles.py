@@ -28,7 +28,7 @@ from atoll.tensors.sizes import encoded_bytes
 
 TILE_NUMEL = 1 << 23
 """4 MB in int4: small enough to send again, and large enough that asking the syncer about each tile
-costs little. With half as many values, the whole syncer cost a fifth more.
+costs little. With half as many values, that asking cost half as much again.
 """
 ALIGN = 256
 """A multiple of every codec's block."""
