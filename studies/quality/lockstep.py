@@ -1,13 +1,14 @@
 """Eight learners that step at the same time, as one batched program.
 
 The codecs and the merges are real, but there is no jitter and nothing fails. With 0.1 million
-parameters and 1,000 steps, a run takes a minute. So this is for trying out merges; `study.py`
+parameters and 1,000 steps, a run takes two minutes. So this is for trying out merges; `study.py`
 measures the chosen ones properly.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from typing import Any
 
 import torch
@@ -19,7 +20,7 @@ from atoll.core.order import EpochOrder
 from atoll.tensors.codecs import encode
 from atoll.tensors.flat import gather
 from atoll.tensors.layout import Layout
-from atoll.train.data import TokenSource, load_batch, load_sources
+from atoll.train.data import load_batch, load_sources
 from atoll.train.model import build_model
 from atoll.train.settings import ModelSettings
 from atoll.train.step import learning_rate_at
@@ -45,6 +46,19 @@ def merged(merger: FragmentMerger, state: FragmentState, changes: Tensor) -> Fra
     return merger.merge(state, parts).state
 
 
+@cache
+def _gradients_of(shape: ModelSettings) -> Callable[..., dict[str, Tensor]]:
+    """The gradients of all learners at once. Compiling takes a while, so all runs share it."""
+    model = build_model(shape, 0)
+
+    def loss(tensors: Tensors, inputs: Tensor, targets: Tensor) -> Tensor:
+        found: Tensor = functional_call(model, dict(tensors), (inputs, targets))[1]
+        return found
+
+    compiled = torch.compile(vmap(grad_and_value(loss)), dynamic=False)
+    return lambda *arguments: compiled(*arguments)[0]
+
+
 class Lockstep:
     """One run. Every tensor has an additional dimension for the learners. `tables` are tables of
     a run file.
@@ -68,12 +82,7 @@ class Lockstep:
             for number, merger in enumerate(self.mergers)
         ]
         self.bases = [state.published.values for state in self.states]
-
-        def loss(tensors: Tensors, inputs: Tensor, targets: Tensor) -> Tensor:
-            found: Tensor = functional_call(model, dict(tensors), (inputs, targets))[1]
-            return found
-
-        self.gradients = torch.compile(vmap(grad_and_value(loss)), dynamic=False)
+        self.model, self.gradients = model, _gradients_of(shape)
 
     def run(self) -> float:
         """The held-out loss at the end."""
@@ -91,7 +100,7 @@ class Lockstep:
         installs: dict[int, list[int]] = {}
         for step in range(1, NUM_STEPS + 1):
             places = range((step - 1) * BATCH_SIZE, step * BATCH_SIZE)
-            gradients, _ = self._look(self.sources.train, map(order.at, places))
+            gradients = self._gradients(map(order.at, places))
             self._clip(gradients)
             for group in adamw.param_groups:
                 group["lr"] = learning_rate_at(step / NUM_STEPS, inner)
@@ -107,19 +116,24 @@ class Lockstep:
         for number in range(self.protocol.P):
             self._merge(number)
             self._install(number)
+        return self._held_out_loss()
+
+    @torch.no_grad()
+    def _held_out_loss(self) -> float:
         text = part_of(self.sources.held_out, "tuning")
-        starts = range(0, len(text) - BATCH_SIZE, BATCH_SIZE)
-        losses = [self._look(text, range(at, at + BATCH_SIZE))[1].mean() for at in starts]
+        first, losses = {name: each[0] for name, each in self.tensors.items()}, []
+        for start in range(0, len(text) - BATCH_SIZE, BATCH_SIZE):
+            batch = load_batch(text, range(start, start + BATCH_SIZE))
+            losses.append(functional_call(self.model, first, (batch.inputs, batch.targets))[1])
         return float(torch.stack(losses).mean())
 
-    def _look(self, source: TokenSource, places: Iterable[int]) -> tuple[dict[str, Tensor], Tensor]:
-        """Gradients and losses of every learner, each on its part of the windows."""
-        batch = load_batch(source, places)
+    def _gradients(self, places: Iterable[int]) -> dict[str, Tensor]:
+        """The gradients of every learner, each on its part of the windows."""
+        batch = load_batch(self.sources.train, places)
         shape = (NUM_LEARNERS, -1, self.train.model.context)
         parts = [each.reshape(shape) for each in (batch.inputs, batch.targets)]
         with torch.no_grad(), sdpa_kernel(SDPBackend.MATH):
-            found: tuple[dict[str, Tensor], Tensor] = self.gradients(self.tensors, *parts)
-        return found
+            return self.gradients(self.tensors, *parts)
 
     def _clip(self, gradients: Tensors) -> None:
         squares = sum(each.flatten(1).square().sum(1) for each in gradients.values())

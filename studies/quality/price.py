@@ -1,6 +1,6 @@
 """What a merge rule costs the syncer, and how much it improves the loss: to choose `SHARE`.
 
-    python studies/quality/price.py            # about ten minutes of one core
+    python studies/quality/price.py            # about a quarter of an hour of one core
 
 It prints the CPU time for a matrix of 4096 x 11008, and the held-out loss of eight learners in
 `lockstep.py` (one seed, the text for tuning).

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from atoll.tape.record import KEPT_BYTES
 from atoll.tensors.sizes import encoded_bytes
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"
+RESULTS = Path(__file__).parents[2] / "benchmarks" / "results"
 
 
 def regions(rate_mbit_s: float, num: int = 4, **changes: object) -> Setup:
@@ -173,6 +175,27 @@ def test_interruption_costs_the_return_the_join_and_half_a_round() -> None:
     assert plan.goodput == pytest.approx(3600 / (3600 + gone_s))
     new = replace(plan, setup=replace(setup, pretrained=False))
     assert new.goodput == pytest.approx(plan.goodput * 23 / 24), "a step is overwritten each round"
+
+
+def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
+    measured = json.loads((RESULTS / "large_syncer-12b-4-learners-mean.json").read_text())
+    params, P = measured["parameters"], measured["P"]
+    place = SyncerPlace(cores=measured["machine"]["cores"])
+    setup = regions(0.0, measured["M"], params=params, syncer=place, pretrained=True)
+    plan, cost = Plan(setup, P, P, P, "int4", "int4"), measured["rounds"][-1]["cost"]
+    assert (plan.rule, plan.num_mergers) == (measured["rule"], measured["mergers"])
+    # The benchmark's late learner and its restart come after two rounds.
+    planned_s = {
+        **{part: plan.cpu_s[part] for part in ("decide", "receive", "merge", "serve")},
+        "start": costs.START_S * params,
+        "join": plan.join_cpu_s(2),
+        "restart": plan.cpu_s["merge"] + plan.rebuild_cpu_s(2),
+    }
+    cost |= {"start": measured["start"]["cost"], "join": measured["late_join"]["cost"]}
+    cost["restart"] = measured["restart"]["first_merge_cost"]
+    per_billion = {part: each / params * 1e9 for part, each in planned_s.items()}
+    expected = {part: cost[part] for part in planned_s}
+    assert per_billion == pytest.approx(expected, rel=0.25), "update src/atoll/run/costs.py"
 
 
 def test_the_example_is_read() -> None:

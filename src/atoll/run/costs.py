@@ -1,7 +1,7 @@
 """What the parts of a run cost, as measured by the benchmarks. `plan.py` scales these to a run.
 
-Times are processor seconds on one AVX2 core of an AMD EPYC. `tests/run/test_plan.py` checks them
-against the results in `benchmarks/results/`.
+Times are processor seconds on one AVX2 core of an AMD EPYC. `tests/run/test_plan.py` checks the
+syncer's against the results in `benchmarks/results/`.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ from atoll.tensors.settings import LARGE_NUMEL, Rule
 
 # ---------------------------------------------------------------- benchmarks/large_syncer.py
 
-RECEIVE_S, SERVE_S = 0.86e-9, 0.61e-9
+RECEIVE_S, SERVE_S = 1.7e-9, 1.0e-9
 """Per byte that a merger receives or sends, with TLS."""
-DECIDE_S = 0.1e-9
+DECIDE_S = 0.2e-9
 """Per byte in either direction, for the syncer itself: it lets in each request for a tile."""
-STEP_S = 1.1e-9
-"""Per parameter merged: the outer step, the digest, and writing the result."""
-ADD_S = 0.35e-9
-"""Per parameter and contribution. `rda` reads each contribution twice."""
-REPLAY_S = 0.9e-9
-"""Per parameter, to read one increment from the store, check it and add it."""
-FOLD_S = 5e-9
-"""Per parameter, to read or write a full copy of the model with its digests."""
-START_S = 8e-9
+STEP_S, ADD_S = 1.85e-9, 0.35e-9
+"""Per parameter merged, and per parameter and contribution. `rda` reads each contribution twice.
+The benchmark measures their sum for four learners; the split is an estimate."""
+FOLD_S, REPLAY_S = 5.7e-9, 0.9e-9
+"""Per parameter, to read or write a full copy with its digests, and to add a stored increment to
+it. The benchmark measures their sum for two increments; the split is an estimate."""
+COLD_S = 11e-9
+"""Per parameter, for what else makes a merger's first merge slow, such as fresh memory."""
+START_S = 10e-9
 """Per parameter, to receive and store version 0 in bf16."""
-RESTART_S = 5.0
-"""Seconds from the start of a killed syncer until it accepts learners, whatever the model."""
+RESTART_S = 17.0
+"""Seconds on a busy machine until the mergers of a killed syncer are ready, whatever the model."""
 PROCESS_BYTES = 400_000_000
 """The memory of the syncer, and of each merger process, without state and uploads."""
 

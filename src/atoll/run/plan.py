@@ -321,7 +321,7 @@ class Plan:
 
     def rebuild_cpu_s(self, num_steps: int = KEPT_INCREMENTS) -> float:
         """The mergers' extra time in the first round after a restart, to rebuild their state."""
-        return num_steps * costs.REPLAY_S * self.setup.params
+        return (costs.COLD_S + num_steps * costs.REPLAY_S) * self.setup.params
 
     @property
     def restart_s(self) -> float:
