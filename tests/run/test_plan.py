@@ -198,6 +198,19 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
     assert per_billion == pytest.approx(expected, rel=0.25), "update src/atoll/run/costs.py"
 
 
+def test_plan_agrees_with_the_benchmark_of_real_learners() -> None:
+    measured = json.loads((RESULTS / "large_run-201m-s3.json").read_text())
+    params, P = measured["parameters"], len(measured["versions"])
+    plan = Plan(regions(0.0, 2, params=params), P, 24, 24, "int4", "int4")
+    training_bytes = costs.PROCESS_BYTES + 2 * params  # torch, and the model in bf16
+    planned = (
+        plan.learner_cores * plan.round_s / params * 1e9,
+        training_bytes + plan.learner_bytes,
+    )
+    for learner in measured["learners"].values():
+        assert planned == pytest.approx((learner["cost"], 1e9 * learner["peak_gb"]), rel=0.25)
+
+
 def test_the_example_is_read() -> None:
     setup = read_setup(EXAMPLE)
     assert setup.params == 12_000_000_000 and len(setup.sites) == 4

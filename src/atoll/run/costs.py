@@ -1,7 +1,7 @@
 """What the parts of a run cost, as measured by the benchmarks. `plan.py` scales these to a run.
 
-Times are processor seconds on one AVX2 core of an AMD EPYC. `tests/run/test_plan.py` checks the
-syncer's against the results in `benchmarks/results/`.
+Times are processor seconds on one AVX2 core of an AMD EPYC. `tests/run/test_plan.py` checks them
+against the results in `benchmarks/results/`.
 """
 
 from __future__ import annotations
@@ -31,10 +31,11 @@ PROCESS_BYTES = 400_000_000
 
 # ---------------------------------------------------------------- benchmarks/large_run.py
 
-LEARNER_S = 20e-9
+LEARNER_S = 16e-9
 """Per parameter merged: a learner cuts, encodes, sends, receives, decodes and installs it."""
-LEARNER_COPIES = 4
-"""How many fragments in fp32 a learner holds at its peak, besides its copy of the model."""
+LEARNER_COPIES = 10
+"""How many fragments in fp32 a learner holds at its peak, besides its copy of the model. This
+is from 200 million parameters and includes fixed buffers, so larger models may need fewer."""
 
 # ---------------------------------------------------------------- benchmarks/merge_speed.py
 
