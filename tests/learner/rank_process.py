@@ -90,7 +90,7 @@ def look(learner: Learner, model: nn.Module) -> None:
         tensors = {key: whole(tensor) for key, tensor in tensors_of(model).items()}
         for fragment, published in together.held.items():
             seen = digest_of(gather(together.courier._whole, fragment, tensors))
-            assert dist.get_rank() > 0 or seen == published.digest
+            assert dist.get_rank() > 0 or seen == digest_of(published.values)
 
 
 def main() -> None:

@@ -435,11 +435,12 @@ def test_packets_that_waited_while_the_link_was_down_are_not_called_lost(
 ) -> None:
     syncer, _, learner = joined
     driver = learner._processes.driver
-    stuck = Counted(waiting=5, unheard_ms=40_000, again=5, sent=22)
+    stuck = Counted(waiting=5, moved=0, again=5, sent=22)
     monkeypatch.setattr("atoll.links.packets.counted", lambda _: stuck)
-    steps_until(learner, lambda: bool(driver._packets._waits_since_s))
+    steps_until(learner, lambda: bool(driver._packets._known))
     driver._look_at_s = math.inf  # until the link is back
-    driver._packets._waits_since_s = dict.fromkeys(driver._packets._waits_since_s, -math.inf)
+    known = driver._packets._known
+    known |= {sock: each._replace(since_s=-math.inf) for sock, each in known.items()}
     syncer.cut_all()
     steps_until(learner, lambda: driver._lost_s < math.inf)
     driver._look_at_s = 0.0
@@ -836,12 +837,12 @@ def test_heartbeats_continue_while_an_install_is_prepared(
     syncer, model, learner = joined
     is_preparing, may_finish = threading.Event(), threading.Event()
 
-    def slowly(fragment: int, values: torch.Tensor) -> torch.Tensor:
+    def slowly(received: object) -> object:
         is_preparing.set()
         may_finish.wait()
-        return values
+        return received, None
 
-    monkeypatch.setattr(learner._model, "rounded", slowly)
+    monkeypatch.setattr(learner._model, "bring", slowly)
     chain = syncer.chains[0]
     chain.move_to(chain.published.values + 1, "fp32")
     syncer.say(words.Published(1, 0, 1, chain.published.digest))

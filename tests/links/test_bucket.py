@@ -10,10 +10,8 @@ import signal
 import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from datetime import timedelta
 from hashlib import sha256
 from http.client import HTTPConnection
 from pathlib import Path
@@ -24,11 +22,9 @@ import pytest
 
 from atoll.blobs import BucketFailed, listing
 from atoll.blobs.places import check_store, store_at
-from atoll.run.run_folder import free_port
 from cli.served import atoll, environment
+from s3_server import WEED, s3_server
 
-WEED = Path(sys.executable).with_name("weed")
-KEYS = {"accessKey": "key", "secretKey": "secret"}
 GUEST = {"accessKey": "guest", "secretKey": "guest-secret"}
 """A policy as in docs/without-a-server.md: read the run, and write to the folders of site-b."""
 LIMIT_S = 240.0
@@ -37,49 +33,14 @@ pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
-def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subprocess.Popen[bytes]]:
+def server(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     """SeaweedFS with a bucket `runs`. Environment variables point to it."""
     if not WEED.exists():
         pytest.skip("needs the extra 's3-server'")
-    home = tmp_path / "s3"
-    home.mkdir()
-    actions = ["Admin", "Read", "List", "Tagging", "Write"]
-    identities = [{"name": "us", "credentials": [KEYS], "actions": actions}]
     actions = ["Read:runs", "List:runs", *(f"Write:runs/reef/{to}/site-b/*" for to in ("in", "up"))]
-    identities += [{"name": "guest", "credentials": [GUEST], "actions": actions}]
-    (home / "s3.json").write_text(json.dumps({"identities": identities}))
-    port = free_port()
-    command = [WEED, "server", f"-dir={home}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3"]
-    command += [f"-s3.port={port}", f"-s3.config={home / 's3.json'}", "-volume.max=10"]
-    command += ["-s3.port.iceberg=0", "-s3.port.lance=0", "-master.telemetry=false"]
-    command += [f"-{name}.port={free_port()}" for name in ("master", "volume", "filer")]
-    command += [f"-{name}.port.grpc={free_port()}" for name in ("master", "volume", "filer", "s3")]
-    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEYS["accessKey"])
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", KEYS["secretKey"])
-    monkeypatch.setenv("AWS_REGION", "us-east-1")
-    with (home / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as it:
-        try:
-            wait(lambda: it.poll() is not None or has_bucket("runs"), "the server", home / "log")
-            assert it.poll() is None, (home / "log").read_text()[-4000:]
-            yield it
-        finally:
-            it.send_signal(signal.SIGCONT)
-            it.kill()
-
-
-def has_bucket(name: str) -> bool:
-    """Create the bucket, if the server is running."""
-    import obstore
-    from obstore.store import S3Store
-
-    store = S3Store(name, client_options={"allow_http": True})
-    address = obstore.sign(store, "PUT", "", timedelta(minutes=5))
-    try:
-        with urllib.request.urlopen(urllib.request.Request(address, method="PUT")) as answer:
-            return bool(answer.status == 200)
-    except OSError:
-        return False
+    guest = {"name": "guest", "credentials": [GUEST], "actions": actions}
+    with s3_server(tmp_path / "s3", [guest]) as it:
+        yield it
 
 
 def wait(what: Callable[[], object], name: str, log: Path) -> Any:
