@@ -23,7 +23,7 @@ import pytest
 from atoll.blobs import BucketFailed, listing
 from atoll.blobs.places import check_store, store_at
 from cli.served import atoll, environment
-from s3_server import WEED, s3_server
+from s3_server import KEYS, WEED, s3_server
 
 GUEST = {"accessKey": "guest", "secretKey": "guest-secret"}
 """A policy as in docs/without-a-server.md: read the run, and write to the folders of site-b."""
