@@ -22,6 +22,7 @@ from atoll.access.invite import Invite
 from atoll.core.plans import SitePlan
 from atoll.integrations.trainers import (
     check_invite,
+    clipping_of,
     close_with_merged_model,
     figures_of_run,
     fingerprint,
@@ -167,7 +168,7 @@ def _plan_of(trainer: Trainer) -> SitePlan:
     # They have begun to read, in the same order as at every other site. Have them made again.
     trainer.fit_loop._combined_loader = None  # noqa: SLF001
     rate = trainer.optimizers[0].defaults.get("lr") if trainer.optimizers else 0.0
-    return SitePlan(steps, epochs, *data, float(rate or 0), float(trainer.gradient_clip_val or 0))
+    return SitePlan(steps, epochs, *data, float(rate or 0), clipping_of(trainer.gradient_clip_val))
 
 
 def _allow_more(trainer: Trainer, epoch: int, step: int) -> None:

@@ -15,7 +15,7 @@ from zlib import crc32
 import torch.distributed as dist
 
 from atoll.core.plans import SitePlan
-from atoll.integrations.trainers import figures_of_run, leave_if_told, step_of_run
+from atoll.integrations.trainers import clipping_of, figures_of_run, leave_if_told, step_of_run
 from atoll.learner import JoinError, Learner, join, lr_by_progress
 
 log = logging.getLogger("atoll.learner")
@@ -63,7 +63,9 @@ class TitanLearner:
             raise JoinError("pipeline parallelism isn't supported: use data or tensor parallelism")
         optimizers = list(engine.optim.optimizers)
         rate = float(optimizers[0].defaults["lr"])
-        plan = SitePlan(config.training.steps, learning_rate=rate, clipping=config.optim.max_norm)
+        plan = SitePlan(
+            config.training.steps, learning_rate=rate, clipping=clipping_of(config.optim.max_norm)
+        )
         self.learner = join(engine.model_parts[0], optimizers, plan=plan)
         for each in engine.optim.lr_schedulers:
             lr_by_progress(each, config.training.steps)

@@ -92,6 +92,11 @@ def figures_of_run(learner: Learner) -> dict[str, float]:
     }
 
 
+def clipping_of(limit: float | None) -> float:
+    """The limit for the norm of the gradients. 0 for every way of saying that there is none."""
+    return float(limit) if limit is not None and 0 < limit < 1e18 else 0.0
+
+
 def fingerprint(dataset: Any) -> tuple[int, str]:
     """The number of rows, and a digest of a few of them. A stream has neither."""
     if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):

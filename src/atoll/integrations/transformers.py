@@ -28,6 +28,7 @@ from atoll.access.invite import Invite
 from atoll.core.plans import SitePlan
 from atoll.integrations.trainers import (
     check_invite,
+    clipping_of,
     close_with_merged_model,
     figures_of_run,
     fingerprint,
@@ -106,7 +107,7 @@ class AtollCallback(TrainerCallback):
             logging.getLogger("atoll").setLevel(logging.INFO)
         options = with_default_checkpoint(args.output_dir, self._name, self._options)
         epochs = 0.0 if args.max_steps > 0 else float(args.num_train_epochs)
-        settings = float(args.learning_rate), max(0.0, args.max_grad_norm or 0.0)
+        settings = float(args.learning_rate), clipping_of(args.max_grad_norm)
         plan = SitePlan(state.max_steps, epochs, *fingerprint(train_dataloader.dataset), *settings)
         self.learner = self._join(
             model, optimizer, tokenizer=processing_class, options=options, plan=plan

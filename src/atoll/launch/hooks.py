@@ -85,6 +85,8 @@ def join_torchtitan(module: ModuleType) -> None:
     def shuffle(_: Any, config: Any) -> None:
         from atoll.integrations.torchtitan import shuffle_per_site
 
+        global _has_trainer
+        _has_trainer = True  # it may step its optimizer to create the state for a checkpoint
         shuffle_per_site(config, os.environ[site.NAME])
 
     def take_part(trainer: Any) -> None:
