@@ -235,6 +235,7 @@ class Supervisor:
             attempt.events, took_s = site.events_in(events), time.monotonic() - began_s
             if attempt.has("joined"):
                 joined_s = time.monotonic()
+                log.info("the command has joined the run")  # some trainers hide the learner's log
             elif attempt.has("joining"):
                 continue  # the learner says what it is waiting for, and has its own limit
             elif 0 < self._site.start_s < took_s:
