@@ -20,7 +20,7 @@ from swarm import FIRST_WITH_GUESTS, run_seed
 
 FAILED_ONCE = (
     *(5, 9, 20, 57, 61, 62, 64, 80, 88, 94, 103, 140, 142, 144, 146, 152, 157, 158, 164, 210),
-    *(252, 264, 1013, 6294, 8551, 2_000_885),
+    *(252, 264, 1013, 6294, 8551, 2_000_885, 9_100_077, 9_100_188),
 )
 OTHERS = (*range(2000, 2010), *range(FIRST_WITH_GUESTS, FIRST_WITH_GUESTS + 15))
 
