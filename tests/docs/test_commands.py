@@ -55,6 +55,7 @@ class Reader:
         """Type a line from a page."""
         line = re.sub(r"HOST|127.0.0.1:7420|\S+\.example\.org", lambda _: _address(), line)
         line = line.replace("s3://my-bucket", str(Path("bucket").resolve()))
+        line = line.replace("--device cuda", "--device cpu")
         line = line.replace("examples/", f"{ROOT}/examples/")
         match shlex.split(line, comments=True):
             case ["atoll", "init", run, *options]:
