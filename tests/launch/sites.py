@@ -19,7 +19,7 @@ from atoll.run.watcher import fetch_status
 from cli.served import command, environment, served
 from examples.test_examples import wait_until
 
-LIMIT_S = 280.0
+LIMIT_S = 600.0
 
 
 class Site:

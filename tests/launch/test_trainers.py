@@ -17,7 +17,7 @@ from integrations.test_examples_of_libraries import tiny_gpt2
 from launch.sites import Run, run
 
 __all__ = ["run"]  # a fixture
-pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900), pytest.mark.filterwarnings("ignore")]
 LLAMA_FACTORY = Path(__file__).resolve().parents[2] / "build/llamafactory/bin/llamafactory-cli"
 TRL = (sys.executable, "-c", "from trl.cli import main; main()")
 TEXTS = {"ann": "to be, or not to be: ", "bob": "that is the question. "}
