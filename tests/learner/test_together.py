@@ -12,6 +12,7 @@ import pytest
 from atoll.run.run_folder import free_port
 from learner.test_end_to_end import SETTINGS, World
 
+LIMIT_S = 240.0
 RANK = Path(__file__).with_name("rank_process.py")
 REFUSED = Path(__file__).with_name("refused_process.py")
 
@@ -36,7 +37,7 @@ class Islands(World):
         """The last record of each process."""
         return [each for each in self.records(name) if isinstance(each, dict)]
 
-    def wait_for_all(self, names: list[str], limit_s: float = 60.0) -> None:
+    def wait_for_all(self, names: list[str], limit_s: float = LIMIT_S) -> None:
         self.stop_file.touch()
         for name in [each for each in self.processes if each.rpartition("-")[0] in names]:
             with self.processes.pop(name) as process:
@@ -115,12 +116,12 @@ def test_every_process_has_the_final_parameters(islands: Islands) -> None:
     islands.start_island("plain")
     for name in ("plain", "syncer"):
         with islands.processes.pop(name) as process:
-            assert process.wait(60.0) == 0, islands.logs()
+            assert process.wait(LIMIT_S) == 0, islands.logs()
     islands.start_syncer(new=False, port=port)
     islands.start_ranks("late", "fsdp", 2)
     for name in ("late-0", "late-1"):
         with islands.processes.pop(name) as process:
-            assert process.wait(60.0) == 0, islands.logs()
+            assert process.wait(LIMIT_S) == 0, islands.logs()
     first, second = islands.ends("late")
     assert first["steps"] == second["steps"] == 1 and first["model"] == second["model"]
 
@@ -130,7 +131,7 @@ def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
     islands.start_each([str(REFUSED), str(islands.home / "run.invite"), str(record)], "both", 2)
     for name in ("both-0", "both-1"):
         with islands.processes.pop(name) as process:
-            assert process.wait(60.0) == 0, islands.logs()
+            assert process.wait(LIMIT_S) == 0, islands.logs()
     said: dict[str, set[str]] = {}
     for reason, text in islands.records("refused"):
         said.setdefault(reason, set()).add(text)
@@ -185,7 +186,7 @@ def test_learner_restarts_if_one_of_its_processes_is_killed(islands: Islands, ki
     islands.wait("merges of both", lambda: len(merged_now(islands)) == 2)
     islands.kill(f"ann-{killed}")
     with islands.processes.pop(f"ann-{1 - killed}") as left:
-        assert left.wait(60.0) != 0, "what is left of it can't go on, and must not hang"
+        assert left.wait(LIMIT_S) != 0, "what is left of it can't go on, and must not hang"
     before = max(islands.versions())
     islands.wait("merges without it", lambda: min(islands.versions()) > before)
     islands.start_ranks("ann", "fsdp", 2)

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import ray
 from ray.cluster_utils import Cluster
 
 from atoll.access.invite import invite_to
@@ -63,6 +64,7 @@ def main(root: Path) -> None:
         training.result()
     chains = stored_model(read_run(blobs)).chains.values()
     assert {each.newest.num_spares for each in chains} == {2}, "two machines are left"
+    ray.shutdown()  # Ray ends a process with exit code 1 if its cluster goes first
 
 
 if __name__ == "__main__":
