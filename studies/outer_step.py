@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 
 from atoll.tensors.codecs import decode, encode
+from atoll.tensors.published import Published
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from configuration import decoupled
 from finetuning.plan import DEFAULT
@@ -53,7 +54,8 @@ class Nesterov(FragmentMerger):
         self._exact = (self._exact if state.version else old) + step
         codec = self._wanted.downlink_codec
         values = old + decode(codec, encode(codec, self._exact - old), len(old))
-        return MergeResult(replace(plain, published=replace(plain.published, values=values)))
+        published = Published(plain.version, values, plain.published.digest)
+        return MergeResult(replace(plain, published=published))
 
 
 class Restarting(FragmentMerger):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import weakref
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
@@ -83,6 +85,19 @@ def test_every_holder_has_the_same_bytes(codec: Codec, is_served: bool) -> None:
             assert_same_bytes(history.read(base, is_served), history.published)
 
 
+def test_downloaded_version_takes_no_memory_until_it_is_used() -> None:
+    history = History("int4", 1)
+    base = history.read(history.copies[0])
+    history.walk(1)
+    assert_same_bytes(base, history.copies[1])
+    with mock.patch.object(torch, "empty", side_effect=AssertionError("memory was taken")):
+        newer = history.read(base)
+    old_values = weakref.ref(base.values)
+    del base
+    assert_same_bytes(newer, history.published)
+    assert old_values() is None
+
+
 def test_step_rounds_after_the_product_and_after_the_sum() -> None:
     """Compared with float32 arithmetic on single values, with rounding after each operation."""
     history = History("int8", 1)
@@ -159,7 +174,7 @@ def test_base_from_another_history_is_refused() -> None:
     history = History("int8", 3)
     for version in (1, 3):
         with pytest.raises(CopyDiffers, match=f"version {version} isn't the one that we have"):
-            history.read(replace(history.copies[2], version=version))
+            history.read(Published(version, history.copies[2].values, history.copies[2].digest))
 
 
 @pytest.mark.parametrize("how", ["flipped", "cut", "empty", "gone"])

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import fsum
 
 import torch
@@ -37,13 +39,15 @@ from atoll.run_log.chain import (
 from atoll.tensors.codecs import as_uint8
 from atoll.tensors.kernels import Kernels, kernels
 from atoll.tensors.merge import Measured, measured
-from atoll.tensors.published import Published
+from atoll.tensors.published import Computed, Published
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.tile_files import TileFile, checksum, codec_in, packed, unpack_
 from atoll.tensors.tiles import HEADER_BYTES, Tile, bytes_of, file_bytes
 
 KEPT_CHECKSUMS = 256
 """A snapshot's checksum arrives some versions later, so a copy remembers this many of its own."""
+
+ADDING_THREADS = 4
 
 Get = Callable[[str, int], Body | None]
 """Reads a file of at most this many bytes, like `Blobs.get`."""
@@ -96,15 +100,11 @@ class TileReader:
         full, *steps = chain.needed
         if tile.is_buffer or not steps:
             return self.file(chain.newest if steps else full, tile).values()
-        return self.add_(self.file(full, tile).values(), steps, tile)
+        return _add_(self.use, self.file(full, tile).values(), self.files(steps, tile), tile)
 
-    def add_(self, values: Tensor, steps: Sequence[Stored], tile: Tile) -> Tensor:
-        """Apply steps to a tile's values, in place."""
-        if tile.is_buffer and steps:  # their files hold values, not changes
-            return values.copy_(self.file(steps[-1], tile).values())
-        for step in steps:
-            self.use.add_(values, [(self.file(step, tile), 1.0)])
-        return values
+    def files(self, steps: Sequence[Stored], tile: Tile) -> Iterator[TileFile]:
+        """The files that apply these steps. A buffer's hold values, so its last one is enough."""
+        return (self.file(step, tile) for step in (steps[-1:] if tile.is_buffer else steps))
 
     def latest(self, chain: Chain, tile: Tile, is_served: bool) -> Tensor:
         """Like `values`. But if the files come from a merger, it adds up the steps for us."""
@@ -137,6 +137,9 @@ class NextCopy:
         self._chain, self._tiles, self._is_served = chain, tiles, is_served
         self._checksums = dict(base.checksums) if base else {}
         self._sums: list[int] = []
+        self._files: dict[int, list[TileFile]] = {}
+        """The steps on top of `base`, by tile. They stay encoded until the values are used."""
+        self._use = kernels(fast=False)
         if self._checksums.get(chain.full.version, chain.full.checksum) != chain.full.checksum:
             raise CopyDiffers(
                 f"this machine's copy of version {chain.full.version} differs from the run's, so "
@@ -153,10 +156,13 @@ class NextCopy:
                 raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
         if self._steps and not self._are_cheaper(self._steps):
             self._steps = None
-        numel = sum(span.numel for tile in tiles for span in tile.spans)
-        self._values = (
-            torch.empty(numel, dtype=torch.float32, device="cpu") if own is None else own()
-        )
+        self._values = None
+        if base is None or self._steps is None:
+            self._values = self._blank() if own is None else own()
+
+    def _blank(self) -> Tensor:
+        numel = sum(span.numel for tile in self._tiles for span in tile.spans)
+        return torch.empty(numel, dtype=torch.float32, device="cpu")
 
     def _are_cheaper(self, steps: Sequence[Stored]) -> bool:
         """Whether these steps take fewer bytes than a full copy. A few always count as cheaper: a
@@ -171,16 +177,16 @@ class NextCopy:
 
     def read(self, reader: TileReader, number: int) -> None:
         """Read one tile."""
-        tile = self._tiles[number]
+        tile, steps = self._tiles[number], self._steps or ()
+        if self._values is None:
+            self._files[number], self._use = [*reader.files(steps, tile)], reader.use
+            return
         values = packed(tile, self._values, is_blank=not self._has_own)
-        if self._steps is not None and self._base is not None:
-            reader.add_(values.copy_(packed(tile, self._base.values)), self._steps, tile)
-        elif self._steps is not None and self._is_initial(tile, values):
-            reader.add_(values, self._steps, tile)
+        if self._steps is not None and self._is_initial(tile, values):
+            _add_(reader.use, values, reader.files(steps, tile), tile)
         else:
             values.copy_(reader.latest(self._chain, tile, self._is_served))
-        unpack_(tile, values, self._values)
-        self._sums.append(checksum(tile, values))
+        self._put(tile, values, self._values)
 
     def _is_initial(self, tile: Tile, values: Tensor) -> bool:
         with suppress(ValueError):  # values that aren't finite
@@ -188,14 +194,44 @@ class NextCopy:
             return self._has_own and tile_digest(TileFile.exact(values).body) == expected
         return False
 
+    def _put(self, tile: Tile, values: Tensor, flat: Tensor) -> None:
+        unpack_(tile, values, flat)
+        self._sums.append(checksum(tile, values))
+
     def result(self) -> Published:
         """The new copy."""
-        assert len(self._sums) == len(self._tiles), "every tile is read once"
-        newest, full, found = self._chain.newest, self._chain.full, sum(self._sums) % 2**32
-        if newest.version == full.version and found != full.checksum:
-            raise CopyDiffers(f"version {newest.version} has the wrong checksum")
-        checksums = [*self._checksums.items(), (newest.version, found)][-KEPT_CHECKSUMS:]
-        return Published(newest.version, self._values, newest.digest, dict(checksums))
+        assert len(self._sums) + len(self._files) == len(self._tiles), "every tile is read once"
+        newest, full = self._chain.newest, self._chain.full
+        found = Published(newest.version, self._computed, newest.digest)
+        if self._values is not None or newest.version == full.version:
+            own = found.checksums[newest.version]
+            if newest.version == full.version and own != full.checksum:
+                raise CopyDiffers(f"version {newest.version} has the wrong checksum")
+        return found
+
+    def _computed(self) -> Computed:
+        if (flat := self._values) is None:
+            flat = self._blank()
+            with ThreadPoolExecutor(ADDING_THREADS) as threads:
+                each = threads.map if len(self._tiles) > 1 else map
+                list(each(partial(self._add_to_base, flat), self._tiles))
+        own = (self._chain.newest.version, sum(self._sums) % 2**32)
+        return flat, dict([*self._checksums.items(), own][-KEPT_CHECKSUMS:])
+
+    def _add_to_base(self, flat: Tensor, tile: Tile) -> None:
+        assert self._base is not None
+        values = packed(tile, flat, is_blank=True).copy_(packed(tile, self._base.values))
+        self._put(tile, _add_(self._use, values, self._files[tile.number], tile), flat)
+
+
+def _add_(use: Kernels, values: Tensor, steps: Iterable[TileFile], tile: Tile) -> Tensor:
+    """Apply steps to a tile's values, in place."""
+    for file in steps:
+        if tile.is_buffer:
+            values.copy_(file.values())
+        else:
+            use.add_(values, [(file, 1.0)])
+    return values
 
 
 class Spare:
