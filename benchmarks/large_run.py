@@ -6,7 +6,7 @@ would for a GPU. There are no gradients and no optimizer, which wouldn't fit int
 
 The second learner joins late, with other weights. Then the syncer is killed and started again. The
 benchmark fails unless both learners' work is merged after that, both end with the same model, and
-the export equals it bit for bit. It needs 20 GB of memory, or 6 with `--s3`.
+the export equals it bit for bit. It needs 23 GB of memory, or 6 with `--s3`.
 
     python benchmarks/large_run.py [--params 1e9] [--step-s 5]
     python benchmarks/large_run.py --s3 --params 2e8      # needs the extra `s3-server`

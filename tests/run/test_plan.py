@@ -198,8 +198,9 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
     assert per_billion == pytest.approx(expected, rel=0.25), "update src/atoll/run/costs.py"
 
 
-def test_plan_agrees_with_the_benchmark_of_real_learners() -> None:
-    measured = json.loads((RESULTS / "large_run-201m-s3.json").read_text())
+@pytest.mark.parametrize("case", ["201m-s3", "1007m-server"])
+def test_plan_agrees_with_the_benchmark_of_real_learners(case: str) -> None:
+    measured = json.loads((RESULTS / f"large_run-{case}.json").read_text())
     params, P = measured["parameters"], len(measured["versions"])
     plan = Plan(regions(0.0, 2, params=params), P, 24, 24, "int4", "int4")
     training_bytes = costs.PROCESS_BYTES + 2 * params  # torch, and the model in bf16

@@ -538,7 +538,7 @@ class Courier:
         published, base, accepted = shares
         assert published is not None, "an install has a version"
         received = Received(header.rule, published, base, accepted)
-        version = replace(NO_VERSION, version=header.version)
+        version = Published(header.version, NO_VERSION.values, "")
         return InstallJob(header.fragment, version, *self._model.bring(received))
 
     # ------------------------------------------------------------ cuts

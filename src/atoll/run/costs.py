@@ -33,15 +33,14 @@ PROCESS_BYTES = 400_000_000
 
 LEARNER_S = 16e-9
 """Per parameter merged: a learner cuts, encodes, sends, receives, decodes and installs it."""
-LEARNER_COPIES = 10
-"""How many fragments in fp32 a learner holds at its peak, besides its copy of the model. This
-is from 200 million parameters and includes fixed buffers, so larger models may need fewer."""
+LEARNER_COPIES = 7
+"""How many fragments in fp32 a learner holds at its peak, besides its copy of the model."""
 
 # ---------------------------------------------------------------- benchmarks/merge_speed.py
 
-ISOTROPIC_S = 1.8e-11
+ISOTROPIC_S = 3.4e-11
 """Per parameter and unit of the model's width, with `rule = "isotropic"`."""
-UNFUSED = 5
+UNFUSED = 9
 """How many times as long a merge takes with torch's kernels, which small models use."""
 
 

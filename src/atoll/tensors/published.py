@@ -26,7 +26,9 @@ class Published:
 
     def __init__(self, version: int, values: Tensor | Callable[[], Computed], digest: str):
         self.version, self.digest = version, digest
-        self._content = (values, {}) if isinstance(values, Tensor) else values
+        self._content: Computed | Callable[[], Computed] = (
+            (values, {}) if isinstance(values, Tensor) else values
+        )
         self._lock = threading.Lock()
 
     @property
