@@ -29,6 +29,7 @@ for thread in threads:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_learners_can_read_the_settings_at_the_same_time() -> None:
     """The process used to crash in every third attempt."""
     for _ in range(8):
