@@ -38,7 +38,7 @@ from torch import nn
 import atoll
 from atoll.access.invite import write_invite
 from atoll.learner import Learner
-from atoll.learner.model_access import CarriedOut, Job, ModelAccess
+from atoll.learner.island.jobs import CarriedOut, Jobs
 from atoll.run.run_folder import free_port
 
 SEED = 0
@@ -85,14 +85,14 @@ class Boundaries:
         self.seen: list[tuple[int, int]] = []
 
     def watch(self) -> None:
-        carry_out = ModelAccess.carry_out
+        carry_out = Jobs.carry_out
 
-        def watched(island: ModelAccess, jobs: Sequence[Job]) -> CarriedOut:
+        def watched(island: Jobs, jobs: int) -> CarriedOut:
             done = carry_out(island, jobs)
             self.seen.append((len(done.cuts), len(done.installs)))
             return done
 
-        ModelAccess.carry_out = watched  # type: ignore[method-assign,assignment]
+        Jobs.carry_out = watched  # type: ignore[method-assign,assignment]
 
     def last(self) -> tuple[int, int]:
         """The numbers of cuts and installs since the last call."""

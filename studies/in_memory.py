@@ -92,7 +92,7 @@ class FragmentMerger:
         """Version 0, from flat fp32 values."""
         digests = [tile_digest(TileFile.exact(packed(tile, theta)).body) for tile in self.tiles]
         owed = tuple(torch.zeros(tile.size, dtype=torch.bfloat16) for tile in self.tiles)
-        return FragmentState(Published(0, theta.clone(), version_digest("", digests)), owed)
+        return FragmentState(Published(0, version_digest("", digests), theta.clone()), owed)
 
     def restarted(self, state: FragmentState) -> FragmentState:
         """The state that a merger rebuilds after a restart."""
@@ -165,7 +165,7 @@ class FragmentMerger:
                 unpack_(tile, packed(tile, values) + step[-1].file.values(), values)
         digest = version_digest(state.published.digest, [tile_digest(e.file.body) for e in step])
         steps = (*state.steps, tuple(step))[-KEPT_INCREMENTS:]
-        return FragmentState(Published(state.version + 1, values, digest), owed, steps)
+        return FragmentState(Published(state.version + 1, digest, values), owed, steps)
 
 
 def mergers_of(
@@ -174,3 +174,14 @@ def mergers_of(
     """One merger for each fragment of a run. They share one `WorkHistory`."""
     history = WorkHistory()
     return [FragmentMerger(each, settings, history, n) for n, each in enumerate(fragments)]
+
+
+def receive_(
+    theta: Tensor, rule: str, published: Tensor, base: Tensor | None, accepted: Tensor | None
+) -> None:
+    """Install a version in fp32 values, as a learner does (`learner/island/share.py`)."""
+    if rule == "set":
+        theta.copy_(published)
+        return
+    assert base is not None, "keep needs a base"
+    theta.add_((published if accepted is None else published - accepted) - base)

@@ -54,7 +54,7 @@ class Nesterov(FragmentMerger):
         self._exact = (self._exact if state.version else old) + step
         codec = self._wanted.downlink_codec
         values = old + decode(codec, encode(codec, self._exact - old), len(old))
-        published = Published(plain.version, values, plain.published.digest)
+        published = Published(plain.version, plain.published.digest, values)
         return MergeResult(replace(plain, published=published))
 
 

@@ -22,15 +22,18 @@ from __future__ import annotations
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import torch
-import torch._dynamo  # it inspects torch.cuda, so import it before that is patched
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
+
+from atoll.learner.island import devices
 
 HOST = torch.device("cpu")
 SEES_LABELS = ("atoll.", "__main__")
@@ -43,6 +46,10 @@ waits: list[str] = []
 """Where Atoll made the main thread wait for a GPU."""
 contexts: set[int] = set()
 """The GPUs on which this process has a context."""
+allocated = Counter[str]()
+"""The bytes that Atoll has on GPUs "now", at their "peak", and has allocated "ever"."""
+pinned_bytes = [0]
+"""How much pinned memory Atoll has ever allocated."""
 _finished = Clock()
 """What the host knows to be complete."""
 _default_streams: dict[torch.device, Stream] = {}
@@ -113,13 +120,13 @@ class Stream:
 
     wait_event = wait_stream
 
+    def record_event(self) -> Event:
+        return Event(self.clock)
+
 
 class Event:
-    def __init__(self) -> None:
-        self.clock, self._was_asked = Clock(), False
-
-    def record(self, stream: Stream | None = None) -> None:
-        self.clock, self._was_asked = (stream or _current_stream()).clock, False
+    def __init__(self, clock: Clock):
+        self.clock, self._was_asked = clock, False
 
     def query(self) -> bool:
         is_complete, self._was_asked = self._was_asked, True
@@ -144,6 +151,15 @@ def _select(gpu: int, opens_context: bool = True) -> int:
     return earlier
 
 
+@contextmanager
+def _on_gpu(gpu: int) -> Iterator[None]:
+    earlier = _select(gpu)
+    try:
+        yield
+    finally:
+        _select(earlier, opens_context=False)
+
+
 def _set_stream(stream: Stream) -> None:
     if stream.device.index != _thread.gpu:  # torch selects the stream's GPU too
         _select(stream.device.index)
@@ -156,12 +172,17 @@ def _set_stream(stream: Stream) -> None:
 class Label:
     """Where a storage is, and who has used it. A label that says `HOST` means pinned memory."""
 
-    def __init__(self, device: torch.device):
+    def __init__(self, device: torch.device, num_bytes: int):
         self.device = device
         self.home = None if device == HOST else _current_stream(device)
         self.written, self.read = Clock(), Clock()
         self.recorded: set[Stream] = set()
         self.is_atolls = bool(_where())
+        self.counted = num_bytes if self.is_atolls and device != HOST else 0
+        pinned_bytes[0] += num_bytes if self.is_atolls and device == HOST else 0
+        with _lock:
+            allocated.update(now=self.counted, ever=self.counted)
+            allocated["peak"] = max(allocated["peak"], allocated["now"])
         if device.type == "cuda":
             contexts.add(device.index)
 
@@ -180,6 +201,7 @@ class Label:
         # torch hands freed memory straight to the next operation on the stream that allocated it.
         if self.home is not None and self.is_atolls and not sys.is_finalizing():
             with _lock:
+                allocated["now"] -= self.counted
                 unfinished = (self.written | self.read) - (self.home.clock | _finished)
             if unfinished.keys() - self.recorded:
                 _fault("memory was freed while another stream was using it")
@@ -199,7 +221,7 @@ def _device(tensor: Tensor) -> torch.device:
 def _place(tensor: Any, device: torch.device, written: Clock | None = None) -> Any:
     """Label a new tensor."""
     if type(tensor) is Tensor and _label(tensor) is None:
-        label = tensor.untyped_storage().label = Label(device)
+        label = tensor.untyped_storage().label = Label(device, tensor.untyped_storage().nbytes())
         label.written = written or Clock()
     return tensor
 
@@ -260,20 +282,18 @@ class _Operations(TorchDispatchMode):
             return NotImplemented  # we get the operations on its local tensors instead
         kwargs = kwargs or {}
         inputs, destination = _tensors((args, kwargs)), _thread.destination
-        devices = [
-            each for each in (destination, *map(_device, inputs)) if each not in (None, HOST)
-        ]
-        if func.is_view or not (devices or any(map(_label, inputs))):
+        places = [each for each in (destination, *map(_device, inputs)) if each not in (None, HOST)]
+        if func.is_view or not (places or any(map(_label, inputs))):
             return func(*args, **kwargs)
         if "empty" in func.__name__:  # it only allocates
             result = func(*args, **kwargs)
-            return _place(result, devices[0]) if devices and destination != HOST else result
+            return _place(result, places[0]) if places and destination != HOST else result
         if _thread.is_seen and func not in COPIES:
             _refuse_mixed(each for each in inputs if each.dim() or _device(each) != HOST)
         schema = func._schema.arguments
         given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
         changed = _tensors([given.get(each.name) for each in schema if each.is_write])
-        stream = _current_stream(devices[0]) if devices else None
+        stream = _current_stream(places[0]) if places else None
         with _lock:
             if stream is not None:
                 stream.clock = (stream.clock | _finished) + Clock([stream])
@@ -302,26 +322,20 @@ class _Operations(TorchDispatchMode):
 
 
 def _refuse_mixed(tensors: Iterable[Tensor]) -> None:
-    devices = {str(_device(each)) for each in tensors}
-    if len(devices) > 1:
-        raise RuntimeError(f"Expected all tensors to be on the same device: {sorted(devices)}")
+    places = {str(_device(each)) for each in tensors}
+    if len(places) > 1:
+        raise RuntimeError(f"Expected all tensors to be on the same device: {sorted(places)}")
 
 
 def install() -> None:
     """Plug in the pretend GPU, for this thread and all that start later."""
-    cuda = torch.cuda
-    for name, module in list(sys.modules.items()):
-        if name.startswith("atoll.") and getattr(module, "Event", None) is cuda.Event:
-            module.Event = Event
-    cuda.Stream, cuda.Event = Stream, Event
-    cuda.current_stream, cuda.set_stream = _current_stream, _set_stream
-    cuda.current_device = lambda: _thread.gpu
-    cuda.set_device = lambda device: _select(_named(device).index)
-    cuda.get_device_name = lambda _: "pretend GPU"
-    # These three are what `with torch.cuda.device(...)` calls.
-    cuda._get_device_index = lambda device, *_, **__: _named(device).index
-    cuda._exchange_device = _select
-    cuda._maybe_exchange_device = lambda gpu: _select(gpu, opens_context=False)
+    devices.Stream = Stream
+    accelerator = devices.accelerator = SimpleNamespace()
+    accelerator.current_accelerator = lambda: torch.device("cuda")
+    accelerator.current_stream, accelerator.set_stream = _current_stream, _set_stream
+    accelerator.device_index = _on_gpu
+    torch.cuda.set_device = lambda device: _select(_named(device).index)
+    torch.cuda.get_device_name = lambda _: "pretend GPU"
     Tensor.record_stream = lambda tensor, stream: _label(tensor).recorded.add(stream)
     start = threading.Thread.start
 

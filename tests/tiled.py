@@ -10,7 +10,7 @@ from torch import Tensor
 
 from atoll.blobs.interface import Body
 from atoll.run_log.chain import ALL, STEP, Chain, extended, folded_name, version_name
-from atoll.run_log.values import Get, NextCopy, TileReader, TileWriter, write_full
+from atoll.run_log.values import Download, Get, TileReader, TileWriter, write_full
 from atoll.tensors.kernels import kernels
 from atoll.tensors.merge import Measured
 from atoll.tensors.published import Published
@@ -26,7 +26,7 @@ def digest_of(values: Tensor) -> str:
 
 
 def first_version(values: Tensor) -> Published:
-    return Published(0, values.clone(), digest_of(values))
+    return Published(0, digest_of(values), values.clone())
 
 
 def files_of(tiles: Sequence[Tile], codec: Codec, flat: Tensor) -> list[bytes]:
@@ -44,10 +44,10 @@ def copy_of(
     get: Get, tiles: Sequence[Tile], chain: Chain, base: Published | None = None
 ) -> Published:
     """The newest version in a chain."""
-    copy = NextCopy(chain, tiles, base)
+    copy = Download(chain, tiles, base)
     for tile in tiles:
         copy.read(TileReader(get, tiles), tile.number)
-    return copy.result()
+    return Published.after(copy.result(), tiles, base)
 
 
 class Versions:

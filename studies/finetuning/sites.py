@@ -21,7 +21,6 @@ from torch import Tensor, nn
 
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
-from atoll.learner.model_access import Received, receive_
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
@@ -29,7 +28,7 @@ from atoll.tensors.layout import Layout
 from finetuning.orders import Order, site_name
 from finetuning.runs import Look, Run
 from finetuning.texts import KINDS, Texts
-from in_memory import Displacement, FragmentState, mergers_of
+from in_memory import Displacement, FragmentState, mergers_of, receive_
 
 WARMUP_SHARE = 0.05
 CLIP_NORM = 1.0
@@ -140,7 +139,7 @@ class Training:
         if order.scale:
             accepted = me.cuts[fragment, order.merged_cut] * order.scale
         theta = gather(self.layout, fragment, me.values)
-        receive_(theta, Received(order.rule, published, me.bases.get(fragment), accepted))
+        receive_(theta, order.rule, published, me.bases.get(fragment), accepted)
         scatter_(self.layout, fragment, theta, me.values)
         me.bases[fragment] = published
         for key in [k for k in me.fetched if k[0] == fragment and k[1] <= order.version]:

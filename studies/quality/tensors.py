@@ -24,7 +24,6 @@ from torch import Tensor, nn
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
 from atoll.core.order import EpochOrder
-from atoll.learner.model_access import Received, receive_
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
@@ -36,7 +35,7 @@ from atoll.train.data import Batch, Sources, load_batch
 from atoll.train.model import Decoder, build_model
 from atoll.train.settings import TrainSettings
 from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
-from in_memory import Displacement, FragmentState, mergers_of
+from in_memory import Displacement, FragmentState, mergers_of, receive_
 from judging import Diverged
 from simulator.payload import Payload
 
@@ -218,7 +217,7 @@ class TensorPayload(Payload):
             accepted = me.cuts[fragment, order.merged_cut] * order.scale
         base = me.bases.get(fragment)
         theta = gather(self.layout, fragment, me.tensors)
-        receive_(theta, Received(order.rule, published, base, accepted))
+        receive_(theta, order.rule, published, base, accepted)
         scatter_(self.layout, fragment, theta, me.tensors)
         me.bases[fragment] = published
         me.fetched[fragment] = {v: t for v, t in me.fetched[fragment].items() if v > order.version}

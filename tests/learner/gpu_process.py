@@ -22,10 +22,8 @@ from atoll.learner import checkpoint
 WIDTH = 16
 WAITS = {
     "wait_stream": (pretend_gpu.Stream, lambda *_: None),
-    "synchronize": (pretend_gpu.Event, lambda *_: None),
-    "record": (pretend_gpu.Event, lambda *_: None),
+    "wait_event": (pretend_gpu.Stream, lambda *_: None),
     "query": (pretend_gpu.Event, lambda *_: True),
-    "record_stream": (Tensor, lambda *_: None),
 }
 """For each way to wait, a stand-in with which Atoll behaves as if it had left that wait out."""
 

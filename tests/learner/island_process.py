@@ -15,6 +15,8 @@ import torch
 from torch import nn
 
 import atoll
+from atoll.tensors.describe import tensors_of
+from atoll.tensors.flat import gather
 from tiled import digest_of
 
 
@@ -39,11 +41,13 @@ def main() -> None:
             optimizer.step()
             if not learner.step(tokens=8, loss=loss.detach()):
                 break
-            for fragment, published in list(learner._processes.driver._held.items()):
-                if held.get(fragment) != published.version:
-                    held[fragment] = published.version
-                    line = [fragment, published.version, digest_of(published.values)]
-                    print(json.dumps(line), file=out)
+            jobs = learner._processes.jobs
+            for fragment, version in enumerate(jobs.versions):
+                if held.get(fragment) != version:
+                    held[fragment] = version
+                    with learner.merged():
+                        values = gather(jobs.model.layout, fragment, tensors_of(model))
+                    print(json.dumps([fragment, version, digest_of(values)]), file=out)
             time.sleep(0.01)  # the pace of a step
     print(json.dumps({"left": name}), file=record.open("a"))
 

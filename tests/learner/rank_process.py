@@ -1,7 +1,7 @@
 """One of several processes of a learner: trains until a stop file appears, then writes its state.
 
 Arguments: how the model is distributed, invite, name, stop file, record file. The first process
-also writes a digest of each fragment after its install.
+also writes a digest of each fragment of the merged model after its install.
 """
 
 from __future__ import annotations
@@ -82,17 +82,6 @@ def whole(tensor: Tensor) -> Tensor:
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
 
-def look(learner: Learner, model: nn.Module) -> None:
-    """Check that an evaluation sees the published versions in every process."""
-    together = learner._processes
-    assert together is not None
-    with learner.merged():
-        tensors = {key: whole(tensor) for key, tensor in tensors_of(model).items()}
-        for fragment, published in together.held.items():
-            seen = digest_of(gather(together.courier._whole, fragment, tensors))
-            assert dist.get_rank() > 0 or seen == digest_of(published.values)
-
-
 def main() -> None:
     how, invite, name, stop, record = *sys.argv[1:4], Path(sys.argv[4]), Path(sys.argv[5])
     logging.basicConfig(level=logging.INFO)
@@ -109,10 +98,8 @@ def main() -> None:
         record.open("a", buffering=1) as out,
     ):
         data = torch.Generator().manual_seed(learner.data_seed + data_rank)
-        together = learner._processes
-        assert together is not None
-        layout = together.courier._whole
-        held = {fragment: published.version for fragment, published in together.held.items()}
+        jobs = learner._processes.jobs
+        held = list(jobs.versions)
         steps, remainders = 0, set()
         for item in items(learner, how):
             remainders.add(item % 2)
@@ -126,17 +113,13 @@ def main() -> None:
                 os.kill(os.getpid(), signal.SIGTERM)  # one of them is told, and all leave
             is_on = learner.step(tokens=8, loss=loss.detach())
             steps += 1
-            tensors = {key: whole(tensor) for key, tensor in tensors_of(model).items()}
-            for fragment, published in together.held.items():
-                if held.get(fragment) != published.version and dist.get_rank() == 0:
-                    held[fragment] = published.version
-                    line = [fragment, published.version]
-                    print(
-                        json.dumps([*line, digest_of(gather(layout, fragment, tensors))]),
-                        file=out,
-                    )
-            if steps % 20 == 1:
-                look(learner, model)
+            for fragment in [at for at, was in enumerate(held) if was != jobs.versions[at]]:
+                held[fragment] = jobs.versions[fragment]
+                with learner.merged():
+                    tensors = {key: whole(each).clone() for key, each in tensors_of(model).items()}
+                if dist.get_rank() == 0:
+                    digest = digest_of(gather(jobs.model.layout, fragment, tensors))
+                    print(json.dumps([fragment, held[fragment], digest]), file=out)
             if not is_on:
                 break
             time.sleep(0.01)  # the pace of a step

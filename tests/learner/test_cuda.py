@@ -8,48 +8,17 @@ import pytest
 import torch
 from torch.optim import AdamW
 
-from atoll.core.ids import CutId
 from atoll.learner import checkpoint
 from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.device_scalars import DeviceScalars
-from atoll.learner.model_access import CutJob, InstallJob, ModelAccess, Received
-from atoll.tensors import Layout
+from learner.test_boundary import cut_and_keep, mixed
 from learner.test_checkpoint import ABOUT, train, trained, write
-from tiled import first_version
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
 
-def test_cuda_cut_and_install_use_another_stream() -> None:
-    tensors = {"a": torch.randn(300, 70, device="cuda"), "b": torch.randn(70, device="cuda")}
-    island = ModelAccess(Layout.from_tensors(tensors, 1), tensors)
-    island.prepare()
-    pointers = [tensor.data_ptr() for tensor in tensors.values()]
-    version = first_version(torch.randn(300 * 70 + 70))
-    received, ready = island.bring(Received("set", version.values))
-    assert ready is not None
-    ready.synchronize()
-    done = island.carry_out(
-        [InstallJob(0, version, received, ready), CutJob(0, CutId("ann", 1, 1))]
-    )
-    assert len(done.installs) == 1
-    (taken,) = done.cuts
-    assert torch.equal(taken.staging.values(), version.values)
-    assert [tensor.data_ptr() for tensor in tensors.values()] == pointers
-
-
-def test_keep_on_the_device_is_the_formula() -> None:
-    tensors = {"a": torch.randn(64, 64, device="cuda")}
-    island = ModelAccess(Layout.from_tensors(tensors, 1), tensors)
-    island.prepare()
-    held, newer, accepted = (torch.randn(64 * 64) for _ in range(3))
-    before = tensors["a"].cpu().reshape(-1).clone()
-    received, ready = island.bring(Received("keep", newer, held, accepted))
-    assert ready is not None
-    ready.synchronize()
-    island.carry_out([InstallJob(0, first_version(newer), received, ready)])
-    expected = ((before - held) - accepted) + newer
-    assert torch.equal(tensors["a"].cpu().reshape(-1), expected)
+def test_cuts_and_installs_on_the_device() -> None:
+    cut_and_keep(mixed("cuda"))
 
 
 def test_device_scalars_are_read_later() -> None:

@@ -34,6 +34,7 @@ from atoll.links.packets import Counted
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
+from atoll.tensors.published import Update
 from atoll.wire.limits import MAX_FIGURES
 from learner.scripted_syncer import Rule, ScriptedSyncer, greet
 from tiled import Versions
@@ -453,7 +454,7 @@ def test_late_download_of_an_older_version_is_ignored(
 ) -> None:
     syncer, _, learner = joined
     driver, holdings = learner._processes.driver, learner._processes.driver.core.state.holdings
-    old = FetchedVersion(0, syncer.chains[0].published)
+    old = FetchedVersion(0, Update(0, syncer.chains[0].published.digest, []))
     for fragment in (1, 0, 0):  # one install is ordered at a time, so that the second one waits
         chain = syncer.chains[fragment]
         chain.move_to(chain.published.values + 1, "fp32")
@@ -629,7 +630,7 @@ def test_joining_in_the_last_rounds_gives_the_final_model(
 def test_leaving_does_not_wait_long_for_a_syncer_that_is_gone(
     syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("atoll.learner.learner.UNREACHABLE_S", 0.2)
+    monkeypatch.setattr("atoll.learner.island.one_process.UNREACHABLE_S", 0.2)
     model = tiny()
     learner = atoll.join(model, invite=syncer.invite, name="ann", options=replace(SOON, leave_s=60))
     train(model)
@@ -837,12 +838,11 @@ def test_heartbeats_continue_while_an_install_is_prepared(
     syncer, model, learner = joined
     is_preparing, may_finish = threading.Event(), threading.Event()
 
-    def slowly(received: object) -> object:
+    def slowly(*_: object) -> None:
         is_preparing.set()
         may_finish.wait()
-        return received, None
 
-    monkeypatch.setattr(learner._model, "bring", slowly)
+    monkeypatch.setattr(learner._processes.jobs.share, "prepare", slowly)
     chain = syncer.chains[0]
     chain.move_to(chain.published.values + 1, "fp32")
     syncer.say(words.Published(1, 0, 1, chain.published.digest))

@@ -143,7 +143,7 @@ def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
         "another_dtype": "2.bias is torch.bfloat16 in this process and torch.float32 in rank 0",
         "frozen_in_one": "2.weight is trained in rank 0, but frozen in this process",
         "stages": "Pipeline parallelism isn't supported",
-        "fsdp1": "shard the model with torch.distributed.fsdp.fully_shard",
+        "fsdp1": "torch.distributed.fsdp.fully_shard. With accelerate, set fsdp_version: 2",
         "optimizer_from_before": "made after fully_shard",
         "optimizer_of_another": "AdamW trains none of the model's tensors",
         "no_invite": "nowhere doesn't exist",

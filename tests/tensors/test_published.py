@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-import weakref
 from dataclasses import replace
-from unittest import mock
 
 import pytest
 import torch
@@ -13,11 +11,11 @@ from torch import Tensor
 
 from atoll.run_log import TileDamaged
 from atoll.run_log.chain import ALL, Chain, tile_name, version_name
-from atoll.run_log.values import CopyDiffers, NextCopy, TileReader, write_full
+from atoll.run_log.values import CopyDiffers, Download, Kept, TileReader, write_full
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
 from atoll.tensors.settings import CODECS, Codec
-from atoll.tensors.tile_files import packed
+from atoll.tensors.tile_files import TileFile, packed
 from tiled import Versions, copy_of
 
 SPECS = [
@@ -56,15 +54,20 @@ class History(Versions):
         self.chain = self.chain.folded(saved.stored(name, 1, self.chain.newest))
 
     def read(
-        self, base: Published | None, is_served: bool = False, own: Tensor | None = None
+        self,
+        base: Published | None,
+        is_served: bool = False,
+        own: Tensor | None = None,
+        kept: Kept | None = None,
     ) -> Published:
         """As a learner does, which only gets a part of the chain from a syncer."""
         chain = self.chain.for_reader(base.version if base else -1) if is_served else self.chain
-        copy = NextCopy(chain, TILES, base, None if own is None else own.clone, is_served)
+        files = [] if own is None else [TileFile.exact(packed(tile, own)) for tile in TILES]
+        copy = Download(chain, TILES, base, files.copy, is_served, kept)
         self.asked = []
         for tile in reversed(TILES):
             copy.read(TileReader(self.get, TILES), tile.number)
-        return copy.result()
+        return Published.after(copy.result(), TILES, base)
 
 
 def assert_same_bytes(mine: Published, theirs: Published) -> None:
@@ -85,17 +88,21 @@ def test_every_holder_has_the_same_bytes(codec: Codec, is_served: bool) -> None:
             assert_same_bytes(history.read(base, is_served), history.published)
 
 
-def test_downloaded_version_takes_no_memory_until_it_is_used() -> None:
-    history = History("int4", 1)
-    base = history.read(history.copies[0])
-    history.walk(1)
-    assert_same_bytes(base, history.copies[1])
-    with mock.patch.object(torch, "empty", side_effect=AssertionError("memory was taken")):
-        newer = history.read(base)
-    old_values = weakref.ref(base.values)
-    del base
-    assert_same_bytes(newer, history.published)
-    assert old_values() is None
+@pytest.mark.parametrize("is_served", [False, True])
+def test_interrupted_download_resumes_even_if_newer_versions_are_out(is_served: bool) -> None:
+    history, kept = History("int4", 6), Kept()
+    Download(history.chain, TILES, None, None, is_served, kept).read(
+        TileReader(history.get, TILES), 0
+    )
+    history.walk(2)
+    assert_same_bytes(history.read(None, is_served, kept=kept), history.published)
+    assert [name[-9:] for name in history.asked if name.endswith("0000")] == ["step.0000"] * 2
+
+
+def test_bf16_copy_and_a_few_steps_are_smaller_than_folded_tiles() -> None:
+    history = History("int4", 2, torch.randn(LAYOUT.numel).bfloat16().float())
+    assert_same_bytes(history.read(None, is_served=True), history.published)
+    assert not [name for name in history.asked if ".folded" in name]
 
 
 def test_step_rounds_after_the_product_and_after_the_sum() -> None:
@@ -150,7 +157,7 @@ def test_site_with_the_same_model_only_downloads_the_tiles_that_differ(
 ) -> None:
     history = History("int4", num_steps)
     own = history.copies[0].values.clone()
-    own[TILES[1].spans[0].start] = float("nan")
+    own[TILES[1].spans[0].start] = 7.0
     assert_same_bytes(history.read(None, is_served, own), history.published)
     whole = [name for name in history.asked if ".all." in name or ".folded" in name]
     assert [name[-4:] for name in whole] == ["0001"]
@@ -174,7 +181,7 @@ def test_base_from_another_history_is_refused() -> None:
     history = History("int8", 3)
     for version in (1, 3):
         with pytest.raises(CopyDiffers, match=f"version {version} isn't the one that we have"):
-            history.read(Published(version, history.copies[2].values, history.copies[2].digest))
+            history.read(Published(version, history.copies[2].digest, history.copies[2].values))
 
 
 @pytest.mark.parametrize("how", ["flipped", "cut", "empty", "gone"])

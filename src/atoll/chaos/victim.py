@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 
 from atoll.chaos.orders import DiskOnOrders, jump_on_orders, lie_order
+from atoll.learner.island.jobs import CutJob
 from atoll.learner.learner import Learner
-from atoll.learner.model_access import TakenCut
 from atoll.learner.transfers import Transfers
 from atoll.tensors.tile_files import TileFile
 
@@ -53,9 +53,9 @@ def lie_on_orders(orders: Path, name: str) -> None:
         except OSError:
             return ""  # no order
 
-    def encoded(self: Transfers, taken: TakenCut) -> list[TileFile]:
-        payload, kind = honest(self, taken), lie()
-        if kind not in LIES:
+    def encoded(self: Transfers, job: CutJob) -> list[TileFile]:
+        payload, kind = honest(self, job), lie()
+        if kind not in LIES or job.id is None:
             return payload
         return [TileFile.of(each.codec, LIES[kind](each.values())) for each in payload]
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from atoll.access.invite import Invite
 from atoll.learner.errors import LearnerOverError, TrainingOver, short_traceback
-from atoll.learner.join import IslandOptions, join, unwrap_optimizers
+from atoll.learner.join import IslandOptions, join
 from atoll.learner.learner import Learner
 
 LAST_LINE = (
@@ -66,7 +66,9 @@ def attach(
 
     # Otherwise a compiled `optimizer.step` would compile Atoll too.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def stepped(*_: object) -> None:
+    def stepped(stepper: torch.optim.Optimizer, *_: object) -> None:
+        if getattr(stepper, "step_was_skipped", False):
+            return
         uses_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         if uses_cuda and torch.cuda.is_current_stream_capturing():
             raise LearnerOverError(IN_A_GRAPH)
@@ -76,7 +78,7 @@ def attach(
             raise TrainingOver
         forwards.tokens = 0
 
-    learner.hooks.append(unwrap_optimizers(optimizer)[-1].register_step_post_hook(stepped))
+    learner.hooks.append(learner.optimizers[-1].register_step_post_hook(stepped))
     return learner
 
 

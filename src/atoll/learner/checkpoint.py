@@ -23,7 +23,7 @@ import struct
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
@@ -35,7 +35,7 @@ from torch import Tensor
 
 from atoll.core import events as ev
 from atoll.core.causes import DISK
-from atoll.learner.model_access import on_stream
+from atoll.learner.island.devices import has_streams, on_stream, side_stream
 from atoll.tensors.describe import is_sharded, local_part
 from atoll.tensors.raw_bytes import byte_view
 
@@ -261,28 +261,13 @@ class Checkpoint:
                     new.unlink(missing_ok=True)
 
     def _write(self, file: BinaryIO) -> bool:
-        """Write the file. Returns False if the learner left before it was complete.
-
-        This writes the safetensors format by hand, one tensor at a time, so that the whole state
-        is never copied to host memory at once.
-        """
+        """Write the file. Returns False if the learner left before it was complete."""
         state, plain, numbers = self._state()
-        header, end = {}, 0
-        for name, tensor in state.items():
-            start, end = end, end + tensor.nbytes
-            about = {"dtype": DTYPES[tensor.dtype], "shape": list(tensor.shape)}
-            header[name] = {**about, "data_offsets": [start, end]}
-        if shutil.disk_usage(self.path.parent).free < end + LEFT_FREE_BYTES:
-            room = f"{end >> 20} MiB, plus {LEFT_FREE_BYTES >> 20} MiB kept free for other uses"
-            raise OSError(f"no space for {self.path}: it needs {room}")
         said = {**self._about, "plain": json.dumps(plain), "numbers": json.dumps(numbers)}
-        text = json.dumps({"__metadata__": said, **header}).encode()
-        text += b" " * (-len(text) % 8)
-        file.write(struct.pack("<Q", len(text)) + text)
-        device = next((each.device for each in state.values() if each.is_cuda), None)
+        begin_file(file, self.path, state, said)
+        device = next((each.device for each in state.values() if not each.is_cpu), None)
         # Use a separate stream, so that training doesn't wait for the copies.
-        stream = None if device is None else torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        with nullcontext() if stream is None else on_stream(stream):
+        with on_stream(None if device is None else side_stream(device)):
             for readable in self._readable(list(state.values())):
                 if readable is None or self._stopping.is_set():
                     return False
@@ -294,7 +279,7 @@ class Checkpoint:
 
         MPS can abort the process if two threads use it, so the training thread makes those copies.
         """
-        if all(each.is_cpu or each.is_cuda for each in tensors):
+        if all(each.is_cpu or has_streams(each.device) for each in tensors):
             yield from tensors
             return
         # Use a new queue, in case an earlier save failed and left some copies behind.
@@ -333,6 +318,26 @@ class Checkpoint:
             for o, given in zip(self._optimizers, self._initial_numbers, strict=True)
         ]
         return found, plain, numbers
+
+
+def begin_file(
+    file: BinaryIO, path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]
+) -> None:
+    """Write the header of a safetensors file. Raises OSError if the tensors won't fit on the disk.
+
+    The caller writes them one by one. The library would first copy all of them to host memory.
+    """
+    header, end = {}, 0
+    for name, tensor in tensors.items():
+        start, end = end, end + tensor.nbytes
+        about = {"dtype": DTYPES[tensor.dtype], "shape": list(tensor.shape)}
+        header[name] = {**about, "data_offsets": [start, end]}
+    if shutil.disk_usage(path.parent).free < end + LEFT_FREE_BYTES:
+        room = f"{end >> 20} MiB, plus {LEFT_FREE_BYTES >> 20} MiB kept free for other uses"
+        raise OSError(f"no space for {path}: it needs {room}")
+    text = json.dumps({"__metadata__": metadata, **header}).encode()
+    text += b" " * (-len(text) % 8)
+    file.write(struct.pack("<Q", len(text)) + text)
 
 
 def _flattened(state: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

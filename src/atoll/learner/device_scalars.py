@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Mapping
 
 import torch
-from torch import Tensor
+from torch import Event, Tensor
 
-from atoll.learner.model_access import Event, has_passed, new_event
+from atoll.learner.island.devices import has_passed, has_streams, training_stream
 from atoll.tensors.describe import is_sharded
 
 Scalar = int | float | Tensor
@@ -35,14 +35,13 @@ class DeviceScalars:
         ready: Event | None = None
         taken: dict[str, Scalar] = {}
         for name, value in group.items():
-            if isinstance(value, Tensor) and value.is_cuda:
+            if isinstance(value, Tensor) and has_streams(value.device):
                 held = torch.empty((), dtype=value.dtype, device="cpu", pin_memory=True)
                 taken[name] = held.copy_(value.detach(), non_blocking=True)
-                stream = torch.cuda.current_stream(value.device)  # may not be the current device
+                stream = training_stream(value.device)
                 if ready is not None:  # an earlier value may be on another GPU
                     stream.wait_event(ready)
-                ready = new_event()
-                ready.record(stream)
+                ready = stream.record_event()
             else:
                 taken[name] = value.item() if isinstance(value, Tensor) else value
         self._pending.append((taken, ready))

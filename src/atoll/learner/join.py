@@ -20,6 +20,7 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -38,21 +39,23 @@ from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
 from atoll.learner.errors import JoinError, short_traceback
-from atoll.learner.learner import Learner, Membership, OneProcess
+from atoll.learner.island.one_process import OneProcess
+from atoll.learner.island.ranks import Alone, Ranks
+from atoll.learner.island.setup import jobs_for, saved_versions
+from atoll.learner.island.together import Together
+from atoll.learner.island.weights import Weights, reshard
+from atoll.learner.island.zero import ZeroSteps, ZeroWeights, engine_of
+from atoll.learner.learner import Learner, Membership
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
-from atoll.learner.model_access import DriversModel, ModelAccess
 from atoll.learner.model_files import files_of
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
-from atoll.learner.ranks import Alone, Ranks
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
-from atoll.learner.spot_checks import SpotChecks, refuse_deepspeed
-from atoll.learner.together import GatheredModel, Together, reshard
+from atoll.learner.spot_checks import SpotChecks
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
 from atoll.tensors import Layout, first_difference
-from atoll.tensors.describe import LocalParts, canonical_tensors, describe, tensors_of
-from atoll.tensors.shares import local_layout
+from atoll.tensors.describe import canonical_tensors, describe, digest, tensors_of
 from atoll.tensors.start import is_norm
 
 LONGEST_PROCESS = 200
@@ -85,8 +88,9 @@ class IslandOptions:
     """
     checkpoint: Path | None = None
     """A local file in which to save the optimizer's state, so that it is restored after a restart.
-    With several processes, each appends its rank to the filename. If None, the Trainer callbacks
-    save the state in the Trainer's folder, and other loops don't save it.
+    With several processes, each appends its rank to the filename. The run's model is kept beside
+    it, so that a restart only downloads what is new. If None, the Trainer callbacks use the
+    Trainer's folder, and other loops save nothing.
     """
     max_alone_s: float = 0.0
     """After this long without the syncer, `step()` returns False. 0 means no limit."""
@@ -133,23 +137,30 @@ def join(
     options = _with_environment(options)
     until_s = time.monotonic() + options.join_s
     require_main_thread(options.leave_on)
-    local = _LocalModel(model, unwrap_optimizers(optimizer), params, tokenizer)
-    copies = CopySearch(local.optimizers)
+    local = _LocalModel(model, _unwrapped(optimizer), params, tokenizer)
     ranks = Ranks(options.join_s) if _num_processes() > 1 else Alone()
+    local = ranks.agreed(local.inside_deepspeed)
+    # ZeRO's optimizer has flat copies of many tensors, which the checks can't compare with those.
+    checked = () if local.engine else local.optimizers
+    copies = CopySearch(checked)
     name = ranks.agreed(lambda: _check_setup(local, copies, name, ranks.size))
     if len(names := set(ranks.exchange(name))) > 1:
         said = ", ".join(sorted(names))
         raise JoinError(f"all of a learner's processes must use the same name, but got {said}")
     if ranks.size > 1:
-        reshard(model)
+        reshard(local.model)
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
     run = _agree_on_run(ranks, local, endpoint, until_s)
     claims = {(run.run_id, name), *addresses_of(local.merged().values())}
     claims.discard(0)  # the address of every empty shard
     _close_earlier_learners(claims)
-    processes, access = _make_processes(ranks, local, run, name, options, plan)
-    described = model if params is None else None
-    checks = ranks.agreed(lambda: SpotChecks(access, described, local.optimizers))
+    if options.checkpoint is not None and ranks.size > 1:
+        path = options.checkpoint
+        options = replace(options, checkpoint=path.with_name(f"{path.name}.{ranks.rank}"))
+    processes = _make_processes(ranks, local, run, name, options, plan)
+    access = processes.jobs.model
+    described = local.model if params is None else None
+    checks = ranks.agreed(lambda: SpotChecks(access, None if local.engine else described, checked))
     access.installing = checks.installing
     data_group = _data_group(ranks, options.same_data)
     who = Membership(name, run.name, run.terms, options.leave_s, data_group)
@@ -160,20 +171,19 @@ def join(
             "invite": run.run_id,
             "learner": name,
             "process": f"{ranks.rank} of {ranks.size}",
-            "layout": access.layout.fingerprint(),
+            "layout": access.division.fingerprint(ranks.rank),
         }
-        path = options.checkpoint
-        if ranks.size > 1:
-            path = path.with_name(f"{path.name}.{ranks.rank}")
-        checkpoint = Checkpoint(path, local.optimizers, about)
-    learner = Learner(access, processes, who, (copies, checks), checkpoint)
-    for each in local.optimizers:
-        with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
+        checkpoint = Checkpoint(options.checkpoint, local.optimizers, about)
+    learner = Learner(processes, who, (copies, checks), checkpoint)
+    learner.optimizers = local.optimizers
+    with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
+        for each in local.optimizers:
+            learner.hooks.append(each.register_step_pre_hook(access.before_writing))
             learner.hooks.append(each.register_step_post_hook(checks.optimizer_stepped))
+        access.overlaps = bool(local.optimizers)
     _joined[learner] = claims
-    if described is not None:
-        learner.frozen = describe(described).frozen
-    own_norms = _trained_norms(access)
+    learner.frozen = local.frozen()
+    own_norms = _trained_norms(access.layout, access.tensors)
     why = learner.enter_run(options.join_s)
     if why:
         mailbox = processes.mailbox
@@ -250,6 +260,26 @@ class _LocalModel:
     optimizers: Sequence[torch.optim.Optimizer]
     params: Mapping[str, Tensor] | None
     tokenizer: Any
+    engine: Any = None
+    """The DeepSpeed engine, if its optimizer trains a copy of the weights."""
+
+    def inside_deepspeed(self) -> _LocalModel:
+        """If DeepSpeed trains this model: its engine's model and optimizer instead of the given."""
+        engine, model = engine_of(self.merged().values()), self.model
+        if type(model).__name__ == "DeepSpeedEngine":
+            model = model.module  # type: ignore[assignment,union-attr]
+        optimizers = self.optimizers if engine is None else [ZeroSteps.of(engine)]
+        return replace(self, model=model, optimizers=optimizers, engine=engine)
+
+    def weights(self) -> Weights:
+        """Where this process keeps the values to merge."""
+        if self.engine is not None:
+            return ZeroWeights(self.tensors(), self.engine)
+        return Weights(self.tensors(), self.model)
+
+    def frozen(self) -> Mapping[str, Tensor]:
+        """The tensors that aren't merged, but have to be the same at every site."""
+        return {} if self.model is None or self.params is not None else describe(self.model).frozen
 
     def merged(self) -> Mapping[str, Tensor]:
         """The tensors to merge, under the names that the script gave them."""
@@ -267,15 +297,18 @@ class _LocalModel:
         return tensors_of(self.model)
 
     def layout(self, terms: RunTerms, embeddings: Sequence[str]) -> Layout:
-        """The layout of the whole model, even if only part of it is in this process."""
+        """The layout of the whole model, even if only part of it is in this process. The digests
+        of frozen tensors are still blank.
+        """
         if self.params is not None:
             tables = [name for name in embeddings if name in self.params]
             return Layout.from_tensors(self.params, terms.protocol.P, terms.strategy, tables)
         assert self.model is not None, "one of the two is given"
-        return Layout.from_module(self.model, terms.protocol.P, terms.strategy)
+        specs, blank = describe(self.model).specs, dict.fromkeys(self.frozen(), "")
+        return Layout.from_specs(specs, terms.protocol.P, terms.strategy, blank)
 
 
-def unwrap_optimizers(
+def _unwrapped(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None,
 ) -> Sequence[torch.optim.Optimizer]:
     """The optimizers as a sequence, without library wrappers."""
@@ -291,15 +324,16 @@ def unwrap_optimizers(
 def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processes: int) -> str:
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
     merged = local.merged()
-    refuse_deepspeed(merged.values())
     modules = () if local.model is None else local.model.modules()
     if any(type(each).__name__ == "FullyShardedDataParallel" for each in modules):
         raise JoinError(
             "FullyShardedDataParallel hides the model's parameters: shard the model with "
-            "torch.distributed.fsdp.fully_shard, or use DistributedDataParallel"
+            "torch.distributed.fsdp.fully_shard. With accelerate, set fsdp_version: 2, and with a "
+            'Trainer, fsdp_config={"fsdp_version": 2}'
         )
-    refuse_unrelated(local.optimizers, merged.values())
-    refuse_fp16(local.optimizers)
+    if local.engine is None:
+        refuse_unrelated(local.optimizers, merged.values())
+        refuse_fp16(local.optimizers)
     copies.look_and_wait()
     if not name and num_processes > 1:
         raise JoinError(
@@ -395,8 +429,16 @@ def _agree_on_run(
     if any(each != described[0] for each in described):
         first_layout = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
         ranks.agreed(lambda: _refuse_different_model(layout, dtypes, first_layout, described[0][1]))
+    layout = replace(layout, frozen_digests=_digests(ranks, local.frozen()))
     frozen = ranks.exchange(ranks.agreed(send_layout))[0]
     return _Run(name, run_id, endpoint, terms, replace(layout, frozen_digests=frozen))
+
+
+def _digests(ranks: Ranks | Alone, frozen: Mapping[str, Tensor]) -> dict[str, str]:
+    """The digests of the frozen tensors. A base model is large, so the processes take turns."""
+    turns = zip(frozen.items(), cycle(range(ranks.size)), strict=False)
+    own = ranks.agreed(lambda: [digest(*each, rank == ranks.rank) for each, rank in turns])
+    return dict(zip(frozen, map(max, zip(*ranks.exchange(own), strict=True)), strict=True))
 
 
 @contextmanager
@@ -425,15 +467,13 @@ def _cannot_join(
 # ---------------------------------------------------------------- this process
 
 
-def _trained_norms(access: ModelAccess) -> dict[str, Tensor]:
+def _trained_norms(layout: Layout, weights: Weights) -> dict[str, Tensor]:
     """Copies of the norm weights that are no longer all equal, which means they were trained.
 
     They are small, and they tell two pretrained models apart. Other layers are unreliable for this,
     because they may be freshly initialised, like a classifier head.
     """
-    norms = {
-        each.name: access.tensors[each.name] for each in access.layout.tensors if is_norm(each)
-    }
+    norms = {each.name: weights[each.name] for each in layout.tensors if is_norm(each)}
     return {name: norm.detach().clone() for name, norm in norms.items() if (norm != norm[:1]).any()}
 
 
@@ -444,35 +484,25 @@ def _make_processes(
     name: str,
     options: IslandOptions,
     plan: SitePlan | None,
-) -> tuple[OneProcess | Together, ModelAccess]:
-    """Create the object that does the driver's jobs in this process, and its `ModelAccess`."""
-    tensors = LocalParts(local.tensors(), local.model)
-    mailbox = Mailbox()
-
-    def make_driver(seen: DriversModel) -> LearnerDriver:
-        assert run.endpoint is not None, "the first process talks to the syncer"
-        process = _process_name(next(iter(tensors.values())).device, ranks.size)
-        up, tapes, alone_s = options.max_up_mbit_s, options.tapes, options.max_alone_s
-        driver_options = DriverOptions(
-            name, process, run.endpoint, run.terms, up, tapes, alone_s, plan
-        )
-        return LearnerDriver(driver_options, seen, mailbox)
-
+) -> OneProcess | Together:
+    """Create the object that does the driver's jobs in this process."""
+    mailbox, driver, path = Mailbox(), None, options.checkpoint
+    folder = None if path is None else path.with_name(f"{path.name}.model")
+    jobs = jobs_for(ranks, run.layout, ranks.agreed(local.weights), mailbox, run.run_id, folder)
+    saved = saved_versions(ranks, jobs)
+    if run.endpoint is not None:
+        process = _process_name(jobs.model.device, ranks.size)
+        limits = options.max_up_mbit_s, options.tapes, options.max_alone_s
+        driver_options = DriverOptions(name, process, run.endpoint, run.terms, *limits, plan)
+        driver = LearnerDriver(driver_options, jobs, mailbox)
+        driver.newest.update(saved)
     if isinstance(ranks, Alone):
-        access = ModelAccess(run.layout, tensors)
-        access.prepare()
-        return OneProcess(name, access, make_driver(access)), access
-    boxes = ranks.boxes(local.tensors())
-    access = ModelAccess(local_layout(run.layout, boxes[ranks.rank]), tensors)
-    access.prepare()
-    whole = GatheredModel(run.layout, access.dtypes, mailbox)
-    driver = make_driver(whole) if ranks.is_first else None
-    together = ranks.agreed(lambda: Together(ranks, run.layout, boxes, access, driver))
-    access.after_write = lambda: reshard(local.model)
+        assert driver is not None, "the first process talks to the syncer"
+        return OneProcess(jobs, driver)
+    together = Together(ranks, jobs, mailbox, driver)
     if local.optimizers:
         together.count_steps_of(local.optimizers[-1])
-    together.courier.start()
-    return together, access
+    return together
 
 
 def _close_earlier_learners(claims: set[object]) -> None:
@@ -510,7 +540,8 @@ def _seed_the_process(who: Membership, incarnation: int) -> None:
 
 def _process_name(device: torch.device, num_devices: int) -> str:
     """A unique name for this process, which also tells people where it runs."""
-    hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+    get_name = getattr(getattr(torch, device.type, None), "get_device_name", None)
+    hardware = device.type if get_name is None else get_name(device)
     many = f"{num_devices} x " if num_devices > 1 else ""
     this = f"{os.getpid()}-{uuid.uuid4().hex[:12]}"
     return f"{this} on {socket.gethostname()}, {many}{hardware}"[:LONGEST_PROCESS]

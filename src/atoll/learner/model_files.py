@@ -15,7 +15,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from atoll.tensors.describe import describe, local_part
+from atoll.tensors.describe import describe, place_of
 from atoll.wire.model_files import ModelFiles, is_hub_name, is_sentence_layer
 
 _IN_HUB_CACHE = re.compile(r"/models--([^/]+)/snapshots/\w+/?\Z")
@@ -50,11 +50,10 @@ def files_of(
     places: dict[int, tuple[str, str]] = {}
     for folder, state in stored.items():
         for name, tensor in state.items():
-            places.setdefault(local_part(tensor).data_ptr(), (folder, name))
+            places.setdefault(place_of(tensor), (folder, name))
     frozen = {} if "adapter_config.json" in texts else describe(model).frozen
     placed = {
-        name: places.get(local_part(each).data_ptr(), ("", name))
-        for name, each in {**frozen, **tensors}.items()
+        name: places.get(place_of(each), ("", name)) for name, each in {**frozen, **tensors}.items()
     }
     names = {name: theirs for name, (_, theirs) in placed.items() if theirs != name}
     folders = {name: folder for name, (folder, _) in placed.items() if folder}

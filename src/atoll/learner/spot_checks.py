@@ -22,11 +22,9 @@ could have taken it back. None of this waits for a GPU: the votes are read at a 
 
 from __future__ import annotations
 
-import gc
 import logging
-import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
@@ -36,11 +34,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from atoll.learner.device_scalars import DeviceScalars
-from atoll.learner.errors import JoinError, LearnerOverError
-from atoll.learner.model_access import ModelAccess
+from atoll.learner.errors import LearnerOverError
+from atoll.learner.island.division import Slice
+from atoll.learner.island.model_access import ModelAccess
+from atoll.learner.island.zero import ZeroWeights, engine_of
 from atoll.learner.optimizers import addresses_of
 from atoll.tensors.describe import is_sharded, local_part
-from atoll.tensors.pieces import Piece
 
 LOOK_EVERY = 64
 """Steps between two comparisons of addresses. A large model has a thousand to compare."""
@@ -58,34 +57,12 @@ IDLE_CHECKS = 8
 log = logging.getLogger("atoll.learner")
 
 
-def refuse_deepspeed(parameters: Iterable[Tensor]) -> None:
-    """Raise JoinError if DeepSpeed trains any of these parameters."""
-    engine = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
-    if engine is None:
-        return
-    # We may be given the engine, the model inside it or bare tensors, with or without an optimizer.
-    # Those needn't refer to their engine, so look for it among all objects.
-    engines = [each for each in gc.get_objects() if issubclass(type(each), engine)]
-    theirs = [parameter for each in engines for parameter in each.parameters()]
-    if not _places(theirs).isdisjoint(_places(parameters)):
-        raise JoinError(
-            "DeepSpeed isn't supported yet: it trains its own copy of the weights, which would "
-            "overwrite every merge. Turn DeepSpeed off, and shard the model with FSDP2 "
-            "(torch.distributed.fsdp.fully_shard) or use DistributedDataParallel"
-        )
-
-
-def _places(tensors: Iterable[Tensor]) -> set[int]:
-    """Like `addresses_of`, but it also tells apart the empty tensors that ZeRO-3 leaves."""
-    return {local_part(each).data_ptr() or id(each) for each in tensors}
-
-
 @dataclass(slots=True)
 class _Followed:
     """Samples from the pieces of a fragment, around one install."""
 
     fragment: int
-    pieces: Sequence[Piece]
+    pieces: Sequence[Slice]
     before: list[Tensor]
     installed: list[Tensor]
     stepped: list[Tensor]
@@ -133,8 +110,12 @@ class SpotChecks:
     def stepped(self) -> None:
         """Call this after each step, before the boundary. Raises LearnerOverError."""
         self._step += 1
-        if self._step == 1:  # the engine may have been made after joining
-            refuse_deepspeed(self._access.tensors.values())
+        weights = self._access.tensors
+        if self._step == 1 and not isinstance(weights, ZeroWeights) and engine_of(weights.values()):
+            raise LearnerOverError(
+                "DeepSpeed was set up after this learner joined, and its own copy of the weights "
+                "would overwrite every merge: join after deepspeed.initialize, or after prepare"
+            )
         if self._step % LOOK_EVERY == 1 and (name := self._find_unmerged()):
             raise LearnerOverError(
                 f"{name} is trained, but it isn't in the memory that Atoll merges, so its training "
@@ -185,10 +166,9 @@ class SpotChecks:
                 return str(name)
         return ""
 
-    def _choose_pieces(self, fragment: int) -> list[Piece]:
+    def _choose_pieces(self, fragment: int) -> list[Slice]:
         """A few pieces of parameters. Each fragment's pieces all get their turn."""
-        whole = self._access.layout.fragments[fragment]
-        pieces = [each for each in whole.pieces if each.numel and not each.is_buffer]
+        pieces = [each for each in self._access.slices[fragment] if not each.span.piece.is_buffer]
         # Stay with a suspect until it is cleared.
         suspects = [each for each in pieces if self._strikes[each.name]]
         self._num_followed += 1
@@ -197,13 +177,10 @@ class SpotChecks:
         )
 
     @torch.no_grad()
-    def _sample(self, pieces: Sequence[Piece]) -> list[Tensor]:
+    def _sample(self, pieces: Sequence[Slice]) -> list[Tensor]:
         samples = []
         for piece in pieces:
-            tensor = self._access.tensors[piece.name]
-            values = (
-                tensor[piece.row_start : piece.row_stop] if tensor.dim() else tensor
-            ).flatten()
+            values = self._access.tensors[piece.name].flatten()[piece.start : piece.stop]
             stride = len(values) // VALUES_PER_PIECE | 1  # odd, so that it visits every column
             samples.append(values[::stride].to(self._access.device, torch.float32, copy=True))
         return samples

@@ -1,48 +1,48 @@
-"""Runs the driver's uploads and downloads, including encoding and decoding, in worker threads.
+"""Runs the driver's uploads and downloads, in worker threads.
 
-Each result or failure goes to the driver's inbox. These threads never use the core. They read the
-model's tensors only for version 0, while `join` is still waiting and training hasn't started.
+Each result or failure goes to the driver's inbox. These threads use neither the core nor the model.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import wait
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import count
-
-import torch
-from torch import Tensor
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import Cut
 from atoll.core.learner_state import NON_FINITE
-from atoll.learner.model_access import Accepted, DriversModel, TakenCut
+from atoll.learner.island.jobs import CutJob, Jobs
+from atoll.learner.island.share import NotFiniteError
 from atoll.learner.run_terms import RunTerms
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.links.bulk_connection import Uplink
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Parcel, Transport
-from atoll.tensors.published import Published
-from atoll.tensors.tile_files import TileFile, packed
-from atoll.tensors.tiles import Tile, bytes_of
+from atoll.run_log.values import Kept
+from atoll.tensors.published import Update, Version
+from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tiles import bytes_of
 
 INITIAL_PAUSE_S = 1.0
+NAP_S = 0.2
 
 log = logging.getLogger("atoll.learner")
 
 
 @dataclass(frozen=True, slots=True)
 class FetchedVersion:
-    """A version was downloaded and checked."""
+    """A version was downloaded and checked. It builds on `base`."""
 
     fragment: int
-    published: Published
+    update: Update
+    base: Version | None = None
 
 
 class Transfers:
@@ -52,16 +52,16 @@ class Transfers:
         self,
         transport: Transport,
         terms: RunTerms,
-        model: DriversModel,
+        jobs: Jobs,
         tell: Callable[[object], None],
     ):
         self.terms = terms
-        self.model = model
+        self._jobs, self._layout = jobs, jobs.model.layout
         self._tell = tell
         self._stopped = threading.Event()
         self._uplink = Uplink()
-        self._initial: dict[int, Tensor] = {}
-        """The values that this learner has sent as version 0. They become its copy of that."""
+        self._kept: dict[int, tuple[Version | None, Kept]] = {}
+        """The tiles of each download that failed, and its base."""
         self.transport = transport
         self.workers = transport.workers
 
@@ -72,24 +72,22 @@ class Transfers:
 
     # ------------------------------------------------------------ cuts
 
-    def upload(self, cut: Cut, taken: TakenCut) -> None:
-        """Encode a cut and send it."""
-        self.workers.submit(lambda own: self._tell(self._upload(own, cut, taken)))
+    def upload(self, cut: Cut, job: CutJob) -> None:
+        """Send a cut, once it is encoded. If its job is withdrawn, stop at the next tile."""
+        again, job.was_sent = job.was_sent, True
+        self.workers.submit(lambda own: self._tell(self._upload(own, cut, job, again)))
 
-    def _upload(self, own: Connection, cut: Cut, taken: TakenCut) -> ev.Uploaded | ev.UploadFailed:
+    def _upload(
+        self, own: Connection, cut: Cut, job: CutJob, again: bool
+    ) -> ev.Uploaded | ev.UploadFailed:
         try:
-            with taken.lock:
-                if not taken.wanted:
-                    raise GivenUpError("this cut isn't needed any more")
-                try:
-                    payload = self.encoded(taken)
-                except ValueError as error:
-                    return ev.UploadFailed(cut.id, f"not sent: {error}", True, NON_FINITE)
-                again, taken.tried = taken.tried, True
-            parcel = Parcel(self.model.layout, cut.fragment, cut, lambda tile: payload[tile].body)
+            payload = self.encoded(job)
+            parcel = Parcel(self._layout, cut.fragment, cut, lambda tile: payload[tile].body)
             began_s = time.monotonic()
-            self.transport.upload(own, parcel, lambda: taken.wanted, again)
+            self.transport.upload(own, parcel, lambda: not job.withdrawn, again)
             self._uplink.sent(sum(len(each.raw) for each in payload), began_s, time.monotonic())
+        except NotFiniteError as error:
+            return ev.UploadFailed(cut.id, f"not sent: {error}", True, NON_FINITE)
         except ValueError as error:  # a garbled answer, not a broken model
             return ev.UploadFailed(cut.id, f"not sent: {error}", False)
         except RefusedError as error:
@@ -98,65 +96,52 @@ class Transfers:
             return ev.UploadFailed(cut.id, str(error), is_final(error))
         return ev.Uploaded(cut.id)
 
-    @torch.no_grad()
-    def encoded(self, taken: TakenCut) -> list[TileFile]:
-        """A cut's tiles, encoded on first use. Call this with the lock held."""
-        if taken.payload is None:
-            assert taken.staging is not None, "a cut keeps its copy until it is encoded"
-            copied, base, codec = (
-                taken.staging.values(),
-                taken.base.values,
-                self.terms.codecs.uplink,
-            )
-            try:
-                taken.payload = [
-                    TileFile.of(tile.codec(codec), self.model.to_upload(tile, copied, base))
-                    for tile in self.model.layout.tiles[taken.job.fragment]
-                ]
-            finally:
-                self._free(taken)
-        return taken.payload
+    def encoded(self, job: CutJob) -> list[TileFile]:
+        """Wait for a job's tiles. Raises NotFiniteError or GivenUpError."""
+        while not wait([job.files], NAP_S).done:
+            if job.withdrawn or self._stopped.is_set():
+                raise GivenUpError("this cut isn't needed any more")
+        return job.files.result()
 
-    def accepted(self, taken: TakenCut, scale: float) -> Accepted:
-        """A merged cut's work as the mergers got it, with the `InstallOrder`'s scale."""
-        assert taken.payload is not None, "a merged cut was encoded"
-        return Accepted(self.model.layout.tiles[taken.job.fragment], taken.payload, scale)
-
-    def forget(self, taken: TakenCut) -> None:
-        """Free a cut's memory. If it is being sent, the upload stops at the next tile."""
-        taken.wanted = False
-        if taken.lock.acquire(blocking=False):  # otherwise it is being encoded, which frees it
-            self._free(taken)
-            taken.lock.release()
-
-    def _free(self, taken: TakenCut) -> None:
-        if taken.staging is not None:
-            self.model.give_back(taken.staging)
-            taken.staging = None
+    def _own_files(self, fragment: int) -> list[TileFile]:
+        """The model's exact values. Only ask while joining: they are copied at a boundary."""
+        self._jobs.order(job := CutJob(fragment))
+        files = self.encoded(job)
+        self.workers.note_progress()
+        return [file if file.codec == "bf16" else TileFile.exact(file.values()) for file in files]
 
     def why_late(self, pace_s: float) -> str:
         """A hint if the link is too slow to upload every fragment once every H steps."""
         codec = self.terms.codecs.uplink
-        num_bytes = sum(bytes_of(tiles, codec) for tiles in self.model.layout.tiles)
+        num_bytes = sum(bytes_of(tiles, codec) for tiles in self._layout.tiles)
         return self._uplink.why_too_slow(num_bytes, self.terms.protocol.H * pace_s)
 
     # ------------------------------------------------------------ versions
 
-    def fetch(self, order: fx.Fetch, base: Published | None) -> None:
-        """Download the newest version: the one asked for, or a later one."""
-        self.workers.submit(lambda own: self._tell(self._fetch(own, order, base)))
+    def fetch(self, order: fx.Fetch, base: Version | None, is_first: bool) -> None:
+        """Download the newest version: the one asked for, or a later one. Before the first
+        download, training hasn't started, and the model may hold version 0.
+        """
+        self.workers.submit(lambda own: self._tell(self._fetch(own, order, base, is_first)))
 
     def _fetch(
-        self, own: Connection, order: fx.Fetch, base: Published | None
+        self, own: Connection, order: fx.Fetch, base: Version | None, is_first: bool
     ) -> FetchedVersion | ev.FetchFailed:
         fragment, version = order.fragment, order.version
-        # Before the first download, training hasn't started, and the model may hold version 0.
-        own_values = None if order.full else partial(self._own_values, fragment)
+
+        def own_files() -> Sequence[TileFile]:
+            with suppress(NotFiniteError):
+                return self._own_files(fragment) if is_first else ()
+            return ()
+
+        kept_base, kept = self._kept.pop(fragment, (None, {}))
+        kept = kept if kept_base is base else {}
         try:
-            layout = self.model.layout
-            found = self.transport.download(own, layout, fragment, base, version, own_values)
-            self._initial.pop(fragment, None)
+            found = self.transport.fetch(
+                own, self._layout, fragment, base, version, own_files, kept
+            )
         except LinkError as error:
+            self._kept[fragment] = base, kept
             is_bad = isinstance(error, BadCopyError)
             full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
             return ev.FetchFailed(fragment, version, str(error), full)
@@ -165,11 +150,7 @@ class Transfers:
             return ev.FetchFailed(fragment, version, why, False)
         if found.version == version and order.digest and found.digest != order.digest:
             return ev.FetchFailed(fragment, version, "its digest is wrong", True)
-        return FetchedVersion(fragment, found)
-
-    def _own_values(self, fragment: int) -> Tensor:
-        sent = self._initial.pop(fragment, None)
-        return self.model.snapshot(fragment) if sent is None else sent
+        return FetchedVersion(fragment, found, base)
 
     # ------------------------------------------------------------ version 0
 
@@ -180,16 +161,16 @@ class Transfers:
     def _upload_initial(self, own: Connection) -> str:
         """Send version 0 of every fragment. Returns why the syncer refused one, if it did."""
         for fragment in range(self.terms.protocol.P):
-            values = self._initial[fragment] = self.model.snapshot(fragment)
-            for piece in self.model.layout.fragments[fragment].pieces:
-                if not all(map(math.isfinite, values[piece.offset : piece.stop].aminmax())):
-                    raise ValueError(
-                        f"{piece.name} has infinite or NaN values, so the run can't start with "
-                        "this model: initialise it. After model.to_empty(...), call "
-                        "reset_parameters() on each layer"
-                    )
-            layout = self.model.layout
-            parcel = Parcel(layout, fragment, None, partial(_exact, layout.tiles[fragment], values))
+            try:
+                bodies = [each.body for each in self._own_files(fragment)]
+            except GivenUpError as error:
+                return str(error)
+            except NotFiniteError as error:
+                raise ValueError(
+                    f"{error}, so the run can't start with this model: initialise it. After "
+                    "model.to_empty(...), call reset_parameters() on each layer"
+                ) from None
+            parcel = Parcel(self._layout, fragment, None, bodies.__getitem__)
             for attempt in count():
                 try:
                     self.transport.upload(
@@ -204,7 +185,3 @@ class Transfers:
                     )
                     self._stopped.wait(INITIAL_PAUSE_S)
         return ""
-
-
-def _exact(tiles: Sequence[Tile], values: Tensor, number: int) -> memoryview:
-    return TileFile.exact(packed(tiles[number], values)).body

@@ -11,12 +11,10 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import count
 from typing import Any, ClassVar, Protocol, TypeVar
 
 import msgspec
-from torch import Tensor
 
 from atoll.blobs.interface import Body
 from atoll.core.ids import Cut
@@ -26,9 +24,10 @@ from atoll.links.endpoint import Endpoint
 from atoll.links.transfer_threads import Connection, TransferThreads
 from atoll.run_log import TileDamaged
 from atoll.run_log.chain import Chain, tile_digest
-from atoll.run_log.values import CopyDiffers, NextCopy, TileReader
+from atoll.run_log.values import CopyDiffers, Download, Kept, TileReader
 from atoll.tensors import Layout
-from atoll.tensors.published import Published
+from atoll.tensors.published import Published, Update, Version
+from atoll.tensors.tile_files import TileFile
 from atoll.wire.protocol import COMMIT, CONTRIBUTION, INITIAL, Commit, Committed
 
 T = TypeVar("T")
@@ -114,6 +113,8 @@ class Transport(ABC):
     """Whether files come from a merger, which can add up steps for us."""
 
     def __post_init__(self) -> None:
+        self.num_received = 0
+        """Roughly how many bytes of tiles were downloaded."""
         self.pace = RateLimit(self.max_up_mbit_s)
         self.workers = TransferThreads(self.num_connections, self.connect, self.tell)
 
@@ -194,23 +195,36 @@ class Transport(ABC):
         fragment: int,
         base: Published | None,
         at_least: int = 0,
-        own_values: Callable[[], Tensor] | None = None,
     ) -> Published:
-        """Fetch the newest version. `base` is the one that we have; for `own_values`, see
-        `NextCopy`. Raises LinkBrokenError, RefusedError or BadCopyError.
+        """Like `fetch`, for a reader that keeps the whole fragment."""
+        update = self.fetch(own, layout, fragment, base, at_least)
+        if base is not None and base.version == update.version:
+            return base
+        return Published.after(update, layout.tiles[fragment], base)
+
+    def fetch(
+        self,
+        own: Connection,
+        layout: Layout,
+        fragment: int,
+        base: Version | None,
+        at_least: int = 0,
+        own_files: Callable[[], Sequence[TileFile]] | None = None,
+        kept: Kept | None = None,
+    ) -> Update:
+        """Fetch the newest version. `base` is the one that we have; for `own_files` and `kept`, see
+        `Download`. Raises LinkBrokenError, RefusedError or BadCopyError.
         """
         tiles = layout.tiles[fragment]
 
-        def fetch(chain: Chain) -> Published:
-            copy = NextCopy(chain, tiles, base, own_values, self.is_served)
+        def fetch(chain: Chain) -> Update:
+            download = Download(chain, tiles, base, own_files, self.is_served, kept)
 
             def read(connection: Connection, tile: int) -> None:
-                copy.read(self.reader(connection, layout, fragment, tile), tile)
+                download.read(self.reader(connection, layout, fragment, tile), tile)
 
-            if base is not None and base.version == chain.version:
-                return base
             self.workers.carry(own, in_lane_order(layout, fragment), read)
-            return copy.result()
+            return download.result()
 
         known = -1 if base is None else base.version
         chain = self.chain(own, fragment, known, at_least)
@@ -232,7 +246,13 @@ class Transport(ABC):
     ) -> TileReader:
         """Reads the files of one tile."""
         tiles = layout.tiles[fragment]
-        return TileReader(partial(self.get, connection, tiles[tile].owner(layout.num_lanes)), tiles)
+
+        def get(name: str, max_bytes: int) -> Body | None:
+            body = self.get(connection, tiles[tile].owner(layout.num_lanes), name, max_bytes)
+            self.num_received += len(body or b"")
+            return body
+
+        return TileReader(get, tiles)
 
     def close(self) -> None:  # noqa: B027  # optional
         """Release anything the connections share. Closing the control link must also do this."""

@@ -29,3 +29,18 @@ def memory_bytes() -> int:
         with suppress(OSError, ValueError):
             found = min(found, int((CGROUP / name).read_text()))
     return found
+
+
+def free_memory_bytes() -> int:
+    """The memory that is still free, counting caches as free. All of it if the OS doesn't say."""
+    found = memory_bytes()
+    with suppress(OSError, LookupError, ValueError):
+        if found < os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"):  # in a container
+            found -= _figures(CGROUP / "memory.stat")["anon"]
+    with suppress(OSError, LookupError, ValueError):
+        found = min(found, 1024 * _figures(Path("/proc/meminfo"))["MemAvailable:"])
+    return found
+
+
+def _figures(path: Path) -> dict[str, int]:
+    return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}

@@ -12,11 +12,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from math import fsum
 
 import torch
@@ -39,16 +37,13 @@ from atoll.run_log.chain import (
 from atoll.tensors.codecs import as_uint8
 from atoll.tensors.kernels import Kernels, kernels
 from atoll.tensors.merge import Measured, measured
-from atoll.tensors.published import Computed, Published
+from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.raw_bytes import byte_view
-from atoll.tensors.tile_files import TileFile, checksum, codec_in, packed, unpack_
+from atoll.tensors.tile_files import TileFile, checksum, codec_in
 from atoll.tensors.tiles import HEADER_BYTES, Tile, bytes_of, file_bytes
 
-KEPT_CHECKSUMS = 256
-"""A snapshot's checksum arrives some versions later, so a copy remembers this many of its own."""
-
-ADDING_THREADS = 4
-
+Kept = dict[int, tuple[Version, TileUpdate]]
+"""The tiles of a download that have arrived, each with the version that it leads to."""
 Get = Callable[[str, int], Body | None]
 """Reads a file of at most this many bytes, like `Blobs.get`."""
 
@@ -100,7 +95,10 @@ class TileReader:
         full, *steps = chain.needed
         if tile.is_buffer or not steps:
             return self.file(chain.newest if steps else full, tile).values()
-        return _add_(self.use, self.file(full, tile).values(), self.files(steps, tile), tile)
+        values = self.file(full, tile).values()
+        for step in self.files(steps, tile):
+            self.use.add_(values, [(step, 1.0)])
+        return values
 
     def files(self, steps: Sequence[Stored], tile: Tile) -> Iterator[TileFile]:
         """The files that apply these steps. A buffer's hold values, so its last one is enough."""
@@ -117,121 +115,84 @@ class TileReader:
             raise TileDamaged(name, "it is missing") from None
 
 
-class NextCopy:
-    """Builds a copy of a fragment's newest version from the cheapest files. Call `read` for every
-    tile, in any order and from any threads, and then `result`. Raises CopyDiffers.
+class Download:
+    """Collects the cheapest files that give a reader a fragment's newest version. Call `read` for
+    every tile, in any order and from any threads, and then `result`. Raises CopyDiffers.
 
-    `base` is the copy that the reader has. Without one, `own` may give the values that the reader
-    began with: sites that load the same pretrained model needn't download it. They are
-    overwritten.
+    `base` is the version that the reader has. Without one, `own` may give the exact files of the
+    values that the reader began with: sites that load the same pretrained model needn't download
+    it. `kept` gets each tile as it arrives. Pass it again to resume, even with a newer chain.
     """
 
     def __init__(
         self,
         chain: Chain,
         tiles: Sequence[Tile],
-        base: Published | None,
-        own: Callable[[], Tensor] | None = None,
+        base: Version | None,
+        own: Callable[[], Sequence[TileFile]] | None = None,
         is_served: bool = False,
+        kept: Kept | None = None,
     ) -> None:
         self._chain, self._tiles, self._is_served = chain, tiles, is_served
-        self._checksums = dict(base.checksums) if base else {}
-        self._sums: list[int] = []
-        self._files: dict[int, list[TileFile]] = {}
-        """The steps on top of `base`, by tile. They stay encoded until the values are used."""
-        self._use = kernels(fast=False)
+        self._checksums = base.checksums if base else {}
+        self._kept = {} if kept is None else kept
         if self._checksums.get(chain.full.version, chain.full.checksum) != chain.full.checksum:
             raise CopyDiffers(
                 f"this machine's copy of version {chain.full.version} differs from the run's, so "
                 "it is downloaded again. If this repeats, test this machine's memory"
             )
-        own = own if base is None and chain.full.version == 0 else None
-        self._base, self._has_own = base, own is not None
-        self._steps = chain.after(base.version) if base else chain.after(0)
-        if base is not None and self._steps is not None:
-            digest = base.digest
-            for step in self._steps:
-                digest = version_digest(digest, step.tiles)
-            if digest != chain.newest.digest:
+        if base is not None and chain.after(base.version) is not None:
+            if self._steps_after(base) is None:
                 raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
-        if self._steps and not self._are_cheaper(self._steps):
-            self._steps = None
-        self._values = None
-        if base is None or self._steps is None:
-            self._values = self._blank() if own is None else own()
+            for tile in tiles:
+                self._kept.setdefault(tile.number, (base, TileUpdate()))
+        first = Version(0, chain.full.digest)
+        if own and not (base or self._kept or chain.full.version) and self._is_cheap(first):
+            for number, file in enumerate(own()):
+                if tile_digest(file.body) == chain.full.tiles[number]:
+                    self._kept[number] = (first, TileUpdate(file))
 
-    def _blank(self) -> Tensor:
-        numel = sum(span.numel for tile in self._tiles for span in tile.spans)
-        return torch.empty(numel, dtype=torch.float32, device="cpu")
+    def _steps_after(self, start: Version) -> Sequence[Stored] | None:
+        """The steps from a version to the newest. None if they are gone, or don't lead there."""
+        steps, digest = self._chain.after(start.version), start.digest
+        for step in steps or ():
+            digest = version_digest(digest, step.tiles)
+        return steps if digest == self._chain.newest.digest else None
 
-    def _are_cheaper(self, steps: Sequence[Stored]) -> bool:
-        """Whether these steps take fewer bytes than a full copy. A few always count as cheaper: a
-        merger would have to compute that copy.
+    def _is_cheap(self, start: Version) -> bool:
+        """Whether the steps from a version take fewer bytes than a full copy. A few always count
+        as cheaper: a merger would have to compute that copy.
         """
-        if len(steps) <= FEW_STEPS:
-            return True
-        full_bytes = sum(each.num_bytes for each in self._chain.needed)
-        if self._is_served:
-            full_bytes = bytes_of(self._tiles, "fp32")
-        return sum(each.num_bytes for each in steps) <= full_bytes
+        if (steps := self._chain.after(start.version)) is None or len(steps) <= FEW_STEPS:
+            return steps is not None
+        return sum(each.num_bytes for each in steps) <= self._full_bytes(self._is_served)
+
+    def _full_bytes(self, may_fold: bool) -> int:
+        stored = sum(each.num_bytes for each in self._chain.needed)
+        return min(stored, bytes_of(self._tiles, "fp32")) if may_fold else stored
 
     def read(self, reader: TileReader, number: int) -> None:
         """Read one tile."""
-        tile, steps = self._tiles[number], self._steps or ()
-        if self._values is None:
-            self._files[number], self._use = [*reader.files(steps, tile)], reader.use
-            return
-        values = packed(tile, self._values, is_blank=not self._has_own)
-        if self._steps is not None and self._is_initial(tile, values):
-            _add_(reader.use, values, reader.files(steps, tile), tile)
+        chain, tile = self._chain, self._tiles[number]
+        start, found = self._kept.get(number, (None, TileUpdate()))
+        steps = self._steps_after(start) if start and self._is_cheap(start) else None
+        if steps is None and self._full_bytes(True) < self._full_bytes(False):
+            values = reader.latest(chain, tile, self._is_served)  # one file takes less memory too
+            found = TileUpdate(TileFile.of("fp32", values))
         else:
-            values.copy_(reader.latest(self._chain, tile, self._is_served))
-        self._put(tile, values, self._values)
+            if steps is None:
+                found, steps = TileUpdate(reader.file(chain.full, tile)), chain.needed[1:]
+            files = tuple(reader.files(steps, tile))
+            are_values = tile.is_buffer and files
+            found = TileUpdate(files[0]) if are_values else found.then(TileUpdate(None, files))
+        self._kept[number] = (Version(chain.version, chain.newest.digest), found)
 
-    def _is_initial(self, tile: Tile, values: Tensor) -> bool:
-        with suppress(ValueError):  # values that aren't finite
-            expected = self._chain.full.tiles[tile.number]
-            return self._has_own and tile_digest(TileFile.exact(values).body) == expected
-        return False
-
-    def _put(self, tile: Tile, values: Tensor, flat: Tensor) -> None:
-        unpack_(tile, values, flat)
-        self._sums.append(checksum(tile, values))
-
-    def result(self) -> Published:
-        """The new copy."""
-        assert len(self._sums) + len(self._files) == len(self._tiles), "every tile is read once"
-        newest, full = self._chain.newest, self._chain.full
-        found = Published(newest.version, self._computed, newest.digest)
-        if self._values is not None or newest.version == full.version:
-            own = found.checksums[newest.version]
-            if newest.version == full.version and own != full.checksum:
-                raise CopyDiffers(f"version {newest.version} has the wrong checksum")
-        return found
-
-    def _computed(self) -> Computed:
-        if (flat := self._values) is None:
-            flat = self._blank()
-            with ThreadPoolExecutor(ADDING_THREADS) as threads:
-                each = threads.map if len(self._tiles) > 1 else map
-                list(each(partial(self._add_to_base, flat), self._tiles))
-        own = (self._chain.newest.version, sum(self._sums) % 2**32)
-        return flat, dict([*self._checksums.items(), own][-KEPT_CHECKSUMS:])
-
-    def _add_to_base(self, flat: Tensor, tile: Tile) -> None:
-        assert self._base is not None
-        values = packed(tile, flat, is_blank=True).copy_(packed(tile, self._base.values))
-        self._put(tile, _add_(self._use, values, self._files[tile.number], tile), flat)
-
-
-def _add_(use: Kernels, values: Tensor, steps: Iterable[TileFile], tile: Tile) -> Tensor:
-    """Apply steps to a tile's values, in place."""
-    for file in steps:
-        if tile.is_buffer:
-            values.copy_(file.values())
-        else:
-            use.add_(values, [(file, 1.0)])
-    return values
+    def result(self) -> Update:
+        """All tiles."""
+        newest, kept = self._chain.newest, [self._kept[tile.number] for tile in self._tiles]
+        assert all(start.digest == newest.digest for start, _ in kept), "every tile was read"
+        tiles = [found for _, found in kept]
+        return Update(newest.version, newest.digest, tiles, checksums=self._checksums)
 
 
 class Spare:

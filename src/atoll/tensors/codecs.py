@@ -20,6 +20,7 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import assert_never
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -157,7 +158,8 @@ def as_uint8(payload: Payload) -> Tensor:
         view = memoryview(payload).cast("B")
         if len(view) == 0:
             return torch.empty(0, dtype=torch.uint8)
-        raw = torch.frombuffer(bytearray(view) if view.readonly else view, dtype=torch.uint8)
+        array = np.frombuffer(view, np.uint8)  # unlike `bytearray`, it copies without the GIL
+        raw = torch.from_numpy(array.copy() if view.readonly else array)
     is_aligned = raw.data_ptr() % 4 == 0 and raw.storage_offset() % 4 == 0
     return raw if is_aligned else raw.clone()
 

@@ -14,9 +14,12 @@ use. The model isn't changed.
 from __future__ import annotations
 
 import hashlib
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
+from math import prod
 
 import torch
 from torch import Tensor, nn
@@ -40,33 +43,6 @@ class ModelDescription:
     frozen: Mapping[str, Tensor]
 
 
-class LocalParts(Mapping[str, Tensor]):
-    """This process's part of each tensor, looked up anew for each use.
-
-    Moving a model replaces its buffers, and under FSDP2 the shards inside its parameters. Some
-    modules also replace a buffer at every step. A tensor that we kept would then be dead memory.
-    """
-
-    def __init__(self, tensors: Mapping[str, Tensor], model: nn.Module | None = None):
-        self._tensors = dict(tensors)
-        names = {id(tensor): name for name, tensor in tensors.items()}
-        self._owners: dict[str, tuple[nn.Module, str]] = {}
-        for module in () if model is None else model.modules():
-            for attribute, buffer in module.named_buffers(recurse=False):
-                if id(buffer) in names:
-                    self._owners.setdefault(names[id(buffer)], (module, attribute))
-
-    def __getitem__(self, name: str) -> Tensor:
-        owner = self._owners.get(name)
-        return local_part(self._tensors[name] if owner is None else getattr(*owner))
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._tensors)
-
-    def __len__(self) -> int:
-        return len(self._tensors)
-
-
 def describe(model: nn.Module) -> ModelDescription:
     """Describe a model, keeping its tensors in model order."""
     # Parameters, then persistent floating-point buffers, each under its first name.
@@ -87,7 +63,7 @@ def describe(model: nn.Module) -> ModelDescription:
             continue
         if not is_buffer and not tensor.requires_grad:
             frozen[name] = tensor
-        elif tensor.numel() > 0:
+        elif prod(shape_of(tensor)) > 0:
             specs.append(_spec(name, tensor, _identity(tensor) in embeddings, is_buffer))
             tensors[name] = tensor
     return ModelDescription(tuple(specs), tensors, frozen)
@@ -103,7 +79,7 @@ def canonical_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     once: dict[object, tuple[str, Tensor]] = {}
     for name, tensor in tensors.items():
         once.setdefault(_identity(tensor), (name, tensor))
-    kept = [(name, tensor) for name, tensor in once.values() if tensor.numel() > 0]
+    kept = [(name, tensor) for name, tensor in once.values() if prod(shape_of(tensor))]
     names = canonical_names([name for name, _ in kept])
     return {name: tensor for name, (_, tensor) in zip(names, kept, strict=True)}
 
@@ -122,22 +98,34 @@ def specs_of_tensors(
     ]
 
 
-def digest(name: str, tensor: Tensor) -> str:
+def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
     """sha256 over shape and values. The same values have the same digest in bf16 and in fp32.
 
     A base model may have 70 billion frozen values, so several threads hash slices of the tensor.
+    If it is sharded, all processes have to call this. Those that say that it isn't wanted only help
+    to gather it.
     """
     if tensor.is_meta:
         raise ValueError(f"{name} is frozen and has no values yet: load the model first")
     if is_quantized(tensor):
         return QUANTIZED
-    hasher = hashlib.sha256(repr(tuple(tensor.shape)).encode())
-    if is_sharded(tensor):
-        tensor = tensor.full_tensor()  # type: ignore[attr-defined]  # all processes call this
-    slices = torch.split(tensor.detach().cpu().reshape(-1), DIGEST_SLICE_NUMEL)
-    with ThreadPoolExecutor(DIGEST_THREADS) as threads:
-        hasher.update(b"".join(threads.map(_digest_of_slice, slices)))
+    hasher = hashlib.sha256(repr(shape_of(tensor)).encode())
+    with _gathered(tensor) as whole:
+        if not is_wanted:
+            return ""
+        slices = torch.split(whole.detach().cpu().reshape(-1), DIGEST_SLICE_NUMEL)
+        with ThreadPoolExecutor(DIGEST_THREADS) as threads:
+            hasher.update(b"".join(threads.map(_digest_of_slice, slices)))
     return hasher.hexdigest()
+
+
+@contextmanager
+def _gathered(tensor: Tensor) -> Iterator[Tensor]:
+    if hasattr(tensor, "ds_shape"):
+        with sys.modules["deepspeed"].zero.GatheredParameters(tensor):
+            yield tensor
+    else:
+        yield tensor.full_tensor() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
 
 
 def _digest_of_slice(values: Tensor) -> bytes:
@@ -190,6 +178,16 @@ def local_part(tensor: Tensor) -> Tensor:
     return tensor
 
 
+def shape_of(tensor: Tensor) -> tuple[int, ...]:
+    """The shape of the whole tensor. DeepSpeed's ZeRO-3 leaves an empty one in its place."""
+    return tuple(getattr(tensor, "ds_shape", tensor.shape))
+
+
+def place_of(tensor: Tensor) -> int:
+    """A tensor's address, which tied ones share. Empty ones have none, so they get their id."""
+    return (tensor.numel() and local_part(tensor).data_ptr()) or id(tensor)
+
+
 def is_sharded(tensor: Tensor) -> bool:
     """Whether it is a DTensor."""
     return hasattr(tensor, "full_tensor")
@@ -204,7 +202,7 @@ def _identity(tensor: Tensor) -> object:
     """A key shared by tensors with the same memory and shape; unique if there is no storage."""
     part = local_part(tensor)
     # A tensor that only wraps others has no storage, and reports its offset as its address.
-    if part.data_ptr() <= part.storage_offset() * part.element_size():
+    if not part.numel() or part.data_ptr() <= part.storage_offset() * part.element_size():
         return id(tensor)
     return part.device, part.data_ptr(), tuple(tensor.shape), part.stride(), part.dtype
 
@@ -213,6 +211,6 @@ def _spec(name: str, tensor: Tensor, is_embedding: bool, is_buffer: bool) -> Ten
     if not torch.is_floating_point(tensor):
         raise ValueError(f"{name} is {tensor.dtype}: only floating-point tensors can be merged")
     kind: Kind = "embedding" if is_embedding else "matrix"
-    if tensor.dim() <= 1:
+    if len(shape_of(tensor)) <= 1:
         kind = "vector"
-    return TensorSpec(name, tuple(tensor.shape), kind, is_buffer)
+    return TensorSpec(name, shape_of(tensor), kind, is_buffer)

@@ -42,6 +42,15 @@ def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
     _add(out.numpy(), *_described(terms, start + len(out)), start)
 
 
+def encode_(values: Tensor, out: TileFile, start: int) -> None:
+    """See `Kernels`."""
+    assert not len(values) % ALIGN and not start % ALIGN
+    if out.codec in ("bf16", "fp32"):  # `_to_bf16` would hide a NaN
+        out.parts[0][start : start + len(values)] = values
+    else:
+        _encode(values.numpy(), _described([(out, 1.0)], start + len(values))[0][0], start)
+
+
 def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:
     """See `Kernels`."""
     assert not span.start % ALIGN and not span.stop % ALIGN and span.stop <= len(owed) == out.size
@@ -182,6 +191,14 @@ def _add(out: Any, files: Any, factors: Any, start: int) -> None:
     for first in range(0, len(out), ALIGN):
         total = carray(_pointer(out.ctypes.data + 4 * first), ALIGN, f32)
         _add_chunk(total, files, factors, start + first)
+
+
+@_kernel("void(float32[::1], int64[::1], int64)")
+def _encode(values: Any, out: Any, start: int) -> None:
+    wide = np.empty(ALIGN, i32)
+    for first in range(0, len(values), ALIGN):
+        chunk = carray(_pointer(values.ctypes.data + 4 * first), ALIGN, f32)
+        _encode_chunk(chunk, out, start + first, wide)
 
 
 @_kernel("void(uint16[::1], int64[:, ::1], float32[::1], float32[::1], int64[::1], int64, int64)")

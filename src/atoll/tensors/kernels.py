@@ -1,6 +1,6 @@
-"""The three loops over a tile's values, in torch. This is the reference.
+"""The four loops over a tile's values, in torch. This is the reference.
 
-`fused.py` has the same three for numba, several times as fast, and gives the same bits. That works
+`fused.py` has the same four for numba, several times as fast, and gives the same bits. That works
 because every multiplication and addition is rounded separately in fp32, in a fixed order. All other
 tensor work of a merge is built from these.
 """
@@ -56,6 +56,11 @@ class Kernels(Protocol):
     def add_(self, out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
         """Add each file's values from `start` on, times its factor, to `out`."""
 
+    def encode_(self, values: Tensor, out: TileFile, start: int) -> None:
+        """Write values to a file, from `start` on. This may overwrite them. If one isn't finite,
+        `out.is_finite` says so.
+        """
+
     def step_(
         self, owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
     ) -> None:
@@ -84,6 +89,11 @@ def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
         chunk = out[first:stop]
         for codec, part, factor in parts:
             chunk.add_(decode_range(codec, part, start + first, start + stop, factor))
+
+
+def encode_(values: Tensor, out: TileFile, start: int) -> None:
+    """See `Kernels`."""
+    encode_range(out.codec, values, out.parts, start)
 
 
 def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:

@@ -3,49 +3,86 @@
     published(v + 1) = published(v) + decode(increment)
 
 The multiplication (inside decode) and the addition are rounded separately, never fused, so every
-device gets the same result. `run_log/values.py` reads versions, and checks them.
+device gets the same result. `run_log/values.py` reads the files of an `Update`, and checks them.
 """
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
-Computed = tuple[Tensor, Mapping[int, int]]
-"""A version's values and checksums."""
+from atoll.tensors.kernels import add_
+from atoll.tensors.tile_files import TileFile, checksum, packed, unpack_
+from atoll.tensors.tiles import Tile
+
+KEPT_CHECKSUMS = 256
+"""A snapshot's checksum arrives some versions later, so a copy remembers this many of its own."""
 
 
-class Published:
-    """A version of a fragment, as flat fp32 values. Never write to them.
+@dataclass(frozen=True)
+class Version:
+    """Which version of a fragment a reader has."""
 
-    They may be computed on first use. A learner installs only a few versions after each step, and
-    those that wait would otherwise take as much memory as another copy of the model.
-    """
+    version: int
+    digest: str
+    checksums: dict[int, int] = field(default_factory=dict, kw_only=True)
+    """Those of the reader's own values, by version. Updates that build on each other share it."""
 
-    def __init__(self, version: int, values: Tensor | Callable[[], Computed], digest: str):
-        self.version, self.digest = version, digest
-        self._content: Computed | Callable[[], Computed] = (
-            (values, {}) if isinstance(values, Tensor) else values
-        )
-        self._lock = threading.Lock()
+    def note_checksum(self, checksum: int) -> None:
+        """Record the checksum of the values that the reader has computed for this version."""
+        self.checksums[self.version] = checksum % 2**32
+        if len(self.checksums) > KEPT_CHECKSUMS:
+            del self.checksums[min(self.checksums)]
 
-    @property
-    def values(self) -> Tensor:
-        """The values. The first use may take seconds."""
-        return self._computed()[0]
 
-    @property
-    def checksums(self) -> Mapping[int, int]:
-        """The checksum of the values in this and earlier versions of this copy."""
-        return self._computed()[1]
+class TileUpdate(NamedTuple):
+    """A tile's new values: those in `full`, or else the reader's own, plus each of the steps."""
 
-    def __reduce__(self) -> tuple[object, ...]:
-        return Published, (self.version, self.values, self.digest)  # a lock can't be pickled
+    full: TileFile | None = None
+    steps: tuple[TileFile, ...] = ()
 
-    def _computed(self) -> Computed:
-        with self._lock:
-            if callable(self._content):
-                self._content = self._content()  # this also lets go of the version before
-            return self._content
+    def then(self, later: TileUpdate) -> TileUpdate:
+        """Both updates in one."""
+        return later if later.full else TileUpdate(self.full, self.steps + later.steps)
+
+
+@dataclass(frozen=True)
+class Update(Version):
+    """A downloaded version, still encoded."""
+
+    tiles: Sequence[TileUpdate]
+
+    def then(self, later: Update) -> Update:
+        """Both updates in one."""
+        tiles = [mine.then(theirs) for mine, theirs in zip(self.tiles, later.tiles, strict=True)]
+        return Update(later.version, later.digest, tiles, checksums=later.checksums)
+
+
+@dataclass(frozen=True)
+class Published(Version):
+    """A version of a whole fragment, as flat fp32 values. Never write to them."""
+
+    values: Tensor
+
+    @classmethod
+    def after(cls, update: Update, tiles: Sequence[Tile], base: Published | None) -> Published:
+        """Apply an update to the copy for which it was downloaded."""
+        numel = sum(span.numel for tile in tiles for span in tile.spans)
+        flat, total = torch.empty(numel, dtype=torch.float32, device="cpu"), 0
+        for tile, (full, steps) in zip(tiles, update.tiles, strict=True):
+            values = packed(tile, flat, is_blank=True)
+            if full is not None:
+                values.copy_(full.values())
+            else:
+                assert base is not None, "steps need a base"
+                values.copy_(packed(tile, base.values))
+            add_(values, [(step, 1.0) for step in steps])
+            unpack_(tile, values, flat)
+            total += checksum(tile, values)
+        found = cls(update.version, update.digest, flat, checksums=dict(update.checksums))
+        found.note_checksum(total)
+        return found

@@ -1,9 +1,11 @@
-"""How many bytes the codecs of `codecs.py` need.
+"""How many bytes the codecs of `codecs.py` and a learner's buffers need.
 
 It is a separate module so that `atoll plan` doesn't import torch.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from atoll.tensors.settings import CODECS, Codec
 
@@ -11,6 +13,8 @@ BLOCK_NUMEL: dict[Codec, int] = {"fp32": 1, "bf16": 1, "int8": 256, "int4": 128}
 CODE_BYTES: dict[Codec, int] = {"int8": 256, "int4": 64}
 """Size of one block, without its scale."""
 SCALE_BYTES = 4
+LITTLE_BYTES = 32 << 20
+"""Nobody misses this much memory."""
 
 
 def encoded_bytes(codec: Codec, numel: int) -> int:
@@ -29,3 +33,22 @@ def encoded_bytes(codec: Codec, numel: int) -> int:
 def num_blocks(codec: Codec, numel: int) -> int:
     """The number of blocks. The last one may be partial."""
     return -(-numel // BLOCK_NUMEL[codec])
+
+
+class NumRooms(NamedTuple):
+    """How many buffers for a fragment a learner's process has on its device, and on the host."""
+
+    near: int
+    host: int
+
+
+def num_rooms(room_bytes: int, num_held: int, num_owned: int) -> NumRooms:
+    """As many as fit into a byte for each value that the device holds, and half a byte on the host
+    for each value that the process owns. Jobs wait for them, and more than 4 and 2 aren't used.
+    """
+
+    def fitting(num_bytes: int, most: int) -> int:
+        # Fragments aren't exactly equal, so round up a little.
+        return min(most, max(1, int(max(num_bytes, LITTLE_BYTES) / max(1, room_bytes) + 0.2)))
+
+    return NumRooms(fitting(num_held, 4), fitting(num_owned // 2, 2))

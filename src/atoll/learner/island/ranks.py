@@ -1,8 +1,8 @@
 """How the processes of one learner communicate with each other.
 
-Atoll creates its own process groups, which use gloo and host memory. It never uses the training
-loop's groups, so it never waits for a device. At each boundary, every process sends one row of
-status values. The rows are gathered during the next step, and read after it.
+Atoll's own messages use gloo groups of their own and host memory, so they never wait for a device.
+At each boundary, every process sends one row of status values. The rows are gathered during the
+next step, and read after it. Only `spread` uses the training's collectives, between two steps.
 """
 
 from __future__ import annotations
@@ -13,27 +13,29 @@ import math
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import PrefixStore
+from torch._C._distributed_c10d import BarrierOptions, PrefixStore
 
 from atoll.learner.errors import JoinError
+from atoll.learner.island.devices import HOST
 from atoll.links import LinkError
 from atoll.tensors.raw_bytes import byte_view
-from atoll.tensors.shares import Box, box_of
 
 FOREVER = timedelta(days=300)
 WARN_S = 10.0
 """Log a warning after waiting this long for other processes."""
 PATIENCE_S = 600.0
 """How long one process may save or evaluate while the others wait."""
+FAILED_PATIENCE_S = 10.0
+"""How long a process whose loop has raised waits to see whether the others' have too."""
 EVERY_PROCESS = (
     "every process of a learner has to call join(), call step() once after each optimizer step, "
     "and end its loop after the same step"
@@ -46,7 +48,7 @@ T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """What a process sends at a boundary. Only the first process sets the fields from `stop` on."""
+    """What a process sends at a boundary. Only the first sets the fields `stop` to `in_steps`."""
 
     ready: int = 0
     """How many jobs it has done or is ready to do, in total."""
@@ -67,22 +69,32 @@ class Row(NamedTuple):
     in_steps: bool = False
     end: int = 0
     """How the learner ended; 0 while it is running."""
+    code: str = ""
     text: str = ""
-    """A code and a sentence: why the learner ended, or its current trouble."""
+    """Why the learner ended, or its current trouble."""
 
     def pack(self, into: memoryview) -> None:
         """Write the row in a fixed-size format."""
         text = self.text.encode()[:TEXT_BYTES].decode(errors="ignore").encode()
-        _ROW.pack_into(into, 0, *self[:-1], text)
+        _ROW.pack_into(into, 0, *self[:-2], self.code.encode(), text)
 
 
-_ROW = struct.Struct(f"<qqqd???dqqqq?q{TEXT_BYTES}s")
+_ROW = struct.Struct(f"<qqqd???dqqqq?q32s{TEXT_BYTES}s")
 
 
 class Alone:
     """The interface of `Ranks` for a learner with a single process."""
 
-    rank, size, is_first = 0, 1, True
+    rank, size, is_first, is_at_work = 0, 1, True, True
+
+    def meet(self, has_failed: bool) -> bool:
+        """There is nobody to wait for."""
+        return True
+
+    def _nobody(self, *_: object) -> NoReturn:
+        raise AssertionError("there is no other process")
+
+    send = receive = fill = spread = _nobody
 
     def exchange(self, plain: Any) -> list[Any]:
         """A list with only this process's value."""
@@ -113,7 +125,8 @@ class Ranks:
         warning.daemon = True
         warning.start()
         try:
-            dist.barrier(dist.new_group(backend="gloo", timeout=timedelta(seconds=join_s)))
+            self._meetings = dist.new_group(backend="gloo", timeout=timedelta(seconds=join_s))
+            dist.barrier(self._meetings)
         except RuntimeError as error:
             why = str(error).partition("\n")[0]
             raise JoinError(
@@ -125,9 +138,12 @@ class Ranks:
             ) from error
         finally:
             warning.cancel()
-        self.steps, self.shares, self.cuts = (
+        self.steps, self._outward, self._inward = (
             dist.new_group(backend="gloo", timeout=FOREVER) for _ in range(3)
         )
+        self._teams: dict[tuple[tuple[int, ...], bool], Any] = {}
+        self.num_bytes = [0, 0]
+        """How many bytes of tensors this process has sent and received in the background."""
         self._mine = torch.empty(_ROW.size, dtype=torch.uint8)
         self._rows = [torch.empty_like(self._mine) for _ in range(self.size)]
         self._views = [byte_view(row) for row in (self._mine, *self._rows)]
@@ -151,7 +167,7 @@ class Ranks:
             self._wait(work)
         work.wait()
         rows = [_ROW.unpack(view) for view in self._views[1:]]
-        return [Row._make((*figures, text.rstrip(b"\0").decode())) for *figures, text in rows]
+        return [Row._make((*figures, _text(code), _text(text))) for *figures, code, text in rows]
 
     def _wait(self, work: dist.Work) -> None:
         for limit_s in (min(WARN_S, self.patience_s), self.patience_s):
@@ -159,7 +175,7 @@ class Ranks:
                 work.wait(timedelta(seconds=limit_s))
             except RuntimeError:
                 if work.is_completed():
-                    with _explain_lost_connection():
+                    with explain_lost_connection():
                         raise
                 if limit_s < self.patience_s:
                     self._store.set(f"{self._turn}/{self.rank}", "")
@@ -169,9 +185,31 @@ class Ranks:
                 return
         raise LinkError(f"{self._who_is_late()}; gave up after {self.patience_s:g} s")
 
-    def broadcast(self, tensor: Tensor) -> None:
-        """Fill the tensor with the first process's values. Waits for the others."""
-        self._wait(dist.broadcast(tensor, 0, group=self.steps, async_op=True))
+    def meet(self, has_failed: bool) -> bool:
+        """Wait for the others before using the training's collectives. If this process `has_failed`
+        alone, they never come: then it returns False, so that the process can end with its error.
+        """
+        if not self.is_at_work:
+            return False
+        options = BarrierOptions()
+        options.device, options.timeout = HOST, FOREVER
+        work = self._meetings.barrier(options)
+        if not has_failed:
+            self._wait(work)
+            return True
+        with suppress(RuntimeError):
+            return bool(work.wait(timedelta(seconds=FAILED_PATIENCE_S)))
+        return False
+
+    def spread(self, values: Tensor, owner: int, team: tuple[int, ...]) -> None:
+        """Broadcast values within a team. On a GPU, this only queues the work."""
+        with explain_lost_connection():
+            dist.broadcast(values, owner, group=self._teams[team, values.is_cpu])
+
+    @property
+    def is_at_work(self) -> bool:
+        """False once the script has destroyed the process groups, as many do on exit."""
+        return dist.is_initialized()
 
     def _who_is_late(self) -> str:
         """A sentence that names the late processes. Those on time have set a key in the store."""
@@ -214,41 +252,50 @@ class Ranks:
             raise JoinError(f"{at}{said[rank]}", retryable[rank])
         return done
 
-    def boxes(self, tensors: Mapping[str, Tensor]) -> list[dict[str, Box]]:
-        """For each process, its part of every tensor."""
-        mine = {name: msgspec.to_builtins(box_of(tensor)) for name, tensor in tensors.items()}
-        return [msgspec.convert(each, dict[str, Box]) for each in self.exchange(mine)]
+    def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
+        """Find the groups for `spread`: the training's own, unless its meshes have none."""
+        meshes = {getattr(each, "device_mesh", None) for each in tensors} - {None}
+        groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]  # type: ignore[union-attr]
+        own = {tuple(sorted(dist.get_process_group_ranks(each))): each for each in groups}
+        known = {tuple(team) for each in self.exchange(list(own)) for team in each}
+        for team in (each for each in teams if len(each) > 1):
+            group = own.get(team) if team in known else dist.new_group(team)
+            self._teams[team, False] = self._teams[team, True] = group
+            if "cpu:" not in dist.get_backend_config():  # such as buffers beside offloaded weights
+                self._teams[team, True] = dist.new_group(team, backend="gloo")
 
-    # ------------------------------------------------------------ tensors, in background threads
+    # ------------------------------------------------------------ in background threads
 
-    def send_plain(self, plain: Any, to: int, group: dist.ProcessGroup) -> None:
-        """Send a value as JSON. Waits until it is received."""
+    def send(self, plain: Any, tensors: Sequence[Tensor], to: int) -> None:
+        """Send a value as JSON, and then tensors. Waits until they are received."""
         body = torch.frombuffer(bytearray(msgspec.json.encode(plain)), dtype=torch.uint8)
-        self.send(torch.tensor([body.numel()]), to, group)
-        self.send(body, to, group)
+        group = self._outward if self.is_first else self._inward
+        for tensor in (torch.tensor([body.numel()], device=HOST), body, *tensors):
+            if tensor.numel():
+                with explain_lost_connection():
+                    dist.send(tensor, to, group=group)
+                self.num_bytes[0] += tensor.nbytes
 
-    def receive_plain(self, kind: Any, source: int, group: dist.ProcessGroup) -> Any:
-        """Receive a value of this type from `send_plain`."""
-        size = self.receive(torch.empty(1, dtype=torch.int64), source, group)
-        body = self.receive(torch.empty(int(size), dtype=torch.uint8), source, group)
+    def receive(self, kind: Any, source: int) -> Any:
+        """Receive the value of a `send`. Then call `fill` for each of its tensors."""
+        self.fill(size := torch.empty(1, dtype=torch.int64, device=HOST), source)
+        self.fill(body := torch.empty(int(size), dtype=torch.uint8, device=HOST), source)
         return msgspec.json.decode(bytes(byte_view(body)), type=kind)
 
-    def send(self, tensor: Tensor, to: int, group: dist.ProcessGroup) -> None:
-        """Send a tensor. Waits until it is received."""
-        if tensor.numel():
-            with _explain_lost_connection():
-                dist.send(tensor, to, group=group)
-
-    def receive(self, tensor: Tensor, source: int, group: dist.ProcessGroup) -> Tensor:
+    def fill(self, tensor: Tensor, source: int) -> None:
         """Receive a tensor into this memory. Waits as long as necessary."""
         if tensor.numel():
-            with _explain_lost_connection():
-                dist.recv(tensor, source, group=group)
-        return tensor
+            with explain_lost_connection():
+                dist.recv(tensor, source, group=self._inward if self.is_first else self._outward)
+            self.num_bytes[1] += tensor.nbytes
+
+
+def _text(padded: bytes) -> str:
+    return padded.rstrip(b"\0").decode()
 
 
 @contextmanager
-def _explain_lost_connection() -> Iterator[None]:
+def explain_lost_connection() -> Iterator[None]:
     """Replace gloo's error for a lost connection, which only names its own source files."""
     try:
         yield

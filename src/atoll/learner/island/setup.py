@@ -1,0 +1,76 @@
+"""Divides the model among the processes, and takes all the memory that Atoll will need for it."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from pathlib import Path
+
+import msgspec
+
+from atoll.learner.driver import Mailbox
+from atoll.learner.island.division import Box, Division
+from atoll.learner.island.jobs import Jobs
+from atoll.learner.island.model_access import ModelAccess
+from atoll.learner.island.ranks import Alone, Ranks
+from atoll.learner.island.saved_share import SavedShare
+from atoll.learner.island.share import Share
+from atoll.learner.island.weights import Weights
+from atoll.merger.machine import free_memory_bytes
+from atoll.tensors import Layout
+from atoll.tensors.kernels import kernels
+from atoll.tensors.published import Version
+from atoll.tensors.settings import LARGE_NUMEL
+
+log = logging.getLogger("atoll.learner")
+
+
+def jobs_for(
+    ranks: Ranks | Alone,
+    layout: Layout,
+    weights: Weights,
+    mailbox: Mailbox,
+    run_id: str = "",
+    folder: Path | None = None,
+) -> Jobs:
+    """This process's `Jobs`, not started yet. Its share is saved in `folder`. All processes call
+    this together, and all raise JoinError if one has too little memory.
+    """
+    own = ranks.agreed(lambda: msgspec.to_builtins({name: weights.box(name) for name in weights}))
+    boxes = msgspec.convert(ranks.exchange(own), list[dict[str, Box]])
+    division = ranks.agreed(lambda: Division(layout, boxes))
+    if isinstance(ranks, Ranks):
+        ranks.form_teams(division.teams, weights.given.values())
+    model, portions = ModelAccess(division, weights, ranks), division.portions(ranks.rank)
+    num_rooms = sum(model.num_rooms) if model.side is None else model.num_rooms.host
+    needed = num_rooms * model.room_bytes + 4 * sum(e.size for each in portions for e in each)
+    here = [each for host, each in ranks.exchange([_host(), needed]) if host == _host()]
+    ranks.agreed(lambda: _check_memory(sum(here), len(here)))
+    ranks.agreed(model.allocate)
+    share = Share(portions, kernels(fast=layout.numel >= LARGE_NUMEL))
+    saved = SavedShare(folder, f"{run_id} {division.fingerprint(ranks.rank)}", share.values)
+    return Jobs(ranks, model, share, saved, mailbox.wake.set, mailbox.die)
+
+
+def saved_versions(ranks: Ranks | Alone, jobs: Jobs) -> dict[int, Version]:
+    """Read the shares from disk. Returns the fragments of which all have the same version."""
+    own = [jobs.saved.load(fragment) for fragment in range(len(jobs.versions))]
+    return {
+        fragment: Version(*each[0])
+        for fragment, each in enumerate(zip(*ranks.exchange(own), strict=True))
+        if each[0] is not None and each.count(each[0]) == len(each)
+    }
+
+
+def _host() -> str:
+    return socket.gethostname()
+
+
+def _check_memory(needed_bytes: int, num_processes: int) -> None:
+    if needed_bytes > (free_bytes := free_memory_bytes()):
+        who = f"the {num_processes} processes" if num_processes > 1 else "the process"
+        raise ValueError(
+            f"{_host()} has too little memory: Atoll needs {needed_bytes / 1e9:.1f} GB for {who} "
+            f"there, mostly for a copy of the model in fp32, and {free_bytes / 1e9:.1f} GB are "
+            "free. Ask for more (with Slurm, --mem), use more machines, or train adapters"
+        )

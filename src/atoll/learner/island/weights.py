@@ -1,0 +1,58 @@
+"""Where a process keeps the values that are merged."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+
+from torch import Tensor, nn
+
+from atoll.learner.island.division import Box, Boxes
+from atoll.tensors.describe import is_sharded, local_part
+
+
+class Weights(Mapping[str, Tensor]):
+    """This process's part of each tensor, looked up anew for each use.
+
+    Moving a model replaces its buffers, and under FSDP2 the shards inside its parameters. Some
+    modules also replace a buffer at every step. A tensor that we kept would then be dead memory.
+    """
+
+    def __init__(self, tensors: Mapping[str, Tensor], model: nn.Module | None = None):
+        self.given, self._model = dict(tensors), model
+        names = {id(tensor): name for name, tensor in tensors.items()}
+        self._owners: dict[str, tuple[nn.Module, str]] = {}
+        for module in () if model is None else model.modules():
+            for attribute, buffer in module.named_buffers(recurse=False):
+                if id(buffer) in names:
+                    self._owners.setdefault(names[id(buffer)], (module, attribute))
+        self._is_sharded = any(map(is_sharded, tensors.values()))
+
+    def __getitem__(self, name: str) -> Tensor:
+        owner = self._owners.get(name)
+        return local_part(self.given[name] if owner is None else getattr(*owner))
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.given)
+
+    def __len__(self) -> int:
+        return len(self.given)
+
+    def box(self, name: str) -> Box:
+        """Which part of the whole tensor that is."""
+        return Box.of(self.given[name])
+
+    def changed(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
+        """These tensors were written: update the copies that the forward pass uses. All processes
+        call this together. `boxes` are their parts.
+        """
+        if self._is_sharded:
+            reshard(self._model)
+
+
+def reshard(model: nn.Module | None) -> None:
+    """Make FSDP gather its parameters again, because the gathered copies may be out of date."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    for module in model.modules() if model is not None and fsdp is not None else ():
+        if isinstance(module, fsdp.FSDPModule):  # type: ignore[union-attr]
+            module.reshard()

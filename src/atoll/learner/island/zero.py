@@ -1,0 +1,190 @@
+"""DeepSpeed's ZeRO, whose optimizer trains an fp32 copy of the weights.
+
+That copy overwrites the model at every step, so it is what Atoll cuts and installs. Each process
+has a range of each flattened parameter. After an install, the model is updated from it:
+
+    stages 1 and 2    every process has the whole model, so each broadcasts its range
+    stage 3           the model is partitioned in the same way, and gathered when it is used
+
+DeepSpeed's public functions for this gather whole tensors or copy them, so this file uses some of
+its attributes. `tests/learner/test_zero.py` runs the real package.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from atoll.learner.errors import JoinError
+from atoll.learner.island.devices import HOST
+from atoll.learner.island.division import Box, Boxes
+from atoll.learner.island.ranks import explain_lost_connection
+from atoll.learner.island.weights import Weights
+from atoll.tensors.describe import place_of, shape_of
+
+FLAT_COPIES = (
+    "fp32_partitioned_groups_flat",
+    "single_partition_of_fp32_groups",
+    "fp32_groups_flat_partition",
+)
+"""Where the optimizers of stage 3, of stages 1 and 2, and for bf16 alone keep their fp32 copies."""
+
+
+def engine_of(parameters: Iterable[Tensor]) -> Any:
+    """The DeepSpeed engine whose optimizer has its own copy of these parameters, or None. Raises
+    JoinError if Atoll can't merge that copy.
+    """
+    kind = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
+    if kind is None:
+        return None
+    # We may be given the engine, the model inside it or bare tensors, with or without an optimizer.
+    # Those needn't refer to their engine, so look for it among all objects.
+    places = set(map(place_of, parameters))
+    for engine in [each for each in gc.get_objects() if issubclass(type(each), kind)]:
+        if not places.isdisjoint(map(place_of, engine.parameters())):
+            if why := _why_not(engine):
+                raise JoinError(f"this DeepSpeed setup can't join a run: {why}")
+            return engine if _flat_copies(engine.optimizer) else None
+    return None
+
+
+def _why_not(engine: Any) -> str:
+    optimizer = engine.optimizer
+    if engine.pipeline_parallelism:
+        return "pipeline parallelism isn't supported. Use ZeRO stage 3 instead of a PipelineModule"
+    if engine.has_moe_layers or engine.mp_world_size > 1:
+        return "its processes hold different experts or columns. Use ZeRO alone, or FSDP2"
+    if getattr(optimizer, "swap_optimizer", False) or getattr(
+        optimizer, "params_in_nvme_and_cpu", 0
+    ):
+        return 'it swaps weights out to a disk. Offload with "device": "cpu" instead of "nvme"'
+    if getattr(optimizer, "zenflow", False):
+        return "ZenFlow updates the weights in the background. Remove it from the config"
+    if not _flat_copies(optimizer) and getattr(optimizer, "optimizer", None) is not None:
+        return 'its fp32 weights can\'t be reached. Set "zero_optimization": {"stage": 1}'
+    return ""
+
+
+def _flat_copies(optimizer: Any) -> list[Tensor]:
+    found = (list(getattr(optimizer, name)) for name in FLAT_COPIES if hasattr(optimizer, name))
+    return next(found, [])
+
+
+class ZeroWeights(Weights):
+    """The optimizer's fp32 ranges in place of the parameters. Buffers are the model's own."""
+
+    def __init__(self, tensors: Mapping[str, Tensor], engine: Any):
+        super().__init__(tensors, engine.module)
+        self._optimizer, self._is_stage_3 = engine.optimizer, engine.zero_optimization_stage() == 3
+        self._trained: dict[str, Any] = {
+            name: each for name, each in tensors.items() if isinstance(each, nn.Parameter)
+        }
+        for name, each in self._trained.items():
+            if not hasattr(each, "_z3_optimizer" if self._is_stage_3 else "_hp_mapping"):
+                raise ValueError(f"DeepSpeed's optimizer doesn't train {name}: freeze it")
+
+    def __getitem__(self, name: str) -> Tensor:
+        if (parameter := self._trained.get(name)) is None:
+            return super().__getitem__(name)
+        if self._is_stage_3:
+            optimizer = self._optimizer
+            group, start, _ = optimizer.grad_position[optimizer.get_param_id(parameter)]
+            flat: Tensor = _flat_copies(optimizer)[group]
+            return flat.detach().narrow(0, start, self.box(name).numel)
+        if (mapping := parameter._hp_mapping) is None:  # noqa: SLF001
+            return _flat_copies(self._optimizer)[0].detach()[:0]
+        found: Tensor = mapping.hp_fragment.detach()
+        return found
+
+    def box(self, name: str) -> Box:
+        """See `Weights`."""
+        if (parameter := self._trained.get(name)) is None:
+            return super().box(name)
+        whole, start, numel = torch.Size(shape_of(parameter)).numel(), 0, 0
+        if self._is_stage_3:  # the last ranges are padded
+            numel = parameter.ds_tensor.ds_numel
+            start = min(whole, numel * dist.get_rank(parameter.ds_process_group))
+        elif (mapping := parameter._hp_mapping) is not None:  # noqa: SLF001
+            start, numel = mapping.lp_fragment_address.start, mapping.lp_fragment_address.numel
+        return Box((whole,), (start,), (min(numel, whole - start),))
+
+    def changed(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
+        """See `Weights`."""
+        trained = {name: self._trained[name] for name in names if name in self._trained}
+        with explain_lost_connection():
+            if self._is_stage_3:
+                self._update_partitions(trained)
+            else:
+                for name, parameter in trained.items():
+                    self._update_whole(name, parameter.detach().view(-1), boxes)
+
+    def _update_whole(self, name: str, flat: Tensor, boxes: Sequence[Boxes]) -> None:
+        for rank, of_rank in enumerate(boxes):
+            if (box := of_rank[name]).numel:
+                values = flat.narrow(0, box.start[0], box.numel)
+                if rank == dist.get_rank():
+                    values.copy_(self[name])
+                dist.broadcast(values, rank)
+
+    def _update_partitions(self, trained: Mapping[str, Any]) -> None:
+        """The same as the end of DeepSpeed's own step."""
+        optimizer = self._optimizer
+        optimizer.empty_partition_cache()
+        for name, parameter in trained.items():
+            values = self[name]
+            parameter.ds_tensor.detach()[: len(values)].copy_(values)
+        if small := optimizer.persistent_parameters:  # these always stay gathered
+            small[0].all_gather(small)
+        optimizer.invalidate_secondary_tensor()
+
+
+class ZeroSteps(Optimizer):
+    """An engine's optimizer as an ordinary one, for hooks and for saving its state.
+
+    The torch optimizer inside steps once for each group, and before the model is updated.
+    """
+
+    def __init__(self, engine: Any):
+        zero, flats = engine.optimizer, _flat_copies(engine.optimizer)
+        super().__init__([torch.empty(0, device=HOST)], zero.optimizer.defaults)
+        self._zero, self._step, self.state = zero, zero.step, zero.optimizer.state
+        self._flats = flats
+        # Stage 3 fills its groups only during a step.
+        rest = [] if any(each["params"] for each in zero.optimizer.param_groups) else flats
+        self.param_groups = [*zero.optimizer.param_groups, {"params": rest}]
+        zero.step = self.step
+
+    @classmethod
+    def of(cls, engine: Any) -> ZeroSteps:
+        """The one for this engine."""
+        found = getattr(engine.optimizer.step, "__self__", None)
+        return found if isinstance(found, cls) else cls(engine)
+
+    @property
+    def step_was_skipped(self) -> bool:
+        """Whether the gradients of the last step overflowed."""
+        return bool(getattr(self._zero, "overflow", False))
+
+    def step(self, *args: Any, **options: Any) -> Any:
+        """DeepSpeed's step."""
+        return self._step(*args, **options)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The state of each flat copy."""
+        state = {n: self.state[each] for n, each in enumerate(self._flats) if each in self.state}
+        return {"state": state}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """See `state_dict`."""
+        for number, state in state_dict["state"].items():
+            flat = self._flats[number]
+            for key, value in state.items():
+                is_alike = isinstance(value, Tensor) and value.shape == flat.shape
+                self.state[flat][key] = value.to(flat.device) if is_alike else value
