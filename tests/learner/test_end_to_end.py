@@ -120,8 +120,8 @@ class World:
     def installed(self, name: str) -> dict[tuple[int, int], str]:
         return {(r[0], r[1]): r[2] for r in self.records(name) if isinstance(r, list)}
 
-    def wait(self, what: str, until: Callable[[], bool]) -> None:
-        deadline_s = time.monotonic() + LIMIT_S
+    def wait(self, what: str, until: Callable[[], bool], limit_s: float = LIMIT_S) -> None:
+        deadline_s = time.monotonic() + limit_s
         while not until():
             assert time.monotonic() < deadline_s, f"{what} never came:\n{self.logs()}"
             for name, process in self.processes.items():

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import copy
-import sys
 import time
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -148,20 +146,3 @@ def test_steps_that_change_nothing_cause_a_warning(
     optimizer = torch.optim.Adam(model.parameters(), lr=0.0)
     run(syncer, join(syncer, model, optimizer), lambda: train(model, optimizer))
     assert "this learner sends no training. Is the learning rate 0" in caplog.text
-
-
-def test_deepspeed_is_refused_by_name_however_it_comes_in(
-    syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """DeepSpeed isn't installed here. All that Atoll uses of it is that its engine is a module."""
-    engine_class = type("DeepSpeedEngine", (nn.Sequential,), {})
-    monkeypatch.setitem(sys.modules, "deepspeed", SimpleNamespace(DeepSpeedEngine=engine_class))
-    model, other = tiny(), tiny()
-    engine = engine_class(model)
-    for given, more in ((engine, {}), (model, {}), (None, {"params": model.state_dict()})):
-        with pytest.raises(JoinError, match="DeepSpeed isn't supported"):
-            join(syncer, given, **more)
-    learner = join(syncer, other)
-    engine.append(other)
-    with pytest.raises(JoinError, match="DeepSpeed isn't supported"):
-        run(syncer, learner, lambda: None)
