@@ -106,15 +106,19 @@ def command(*arguments: object) -> list[str]:
     return [sys.executable, "-m", "atoll", *map(str, arguments)]
 
 
-def run(stack: ExitStack, home: Path, asked: argparse.Namespace) -> dict[str, Any]:
-    folder, port = home / "reef", free_port()
-    where = ["--at", "s3://runs"] if asked.s3 else ["--address", f"127.0.0.1:{port}"]
+def new_run(folder: Path, s3: bool = False) -> None:
+    port = free_port()
+    where = ["--at", "s3://runs"] if s3 else ["--address", f"127.0.0.1:{port}"]
     init = command("init", folder, "--preset", "own", "--steps", 10**6, *where)
     subprocess.run(init, check=True, stdout=subprocess.DEVNULL)
-    if not asked.s3:  # a run on this machine alone has no TLS, so make its keys again
+    if not s3:  # a run on this machine alone has no TLS, so make its keys again
         for path in (*(folder / "keys").iterdir(), RunFolder(folder).invite):
             path.unlink()
         RunFolder(folder).admit("reef", [Address("127.0.0.1", port)], has_tls=True)
+
+
+def run(stack: ExitStack, home: Path, asked: argparse.Namespace) -> dict[str, Any]:
+    new_run(folder := home / "reef", asked.s3)
     invite, spawn = str(RunFolder(folder).invite), multiprocessing.get_context("spawn")
     children: list[Any] = []
 

@@ -218,7 +218,7 @@ def _device(tensor: Tensor) -> torch.device:
     return HOST if label is None else label.device
 
 
-def _place(tensor: Any, device: torch.device, written: Clock | None = None) -> Any:
+def place(tensor: Any, device: torch.device, written: Clock | None = None) -> Any:
     """Label a new tensor."""
     if type(tensor) is Tensor and _label(tensor) is None:
         label = tensor.untyped_storage().label = Label(device, tensor.untyped_storage().nbytes())
@@ -251,9 +251,9 @@ class _Devices(TorchFunctionMode):
             if asked in ("is_cpu", "is_cuda"):
                 return asked == f"is_{_device(args[0]).type}"
         if name == "pin_memory":
-            return _place(args[0].clone(), HOST)
+            return place(args[0].clone(), HOST)
         if kwargs.pop("pin_memory", False):
-            return _place(func(*args, **kwargs).zero_(), HOST)
+            return place(func(*args, **kwargs).zero_(), HOST)
         destination = None
         if is_move:
             copy = kwargs.pop("copy", False)
@@ -269,7 +269,7 @@ class _Devices(TorchFunctionMode):
         _thread.is_seen, _thread.destination = True, destination
         try:
             result = func(*args, **kwargs)
-            return result if destination in (None, HOST) else _place(result, destination)
+            return result if destination in (None, HOST) else place(result, destination)
         finally:
             _thread.is_seen, _thread.destination = outer
 
@@ -287,7 +287,7 @@ class _Operations(TorchDispatchMode):
             return func(*args, **kwargs)
         if "empty" in func.__name__:  # it only allocates
             result = func(*args, **kwargs)
-            return _place(result, places[0]) if places and destination != HOST else result
+            return place(result, places[0]) if places and destination != HOST else result
         if _thread.is_seen and func not in COPIES:
             _refuse_mixed(each for each in inputs if each.dim() or _device(each) != HOST)
         schema = func._schema.arguments
@@ -317,7 +317,7 @@ class _Operations(TorchDispatchMode):
         if isinstance(result, bool | int | float) or (HOST in ends and not is_later):
             _block(stream.clock)
         for tensor in () if to_host else _tensors((result, changed)):
-            _place(tensor, stream.device, Clock({stream: stream.clock[stream]}))
+            place(tensor, stream.device, Clock({stream: stream.clock[stream]}))
         return result
 
 
@@ -335,6 +335,7 @@ def install() -> None:
     accelerator.current_stream, accelerator.set_stream = _current_stream, _set_stream
     accelerator.device_index = _on_gpu
     torch.cuda.set_device = lambda device: _select(_named(device).index)
+    torch.cuda.mem_get_info = lambda _: (80 * 10**9, 80 * 10**9)
     torch.cuda.get_device_name = lambda _: "pretend GPU"
     Tensor.record_stream = lambda tensor, stream: _label(tensor).recorded.add(stream)
     start = threading.Thread.start

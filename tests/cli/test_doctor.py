@@ -5,9 +5,13 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import subprocess
+import sys
 
+import pytest
 from rich.console import Console
 
+import forked
 from atoll.cli import doctor as doctor_module
 from atoll.cli import main
 from atoll.cli.doctor import Finding
@@ -70,3 +74,32 @@ def test_finding_with_brackets_is_printed_unchanged(capsys):
     found = Finding("torch", "ok", "none", "pip install 'atoll[hf]'")
     doctor_module.show([found], Console(width=200))
     assert "'atoll[hf]'" in capsys.readouterr().out
+
+
+def test_device_that_torch_cannot_use_fails_with_the_reason(capsys):
+    assert run("--device", "cuda:99", "--json") == 1
+    assert "can't use 'cuda:99'" in json.loads(capsys.readouterr().out)["findings"][-1]["value"]
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("how", ["pretend GPU", "torchrun"])
+def test_device_trains_beside_the_cpu_and_is_timed(how):
+    pretend = "import pretend_gpu; pretend_gpu.install(); from atoll.cli import main; main()"
+    torchrun = [
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        "-m",
+        "atoll",
+    ]
+    start, device = (torchrun, "cpu") if how == "torchrun" else (["-c", pretend], "cuda:1")
+    command = [sys.executable, *start, "doctor", "--device", device, "--params", "1e8", "--json"]
+    environment = {**os.environ, "PYTHONPATH": forked.PATH}
+    done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    found = {each["name"]: each for each in json.loads(done.stdout)["findings"]}
+    assert "the same bits" in found["device"]["note"]
+    assert "shortest step" in found["speed"]["value"] and "pinned" in found["memory"]["value"]

@@ -756,7 +756,7 @@ def test_optimizer_is_not_blamed_for_steps_that_repeat_after_installs(
         for version in range(1, 6):
             published = chain.move_to(chain.published.values - 1e-3, syncer.downlink)
             syncer.say(words.Published(1, 0, version, published.digest))
-            syncer.wait(lambda: bool(learner._mailbox.jobs))
+            syncer.wait(lambda: bool(learner._processes.jobs.ready))
             optimizer.step()
             assert learner.step(tokens=1)
 

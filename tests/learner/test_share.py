@@ -150,7 +150,7 @@ def follow_the_formulas(island: Island, codec: Codec, dtype: torch.dtype) -> Non
     assert torch.equal(values_in(tiles, [each.body for each in island.cut(None)]), base)
 
     island.train()
-    work = island.theta - base
+    work = (island.theta - base).to(dtype).float()
     work[first_buffer:] = torch.where(work == 0, published, island.theta)[first_buffer:]
     cut = island.cut(codec)
     assert [bytes(each.body) for each in cut] == files_of(tiles, codec, work)

@@ -28,7 +28,7 @@ def publish(syncer: ScriptedSyncer, learner: Learner, size: float = 0.1) -> None
     chain.move_to(values + size * torch.randn_like(values), "fp32")
     syncer.say(words.Published(1, fragment, chain.published.version, chain.published.digest))
     deadline_s = time.monotonic() + LIMIT_S
-    while not learner._mailbox.jobs:
+    while not learner._processes.jobs.ready:
         assert time.monotonic() < deadline_s, "the versions never arrived"
         time.sleep(0.001)
 

@@ -1,22 +1,25 @@
 """`atoll doctor`: check whether this machine is ready for a run.
 
 It changes nothing on this machine. To check a bucket, it writes a few small files there and deletes
-them.
+them. To check a device, it makes a small run in a temporary folder.
 """
 
 from __future__ import annotations
 
 import importlib
+import math
 import os
 import secrets
 import shutil
 import socket
+import sys
 import time
 from dataclasses import asdict, dataclass
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 from rich.console import Console
@@ -26,7 +29,15 @@ from rich.table import Table
 from atoll.blobs import StoreError
 from atoll.blobs.places import check_store, checked_place, store_at
 from atoll.cli.output import AsJson, page, print_json
+from atoll.core.settings import ProtocolSettings
+from atoll.merger.machine import free_memory_bytes
+from atoll.run.costs import site_memory
+from atoll.tensors.settings import LARGE_NUMEL
 
+if TYPE_CHECKING:
+    from atoll.run.device_trial import Timed
+
+BUG = "please report this, with this output"
 LITTLE_DISK_BYTES = 5_000_000_000
 PROBES = 7
 
@@ -48,6 +59,12 @@ def doctor(
     directory: Annotated[
         Path, typer.Option("--dir", help="The folder for your runs; its disk is checked.")
     ] = Path(),
+    device: Annotated[
+        str, typer.Option(help="Also train on this device, such as cuda. Works under torchrun too.")
+    ] = "",
+    params: Annotated[
+        float, typer.Option(min=1e3, max=1e13, help="With --device: the size of your model.")
+    ] = 7e9,
     as_json: AsJson = False,
 ) -> None:
     """Check whether this machine is ready.
@@ -57,7 +74,11 @@ def doctor(
     findings = examine(directory)
     if place:
         findings.append(examine_place(place))
+    if device:
+        findings += examine_device(device, int(params))
     is_ready = all(each.status != "fail" for each in findings)
+    if device and os.environ.get("RANK", "0") != "0":
+        return  # the first process reports
     if as_json:
         rows = [asdict(each) for each in findings]
         print_json({"command": "doctor", "ok": is_ready, "findings": rows})
@@ -98,6 +119,64 @@ def examine_place(place: str) -> Finding:
         "you keep paying for deleted files"
     )
     return Finding("place", "ok", f"{address}: {took}", note)
+
+
+def examine_device(name: str, params: int) -> list[Finding]:
+    """Train on a device beside the CPU, and work out what a model of this size would cost here."""
+    from atoll.links import LinkError
+    from atoll.run import device_trial as trial
+
+    try:
+        with trial.on_device(name) as device:
+            _progress(f"training a small model on {device} and on the CPU")
+            trained, cpu_digest = trial.train_beside_cpu(device)
+            _progress("timing cuts and installs")
+            timed, free_bytes = trial.time_stages(device, params), trial.free_device_bytes(device)
+    except (LinkError, ValueError, RuntimeError) as error:
+        return [Finding("device", "fail", str(error))]
+    size = int(os.environ.get("WORLD_SIZE", "1"))
+    losses = f"{size} x {device.type}: loss {trained.first_loss:.2f} -> {trained.last_loss:.3f}"
+    if trained.digest != cpu_digest:
+        run = Finding("device", "fail", losses, f"its model differs from the CPU's: {BUG}")
+    elif not trained.last_loss < trained.first_loss / 4:
+        run = Finding("device", "fail", losses, f"the run's model didn't learn: {BUG}")
+    else:
+        run = Finding("device", "ok", losses, "it ends with the same bits as the site on the CPU")
+    return [run, _speed(timed, params), _memory(params, size, free_bytes)]
+
+
+def _progress(doing: str) -> None:
+    if os.environ.get("RANK", "0") == "0":
+        print(f"{doing}...", file=sys.stderr, flush=True)
+
+
+def _speed(timed: Timed, params: int) -> Finding:
+    round_s, H = (timed.cut_s + timed.install_s) * params, ProtocolSettings().H
+    stages = ", ".join(f"{name} {each * params:.1f}" for name, each in timed.stages_s.items())
+    value = (
+        f"{params:.3g} parameters: a round needs {round_s:.1f} s (cuts {timed.cut_s * params:.1f}, "
+        f"installs {timed.install_s * params:.1f})\nprocessor seconds in rank 0: {stages}"
+        f"\nshortest step: {round_s / H:.2f} s with H = {H}"
+    )
+    note = "scaled up from one fragment. With faster steps, this site is merged less often"
+    if params >= LARGE_NUMEL and not find_spec("numba"):
+        return Finding("speed", "warn", value, f"{note}. pip install 'atoll[fast]' halves this")
+    return Finding("speed", "ok", value, note)
+
+
+def _memory(params: int, size: int, free_device_bytes: int | None) -> Finding:
+    needed = site_memory(params, ProtocolSettings().P, size, 4, "int4")
+    here = int(os.environ.get("LOCAL_WORLD_SIZE", size)) / size
+    free_bytes = free_memory_bytes()
+    value = (
+        f"host {needed.host * here / 1e9:.1f} GB of {free_bytes / 1e9:.1f} free "
+        f"({needed.pinned * here / 1e9:.1f} pinned), each device {needed.device / 1e9:.1f} GB"
+    )
+    value += "" if free_device_bytes is None else f" of {free_device_bytes / 1e9:.1f} free"
+    note = "calculated for sharded fp32 weights, on top of what training needs"
+    if needed.host * here > free_bytes or needed.device > (free_device_bytes or math.inf):
+        return Finding("memory", "warn", value, f"{note}. Too little to train all of these weights")
+    return Finding("memory", "ok", value, note)
 
 
 def show(findings: list[Finding], console: Console) -> None:

@@ -6,7 +6,10 @@ against the results in `benchmarks/results/`.
 
 from __future__ import annotations
 
-from atoll.tensors.settings import LARGE_NUMEL, Rule
+from typing import NamedTuple
+
+from atoll.tensors.settings import LARGE_NUMEL, Codec, Rule
+from atoll.tensors.sizes import encoded_bytes, num_rooms
 
 # ---------------------------------------------------------------- benchmarks/large_syncer.py
 
@@ -29,12 +32,14 @@ RESTART_S = 17.0
 PROCESS_BYTES = 400_000_000
 """The memory of the syncer, and of each merger process, without state and uploads."""
 
-# ---------------------------------------------------------------- benchmarks/large_run.py
+# ---------------------------------------------------------------- benchmarks/large_island.py
 
-LEARNER_S = 16e-9
-"""Per parameter merged: a learner cuts, encodes, sends, receives, decodes and installs it."""
-LEARNER_COPIES = 7
-"""How many fragments in fp32 a learner holds at its peak, besides its copy of the model."""
+LEARNER_S = 7e-9
+"""Per parameter merged: a site cuts, encodes, sends, receives, decodes and installs it."""
+FIRST_PROCESS_S = 2.5e-9
+"""The part of that which isn't divided among its processes: TLS, digests and passing tiles on."""
+IN_TRANSIT = 6
+"""How many encoded fragments a site holds at its peak."""
 
 # ---------------------------------------------------------------- benchmarks/merge_speed.py
 
@@ -53,3 +58,23 @@ def merge_s(params: int, num_learners: int, rule: Rule) -> float:
         # The usual transformer has 12 * width^2 parameters in each of width / 128 layers.
         each_s += ISOTROPIC_S * (params * 128 / 12) ** (1 / 3)
     return each_s * params
+
+
+class SiteMemory(NamedTuple):
+    """The bytes that Atoll adds to a site."""
+
+    host: int
+    """In all its processes together, including the pinned memory."""
+    pinned: int
+    device: int
+    """On each device."""
+
+
+def site_memory(params: int, P: int, num_gpus: int, value_bytes: int, codec: Codec) -> SiteMemory:
+    """For a model that is sharded over the GPUs, with this many bytes per trained value."""
+    owned = -(-params // num_gpus)
+    room_bytes = value_bytes * -(-owned // P)
+    rooms = num_rooms(room_bytes, owned, owned)
+    pinned = num_gpus * rooms.host << (room_bytes - 1).bit_length()  # torch rounds it up
+    in_transit = IN_TRANSIT * encoded_bytes(codec, params // P)
+    return SiteMemory(4 * params + pinned + in_transit, pinned, rooms.near * room_bytes)

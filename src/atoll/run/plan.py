@@ -405,7 +405,7 @@ class Plan:
     @property
     def learner_bytes(self) -> int:
         """A learner's host memory: a copy of the model in fp32, and the fragments in transit."""
-        return FULL_BYTES * (self.setup.params + costs.LEARNER_COPIES * self.fragment_params)
+        return FULL_BYTES * (self.setup.params + 7 * self.fragment_params)
 
     @property
     def learner_cores(self) -> float:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import socket
 from pathlib import Path
 
@@ -22,8 +21,6 @@ from atoll.tensors.kernels import kernels
 from atoll.tensors.published import Version
 from atoll.tensors.settings import LARGE_NUMEL
 
-log = logging.getLogger("atoll.learner")
-
 
 def jobs_for(
     ranks: Ranks | Alone,
@@ -32,9 +29,11 @@ def jobs_for(
     mailbox: Mailbox,
     run_id: str = "",
     folder: Path | None = None,
+    params: int = 0,
 ) -> Jobs:
     """This process's `Jobs`, not started yet. Its share is saved in `folder`. All processes call
-    this together, and all raise JoinError if one has too little memory.
+    this together, and all raise JoinError if one has too little memory. `params` is the model's
+    size if the layout is only a sample of it.
     """
     own = ranks.agreed(lambda: msgspec.to_builtins({name: weights.box(name) for name in weights}))
     boxes = msgspec.convert(ranks.exchange(own), list[dict[str, Box]])
@@ -47,7 +46,7 @@ def jobs_for(
     here = [each for host, each in ranks.exchange([_host(), needed]) if host == _host()]
     ranks.agreed(lambda: _check_memory(sum(here), len(here)))
     ranks.agreed(model.allocate)
-    share = Share(portions, kernels(fast=layout.numel >= LARGE_NUMEL))
+    share = Share(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
     saved = SavedShare(folder, f"{run_id} {division.fingerprint(ranks.rank)}", share.values)
     return Jobs(ranks, model, share, saved, mailbox.wake.set, mailbox.die)
 

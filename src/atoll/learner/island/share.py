@@ -1,7 +1,7 @@
 """A process's share of the published model, in fp32 in host memory, and the arithmetic on it.
 
 `rounded` below is a value in the dtype of the model's tensor. Without it, a bf16 model's rounding
-would count as work.
+would count as work. Differences are taken in that dtype too: those of close values are exact.
 
     a cut              encode(theta - rounded(published))
     install, "set"     theta <- rounded(next)
@@ -36,7 +36,7 @@ from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN, Tile
 
-WINDOW_NUMEL = 1 << 17
+WINDOW_NUMEL = 1 << 18
 """The arithmetic is done on this many values at a time, so that they stay in the cache."""
 
 Staging = Mapping[Slice, Tensor]
@@ -107,8 +107,8 @@ class Share:
                         old = published[part.here]
                         now = torch.where(now == old.to(now.dtype), old, now)
                     elif codec:
-                        now = now.float() - published[part.here].to(now.dtype)
-                    work[part.here] = now.float()
+                        now = now - published[part.here].to(now.dtype)
+                    work[part.here] = now if isinstance(part.here, slice) else now.float()
                 self._use.encode_(work, file, at.start)
                 if len(shared):
                     blocks = portion.shared - at.start // ALIGN
