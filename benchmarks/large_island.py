@@ -12,7 +12,7 @@ Four real processes fine-tune a bf16 model in a run with default settings and TL
 
 Device memory is counted in a second, shorter run on the pretend GPU (`tests/pretend_gpu.py`).
 
-    python benchmarks/large_island.py [--params 2e8] [--ranks 4] [fsdp ddp zero3]
+    python benchmarks/large_island.py [--params 5.4e8] [--ranks 4] [fsdp ddp zero3]
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from large_run import WIDTH, command, model_of, new_run
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-import atoll
+from atoll.learner import join
 from atoll.learner.island.zero import FLAT_COPIES
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.tensors.kernels import kernels
@@ -92,7 +92,7 @@ def learn(
     dist.barrier()
     Path("/proc/self/clear_refs").write_text("5")  # forget the peak so far
     trainers, before_bytes = thread_times(), peak_bytes(os.getpid())
-    with atoll.join(model, invite=invite, name="a") as learner:
+    with join(model, invite=invite, name="a") as learner:
         together: Any = learner._processes  # noqa: SLF001  # only it has these figures
         jobs, joined_bytes = together.jobs, pretend_gpu.allocated["now"]
         weights = [each.detach().view(-1, WIDTH // 8) for each in jobs.model.tensors.values()]
@@ -155,9 +155,9 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("hows", nargs="*", default=["fsdp", "ddp", "zero3"])
-    parser.add_argument("--params", type=float, default=2e8)
+    parser.add_argument("--params", type=float, default=5.4e8)
     parser.add_argument("--ranks", type=int, default=4)
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--step-s", type=float, default=1.0)
     parser.add_argument("--quick", action="store_true", help="no pretend GPU; write no results")
     asked = parser.parse_args()

@@ -47,9 +47,7 @@ waits: list[str] = []
 contexts: set[int] = set()
 """The GPUs on which this process has a context."""
 allocated = Counter[str]()
-"""The bytes that Atoll has on GPUs "now", at their "peak", and has allocated "ever"."""
-pinned_bytes = [0]
-"""How much pinned memory Atoll has ever allocated."""
+"""The bytes that Atoll has on GPUs "now", and had at their "peak"."""
 _finished = Clock()
 """What the host knows to be complete."""
 _default_streams: dict[torch.device, Stream] = {}
@@ -179,9 +177,8 @@ class Label:
         self.recorded: set[Stream] = set()
         self.is_atolls = bool(_where())
         self.counted = num_bytes if self.is_atolls and device != HOST else 0
-        pinned_bytes[0] += num_bytes if self.is_atolls and device == HOST else 0
         with _lock:
-            allocated.update(now=self.counted, ever=self.counted)
+            allocated["now"] += self.counted
             allocated["peak"] = max(allocated["peak"], allocated["now"])
         if device.type == "cuda":
             contexts.add(device.index)

@@ -29,6 +29,8 @@ from torch.distributed.tensor.parallel import (
 
 import atoll
 from atoll.learner import IslandOptions, Learner, checkpoint
+from atoll.learner.island.ranks import Ranks
+from atoll.learner.island.share import Share
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
 from tiled import digest_of
@@ -82,6 +84,24 @@ def whole(tensor: Tensor) -> Tensor:
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
 
+def harm(fault: str) -> None:
+    """Make the second process die, crash or dawdle in the middle of a job, once it has joined."""
+    what, method = fault.split(" in ")
+    owner = Ranks if method in ("fill", "send") else Share
+    honest = getattr(owner, method)
+
+    def harmed(*arguments: object) -> object:
+        if what == "dies":
+            os._exit(9)
+        if what == "crashes":
+            raise MemoryError("no memory for this tile")
+        time.sleep(0.3)
+        return honest(*arguments)
+
+    if dist.get_rank() == 1:
+        setattr(owner, method, harmed)
+
+
 def main() -> None:
     how, invite, name, stop, record = *sys.argv[1:4], Path(sys.argv[4]), Path(sys.argv[5])
     logging.basicConfig(level=logging.INFO)
@@ -98,7 +118,9 @@ def main() -> None:
         record.open("a", buffering=1) as out,
     ):
         data = torch.Generator().manual_seed(learner.data_seed + data_rank)
-        jobs = learner._processes.jobs
+        jobs, fault = learner._processes.jobs, os.environ.get("FAULT", "")
+        if " in " in fault:
+            harm(fault)
         held = list(jobs.versions)
         steps, remainders = 0, set()
         for item in items(learner, how):
@@ -116,6 +138,7 @@ def main() -> None:
             for fragment in [at for at, was in enumerate(held) if was != jobs.versions[at]]:
                 held[fragment] = jobs.versions[fragment]
                 with learner.merged():
+                    assert (fault, dist.get_rank()) != ("evaluation", 1), "it fails alone"
                     tensors = {key: whole(each).clone() for key, each in tensors_of(model).items()}
                 if dist.get_rank() == 0:
                     digest = digest_of(gather(jobs.model.layout, fragment, tensors))

@@ -6,6 +6,7 @@ Arguments: invite, record file.
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -73,9 +74,14 @@ def no_invite(is_first: bool) -> Refused:
     return model_of(), None, "ann"
 
 
+def no_interface(is_first: bool) -> Refused:
+    os.environ["GLOO_SOCKET_IFNAME"] = "nowhere0"
+    return model_of(), None, "ann"
+
+
 def reasons() -> Iterator[Callable[[bool], Refused]]:
     yield from (another_name, no_name, another_width, another_dtype, frozen_in_one, stages, fsdp1)
-    yield from (optimizer_from_before, optimizer_of_another, no_invite)
+    yield from (optimizer_from_before, optimizer_of_another, no_invite, no_interface)
 
 
 def one_call_more(is_first: bool, invite: str) -> str:
@@ -108,6 +114,7 @@ def main() -> None:
             except JoinError as error:
                 said = str(error)
             print(json.dumps([reason.__name__, said]), file=out, flush=True)
+        del os.environ["GLOO_SOCKET_IFNAME"]
         said = one_call_more(dist.get_rank() == 0, invite)
         print(json.dumps(["one_call_more", said]), file=out)
     dist.destroy_process_group()

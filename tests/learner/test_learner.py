@@ -867,3 +867,20 @@ def test_buffers_are_still_merged_after_the_model_was_moved(syncer: ScriptedSync
         steps_until(learner, lambda: learner.version == SETTINGS.P)
         assert torch.equal(model.get_buffer("1.running_mean"), torch.ones(8))
         learner.close(0.0)
+
+
+def test_restart_with_its_disk_only_downloads_what_it_missed(
+    syncer: ScriptedSyncer, tmp_path: Path
+) -> None:
+    options = IslandOptions(join_s=LIMIT_S, checkpoint=tmp_path / "ann.optimizer")
+    for num_missed, wanted in ((9, "folded"), (2, "step"), (0, "")):
+        for chain in [*syncer.chains.values()] * num_missed:
+            chain.move_to(chain.published.values + 1, "bf16")
+        syncer.asked.clear()
+        model = tiny()
+        atoll.join(model, invite=syncer.invite, name="ann", options=options).close(0.0)
+        files = [path for _, path in syncer.asked if "/f/" in path]
+        assert len(files) == SETTINGS.P * (1 if wanted == "folded" else num_missed)
+        assert all(wanted in path for path in files)
+        for fragment, flat in enumerate(flats(model)):
+            assert torch.equal(flat, syncer.chains[fragment].published.values)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -135,6 +136,7 @@ def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
     said: dict[str, set[str]] = {}
     for reason, text in islands.records("refused"):
         said.setdefault(reason, set()).add(text)
+    assert all("set GLOO_SOCKET_IFNAME" in each for each in said.pop("no_interface"))
     assert all(len(texts) == 1 for texts in said.values()), said
     for reason, part in {
         "another_name": "must use the same name",
@@ -216,6 +218,42 @@ def test_frozen_process_only_stops_its_own_learner(
     islands.wait_for_all(["ann"])
     first, second = islands.ends("ann")
     assert first["model"] == second["model"] and first["steps"] == second["steps"]
+
+
+@CARRYING
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ("dies in fill", "processes has died|Connection (closed|reset)"),
+        ("dies in send", "processes has died|Connection (closed|reset)"),
+        ("crashes in prepare", "in process 1: MemoryError: no memory for this tile"),
+        ("evaluation", "processes has died|Connection (closed|reset)"),
+    ],
+)
+def test_process_that_fails_in_the_middle_of_a_job_stops_all_with_the_cause(
+    islands: Islands, monkeypatch: pytest.MonkeyPatch, fault: str, cause: str
+) -> None:
+    monkeypatch.setenv("FAULT", fault)
+    islands.start_ranks("ann", "ddp", 2)
+    for rank in range(2):
+        with islands.processes.pop(f"ann-{rank}") as process:
+            assert process.wait(LIMIT_S) != 0
+    assert re.search(cause, (islands.home / "ann-0.log").read_text()), islands.logs()
+
+
+@CARRYING
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["encode", "prepare"])
+def test_slow_process_only_delays_the_jobs(
+    islands: Islands, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    monkeypatch.setenv("FAULT", f"dawdles in {method}")
+    islands.start_ranks("ann", "fsdp", 2)
+    islands.wait("merges", lambda: min(islands.versions()) > 3, LIMIT_S)
+    islands.wait_for_all(["ann"])
+    first, second = islands.ends("ann")
+    assert first["model"] == second["model"] and first["version"] == second["version"] > 6
 
 
 def merged_now(islands: Islands) -> dict[str, int]:

@@ -16,7 +16,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -58,6 +58,8 @@ class Request:
     """For a tile: the lane that it travels in. Other requests are for the syncer itself."""
     max_bytes: int = LAYOUT_BYTES
     """The largest answer to read."""
+    room: Callable[[int], memoryview] | None = None
+    """Gives memory for a file of this many bytes. It is read into that, and not into `body`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +134,7 @@ class BulkConnection:
         try:
             broke = self._send(connection, request)
             response = connection.getresponse()
-            answer = _read(response, request.max_bytes)
+            answer = _read(response, request)
         except _BROKEN as error:
             raise self._broken(error) from error
         finally:
@@ -233,14 +235,17 @@ def _send_all(sock: socket.socket, part: memoryview) -> None:
         sent += sock.send(part[sent : sent + most])
 
 
-def _read(response: http.client.HTTPResponse, max_bytes: int) -> Answer:
+def _read(response: http.client.HTTPResponse, request: Request) -> Answer:
     headers = {name.lower(): value for name, value in response.getheaders()}
-    max_bytes = max(max_bytes, REFUSAL_BYTES)
+    max_bytes = max(request.max_bytes, REFUSAL_BYTES)
     if (response.length or 0) > max_bytes:
         raise http.client.HTTPException(f"the answer is too large: {response.length} bytes")
-    body = response.read(max_bytes)
+    if request.room is not None and response.status == 200 and response.length:
+        body, num_read = b"", response.readinto(request.room(response.length))
+    else:
+        num_read = len(body := response.read(max_bytes))
     if response.length:
-        raise http.client.HTTPException(f"the answer broke off after {len(body)} bytes")
+        raise http.client.HTTPException(f"the answer broke off after {num_read} bytes")
     return Answer(response.status, headers, body)
 
 

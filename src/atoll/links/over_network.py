@@ -16,6 +16,7 @@ from atoll.links.endpoint import Endpoint
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import TRIES, Transport, decoded
 from atoll.run_log.chain import Chain
+from atoll.tensors.raw_bytes import byte_view, fresh_bytes
 from atoll.wire.protocol import FRAGMENT
 
 
@@ -84,9 +85,16 @@ class NetworkTransport(Transport):
 
     def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
         """See `Transport`."""
-        request = Request("GET", self.endpoint.path(name, lane), lane=lane, max_bytes=max_bytes)
+        rooms = [memoryview(b"")]
+
+        def room(num_bytes: int) -> memoryview:
+            rooms[0] = byte_view(fresh_bytes(num_bytes))
+            return rooms[0]
+
+        path = self.endpoint.path(name, lane)
+        request = Request("GET", path, lane=lane, max_bytes=max_bytes, room=room)
         try:
-            return _ask_again(connection, request)
+            return _ask_again(connection, request) or rooms[0]
         except RefusedError as refused:
             if refused.status != 410:
                 raise

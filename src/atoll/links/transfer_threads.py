@@ -145,6 +145,7 @@ class TransferThreads:
                         task(connection)
                     finally:  # the waiting thread may now reuse its memory
                         done.set_result(None)
+                del item, task  # an idle thread mustn't keep a fragment's tiles in memory
         except BaseException as error:  # noqa: BLE001  # report any crash to the driver
             self._on_crash(error)
         finally:

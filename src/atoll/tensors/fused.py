@@ -16,6 +16,7 @@ from numba import carray, njit, types
 from numba.extending import intrinsic
 from torch import Tensor
 
+from atoll.tensors import kernels
 from atoll.tensors.codecs import SMALLEST_SCALE
 from atoll.tensors.kernels import Rates, Term
 from atoll.tensors.tile_files import TileFile
@@ -40,6 +41,17 @@ def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
     """See `Kernels`."""
     assert not len(out) % ALIGN and not start % ALIGN
     _add(out.numpy(), *_described(terms, start + len(out)), start)
+
+
+def subtract_(out: Tensor, new: Tensor, old: Tensor, dtype: torch.dtype) -> None:
+    """See `Kernels`. Only bf16 is worth fusing. A NaN in `new` stays one if `out` is fp32."""
+    assert len(out) == len(new) == len(old), "the kernels don't check bounds"
+    if (out.dtype, new.dtype, dtype) == (torch.float32, torch.bfloat16, torch.bfloat16):
+        _subtract_from_bf16(out.numpy(), new.view(torch.uint16).numpy(), old.numpy())
+    elif (out.dtype, new.dtype, dtype) == (torch.bfloat16, torch.float32, torch.bfloat16):
+        _subtract_to_bf16(out.view(torch.uint16).numpy(), new.numpy(), old.numpy())
+    else:
+        kernels.subtract_(out, new, old, dtype)
 
 
 def encode_(values: Tensor, out: TileFile, start: int) -> None:
@@ -191,6 +203,19 @@ def _add(out: Any, files: Any, factors: Any, start: int) -> None:
     for first in range(0, len(out), ALIGN):
         total = carray(_pointer(out.ctypes.data + 4 * first), ALIGN, f32)
         _add_chunk(total, files, factors, start + first)
+
+
+@_kernel("void(float32[::1], uint16[::1], float32[::1])")
+def _subtract_from_bf16(out: Any, new: Any, old: Any) -> None:
+    for j in range(len(out)):
+        change = _widened(new[j]) - _widened(_to_bf16(old[j]))
+        out[j] = change if np.isnan(change) else _widened(_to_bf16(change))
+
+
+@_kernel("void(uint16[::1], float32[::1], float32[::1])")
+def _subtract_to_bf16(out: Any, new: Any, old: Any) -> None:
+    for j in range(len(out)):
+        out[j] = _to_bf16(_widened(_to_bf16(new[j])) - _widened(_to_bf16(old[j])))
 
 
 @_kernel("void(float32[::1], int64[::1], int64)")

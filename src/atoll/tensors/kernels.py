@@ -1,6 +1,6 @@
-"""The four loops over a tile's values, in torch. This is the reference.
+"""The loops over a tile's values, in torch. This is the reference.
 
-`fused.py` has the same four for numba, several times as fast, and gives the same bits. That works
+`fused.py` has the same ones for numba, several times as fast, and gives the same bits. That works
 because every multiplication and addition is rounded separately in fp32, in a fixed order. All other
 tensor work of a merge is built from these.
 """
@@ -56,6 +56,9 @@ class Kernels(Protocol):
     def add_(self, out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
         """Add each file's values from `start` on, times its factor, to `out`."""
 
+    def subtract_(self, out: Tensor, new: Tensor, old: Tensor, dtype: torch.dtype) -> None:
+        """Round `new` and the fp32 values `old` to `dtype`, and subtract them in that."""
+
     def encode_(self, values: Tensor, out: TileFile, start: int) -> None:
         """Write values to a file, from `start` on. This may overwrite them. If one isn't finite,
         `out.is_finite` says so.
@@ -89,6 +92,14 @@ def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
         chunk = out[first:stop]
         for codec, part, factor in parts:
             chunk.add_(decode_range(codec, part, start + first, start + stop, factor))
+
+
+def subtract_(out: Tensor, new: Tensor, old: Tensor, dtype: torch.dtype) -> None:
+    """See `Kernels`."""
+    if out.dtype == dtype:
+        torch.sub(new.to(dtype), old.to(dtype), out=out)
+    else:
+        out.copy_(new.to(dtype) - old.to(dtype))
 
 
 def encode_(values: Tensor, out: TileFile, start: int) -> None:

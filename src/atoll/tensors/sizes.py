@@ -49,6 +49,6 @@ def num_rooms(room_bytes: int, num_held: int, num_owned: int) -> NumRooms:
 
     def fitting(num_bytes: int, most: int) -> int:
         # Fragments aren't exactly equal, so round up a little.
-        return min(most, max(1, int(max(num_bytes, LITTLE_BYTES) / max(1, room_bytes) + 0.2)))
+        return min(most, max(1, int(max(num_bytes, LITTLE_BYTES) / max(1, room_bytes) + 0.05)))
 
     return NumRooms(fitting(num_held, 4), fitting(num_owned // 2, 2))

@@ -21,6 +21,7 @@ there is never a second copy. Nothing here touches the model: values come and go
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -102,13 +103,14 @@ class Share:
                 if sum(part.there.stop - part.there.start for part in parts) < len(work):
                     work.zero_()
                 for part in parts:
-                    now = copied[part.of][part.there].to(HOST)
-                    if codec and portion.tile.is_buffer:  # a bf16 model only has a rounded copy
-                        old = published[part.here]
-                        now = torch.where(now == old.to(now.dtype), old, now)
-                    elif codec:
-                        now = now - published[part.here].to(now.dtype)
-                    work[part.here] = now if isinstance(part.here, slice) else now.float()
+                    now, old = copied[part.of][part.there].to(HOST), published[part.here]
+                    with _writing(work, part.here) as out:
+                        if codec is None:
+                            out.copy_(now)
+                        elif portion.tile.is_buffer:  # a bf16 model only has a rounded copy
+                            out.copy_(torch.where(now == old.to(now.dtype), old, now))
+                        else:
+                            self._use.subtract_(out, now, old, now.dtype)
                 self._use.encode_(work, file, at.start)
                 if len(shared):
                     blocks = portion.shared - at.start // ALIGN
@@ -140,11 +142,12 @@ class Share:
                 new = (published if full is None else _decoded(full, at)).clone()
                 self._use.add_(new, terms, at.start)
                 for part in parts:
-                    target = out[part.of][part.there]
-                    rounded = new[part.here].to(target.dtype)
-                    if adds:
-                        rounded -= published[part.here].to(target.dtype)
-                    target.copy_(rounded)
+                    with _writing(out[part.of], part.there) as target:
+                        if adds:
+                            old = published[part.here]
+                            self._use.subtract_(target, new[part.here], old, target.dtype)
+                        else:
+                            target.copy_(new[part.here])
 
     def advance(self, fragment: int, updates: Sequence[TileUpdate]) -> int:
         """Become the next version. Returns this process's part of its `tile_files.checksum`."""
@@ -228,6 +231,20 @@ def _bounds(placed: Placed) -> Iterator[tuple[int, int]]:
     stop = placed.at + placed.numel
     for start in range(placed.at // ALIGN * ALIGN, stop, WINDOW_NUMEL):
         yield max(start, placed.at), min(start + WINDOW_NUMEL, stop)
+
+
+@contextmanager
+def _writing(tensor: Tensor, at: slice | Tensor) -> Iterator[Tensor]:
+    """Host memory for some values of a tensor: a view if possible, or else it is copied there."""
+    if isinstance(at, slice) and tensor.is_cpu:
+        yield tensor[at]
+        return
+    numel = at.stop - at.start if isinstance(at, slice) else len(at)
+    yield (values := torch.empty(numel, dtype=tensor.dtype, device=HOST))
+    if isinstance(at, slice):
+        tensor[at].copy_(values)
+    else:
+        tensor[at] = values
 
 
 def _decoded(file: TileFile, at: slice) -> Tensor:
