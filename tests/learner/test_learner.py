@@ -879,7 +879,7 @@ def test_restart_with_its_disk_only_downloads_what_it_missed(
         syncer.asked.clear()
         model = tiny()
         atoll.join(model, invite=syncer.invite, name="ann", options=options).close(0.0)
-        files = [path for _, path in syncer.asked if "/f/" in path]
+        files = [path for _, path in syncer.asked if path.startswith("f/")]
         assert len(files) == SETTINGS.P * (1 if wanted == "folded" else num_missed)
         assert all(wanted in path for path in files)
         for fragment, flat in enumerate(flats(model)):

@@ -111,11 +111,11 @@ class Share:
                             out.copy_(torch.where(now == old.to(now.dtype), old, now))
                         else:
                             self._use.subtract_(out, now, old, now.dtype)
-                self._use.encode_(work, file, at.start)
                 if len(shared):
                     blocks = portion.shared - at.start // ALIGN
                     inside = (blocks >= 0) & (blocks < len(work) // ALIGN)
                     shared[inside] = work.view(-1, ALIGN)[blocks[inside]]
+                self._use.encode_(work, file, at.start)
             if not file.is_finite():
                 names = (each.slice.name for each in portion.placed if _is_bad(copied[each.slice]))
                 raise NotFiniteError(f"{next(names, 'a tensor')} has infinite or NaN values")
