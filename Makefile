@@ -22,7 +22,7 @@ SEEDS ?= 1000
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-llamafactory demo docs test test-slow test-all check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-trainers demo docs test test-slow test-all check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
@@ -64,18 +64,26 @@ setup: $(STAMP)
 
 setup-extras: $(EXTRAS_STAMP)
 
-# LLaMA-Factory pins older libraries, so it gets an environment of its own on top of .venv. It
-# imports torchaudio and torchvision, whose builds on PyPI don't work with torch's CPU build.
-LLAMA := build/llamafactory
+# Trainers that need older libraries get an environment of their own, on top of .venv.
 SITE_PACKAGES := -c 'import site; print(site.getsitepackages()[0])'
-$(LLAMA)/bin/llamafactory-cli: $(EXTRAS_STAMP)
-	$(BIN)/python -m venv $(LLAMA)
-	$(BIN)/python $(SITE_PACKAGES) > "$$($(LLAMA)/bin/python $(SITE_PACKAGES))/under.pth"
-	$(LLAMA)/bin/pip install --quiet --no-compile llamafactory==0.9.5 "$$(grep '^torch==' constraints.txt)"
-	$(LLAMA)/bin/pip uninstall --quiet --yes torchaudio torchvision
-	touch "$$($(LLAMA)/bin/python $(SITE_PACKAGES))/torchaudio.py" $@
+define layered
+	$(BIN)/python -m venv $(@D)
+	$(BIN)/python $(SITE_PACKAGES) > "$$($(@D)/bin/python $(SITE_PACKAGES))/under.pth"
+	$(@D)/bin/pip install --quiet --no-compile "$$(grep '^torch==' constraints.txt)" $(1)
+endef
 
-setup-llamafactory: $(LLAMA)/bin/llamafactory-cli
+# It imports torchaudio and torchvision, whose builds on PyPI don't work with torch's CPU build.
+build/llamafactory/ready: $(EXTRAS_STAMP)
+	$(call layered,llamafactory==0.9.5)
+	$(@D)/bin/pip uninstall --quiet --yes torchaudio torchvision
+	touch "$$($(@D)/bin/python $(SITE_PACKAGES))/torchaudio.py" $@
+
+# The lower bounds in pyproject.toml, and Weights & Biases.
+build/oldest/ready: $(EXTRAS_STAMP)
+	$(call layered,transformers==4.50.0 accelerate==1.1.0 datasets==4.0.0 peft==0.14.0 wandb)
+	touch $@
+
+setup-trainers: build/llamafactory/ready build/oldest/ready
 
 demo: $(STAMP)
 	@$(BIN)/atoll demo

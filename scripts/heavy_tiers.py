@@ -19,6 +19,11 @@ ROOT = Path(__file__).resolve().parent.parent
 WHOLE_SYSTEM = "whole-system"
 STUDIES = "studies"
 COMMON = ("src/atoll/core/", "tests/conftest.py", "pyproject.toml", "constraints.txt", ".ci/")
+ALSO = {
+    "examples": ("examples/",),
+    "integrations": ("examples/",),
+    "launch": ("src/atoll/integrations/",),
+}
 
 
 def git(*args: str) -> str:
@@ -74,8 +79,7 @@ def watched_by(tier: str) -> tuple[str, ...]:
         return ("src/", "tests/test_", "tests/pair.py", *COMMON)
     if tier == STUDIES:
         return ("studies/", *COMMON)
-    examples = ("examples/",) if tier in ("examples", "integrations") else ()
-    return (f"src/atoll/{tier}/", f"tests/{tier}/", *examples, *COMMON)
+    return (f"src/atoll/{tier}/", f"tests/{tier}/", *ALSO.get(tier, ()), *COMMON)
 
 
 def main() -> int:
