@@ -14,7 +14,7 @@ from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import SOON, syncer, tiny
 from learner.test_spot_checks import publish
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore")]
 lightning = pytest.importorskip("lightning.pytorch")
 __all__ = ["syncer"]  # a fixture
 
@@ -44,22 +44,26 @@ def stop(trainer: Any, _: object) -> None:
     trainer.should_stop = True  # otherwise only the run ends the training
 
 
-@pytest.mark.filterwarnings("ignore")
-def test_manual_optimization_counts_one_step_per_turn(
-    syncer: ScriptedSyncer, tmp_path: Path
-) -> None:
+def fit(module: ByHand, syncer: ScriptedSyncer, folder: Path) -> Any:
+    """Train for one epoch of three batches. Returns the learner."""
     from atoll.integrations.lightning import AtollCallback
 
     callback = AtollCallback(syncer.invite, name="ann", options=SOON)
     trainer = lightning.Trainer(
         accelerator="cpu",
-        default_root_dir=tmp_path,
+        default_root_dir=folder,
         max_epochs=1,
         callbacks=[callback, lightning.callbacks.LambdaCallback(on_train_epoch_end=stop)],
         logger=False,
     )
-    trainer.fit(ByHand(), torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4))
-    told = callback.learner.state_dict()
+    trainer.fit(module, torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4))
+    return callback.learner
+
+
+def test_manual_optimization_counts_one_step_per_turn(
+    syncer: ScriptedSyncer, tmp_path: Path
+) -> None:
+    told = fit(ByHand(), syncer, tmp_path).state_dict()
     assert (told["step"], told["tokens"]) == (3, 12)
     reports = [each for each in syncer.heard if isinstance(each, words.Report)]
     assert reports[-1].figures == {"accuracy": 0.5}, "what the module logs"
@@ -82,19 +86,8 @@ class Gan(ByHand):
             optimizer.step()
 
 
-@pytest.mark.filterwarnings("ignore")
 def test_gan_gets_no_new_weights_between_its_two_optimizers(
     syncer: ScriptedSyncer, tmp_path: Path
 ) -> None:
-    from atoll.integrations.lightning import AtollCallback
-
-    callback = AtollCallback(syncer.invite, name="ann", options=SOON)
-    trainer = lightning.Trainer(
-        accelerator="cpu",
-        default_root_dir=tmp_path,
-        max_epochs=1,
-        callbacks=[callback, lightning.callbacks.LambdaCallback(on_train_epoch_end=stop)],
-        logger=False,
-    )
-    trainer.fit(Gan(syncer), torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4))
-    assert (callback.learner.state_dict()["step"], callback.learner.version) == (3, 3)
+    learner = fit(Gan(syncer), syncer, tmp_path)
+    assert (learner.state_dict()["step"], learner.version) == (3, 3)

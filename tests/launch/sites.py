@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from atoll.dashboard.history import load_history
 from atoll.run.run_folder import RunFolder, free_port, invite_at
 from atoll.run.watcher import fetch_status
 from cli.served import command, environment, served
@@ -93,6 +94,12 @@ class Run:
 
     def status(self) -> dict[str, Any]:
         return fetch_status(invite_at(self.folder.root))
+
+    def held_out(self, name: str) -> list[float]:
+        """A site's held-out losses, as the syncer has saved them for the page."""
+        samples = load_history(self.folder.blobs()).figures
+        losses = (each.sites.get(name, (None, None))[1] for each in samples)
+        return [*dict.fromkeys(each for each in losses if each is not None)]
 
     def stop(self) -> None:
         assert command("stop", self.folder.root) == 0

@@ -77,6 +77,34 @@ def test_both_networks_of_a_gan_are_found_whichever_steps_first(run: Run) -> Non
     assert len(load_file(run.export() / "model.safetensors")) == 12
 
 
+def test_site_that_is_started_again_after_the_run_has_nothing_to_do(run: Run) -> None:
+    script = run.begin("--steps", 30, "--learners", 1).script(LOOP)
+    run.site("ann", *script).exits_with(0)
+    wait_until(lambda: not run.status())  # the syncer exits
+    said = run.site("ann", *script).exits_with(0)
+    assert "the run is over, and its syncer has exited" in said and "first row" not in said
+
+
+SLOW_EVALUATION = """
+import atoll
+learner = atoll.join(model, optimizer)
+while learner.step(tokens=1):
+    trained(rows[:4]).sum().backward()
+    optimizer.step()
+    time.sleep(0.01)
+time.sleep(12)  # longer than the syncer would stay
+learner.show(eval_loss=1.25)
+learner.close()
+raise SystemExit
+"""
+
+
+def test_syncer_waits_for_the_evaluation_of_the_final_model(run: Run) -> None:
+    run.begin("--steps", 200, "--learners", 1)
+    run.site("ann", *run.script(LOOP.replace("# before", SLOW_EVALUATION))).exits_with(0)
+    wait_until(lambda: run.held_out("ann") == [1.25])
+
+
 def test_site_leaves_in_order_past_a_launcher_even_if_told_twice(run: Run) -> None:
     _, script = run.begin(*FOREVER).script(LOOP)
     site = run.site("ann", "sh", "-c", f"{sys.executable} {script} && touch published")

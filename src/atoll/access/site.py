@@ -24,13 +24,14 @@ from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn
 
 INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
-EVENTS, LEAVE_S = "ATOLL_EVENTS", "ATOLL_LEAVE_S"
-"""Set by `atoll run` only."""
+EVENTS, LEAVE_S, CURVE = "ATOLL_EVENTS", "ATOLL_LEAVE_S", "ATOLL_CURVE"
+"""Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
 MISTAKE, TOLD_TO_STOP = 2, 75
 """Exit codes. Schedulers know 75 as "try again later"."""
 
-Kind = Literal["python", "joining", "joined", "unreachable", "mistake", "left", "over"]
-"""`python`: a Python process has started. `over`: it has left because the run is over."""
+Kind = Literal["python", "joining", "joined", "unreachable", "mistake", "left", "over", "shown"]
+"""`python`: a Python process has started. `over`: it has left because the run is over. `shown`: a
+metric of the final model, as `name=value`, which came too late for the learner to report."""
 
 _has_left = threading.Event()
 

@@ -147,6 +147,8 @@ class History:
         self._token_s = 0.0
         """A learner's seconds per token, averaged over the most recently merged tokens."""
         self.held_out = self.past.figures[-1].held_out if self.past.figures else None
+        self._expected: set[str] = set()
+        """Sites that will say when they have evaluated the final model."""
         learners = self.past.status.get("learners", {})
         self._state = self.past.status.get("health", {}).get("state")
         self._doing = {name: doing_of(each) for name, each in learners.items()}
@@ -163,6 +165,25 @@ class History:
                 first_seen.append(each)
                 last = each.held_out
         return min(((each.held_out or 0.0, each.at) for each in first_seen), default=(0.0, 0.0))
+
+    def expect(self, site: str) -> None:
+        """Note that this site will call `finish` after the run."""
+        if len(self._expected) < MAX_CURVES:
+            self._expected.add(site)
+
+    def finish(self, site: str, held_out: float | None) -> None:
+        """A site is done. `held_out` is the final model's loss on its data, if it measured that."""
+        self._expected.discard(site)
+        last = self.past.figures[-1] if self.past.figures else Sample(0.0)
+        if held_out is not None and site in last.sites:
+            sites = last.sites | {site: (last.sites[site][0], held_out)}
+            self.past.figures.append(last._replace(at=self.past.at + 0.001, sites=sites))
+
+    @property
+    def expects_more(self) -> bool:
+        """Whether a site that saw the run end may still be evaluating the final model."""
+        learners = self.past.status.get("learners", {})
+        return any(learners.get(each, {}).get("state") == FINISHED for each in [*self._expected])
 
     def since(self, at: float) -> Past:
         """The current status, and everything that happened after `at`."""

@@ -70,6 +70,8 @@ class AtollCallback(Callback):
         self.learner = self._join(pl_module, trainer.optimizers, options=options, plan=plan)
         for each in trainer.loggers:
             each.log_metrics = partial(self._log, partial(type(each).log_metrics, each))
+        if self._own_steps or self.learner.run_steps:
+            _follow_run(trainer.progress_bar_callback, self._step_of_run)
         # Lightning uses this seed for the samplers that it creates in multi-process training.
         os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)
 
@@ -80,11 +82,14 @@ class AtollCallback(Callback):
 
         self.learner.hooks += [each.register_step_post_hook(stepped) for each in trainer.optimizers]
 
+    def _step_of_run(self) -> tuple[int, int]:
+        return step_of_run(self.learner, self._own_steps)
+
     def _log(
         self, own: Callable[..., None], metrics: Mapping[str, float], step: int | None = None
     ) -> None:
         """Log on the axis that all sites share, with Atoll's own figures."""
-        run_step, length = step_of_run(self.learner, self._own_steps)
+        run_step, length = self._step_of_run()
         own({**metrics, **figures_of_run(self.learner)}, run_step if length else step)
 
     def on_load_checkpoint(
@@ -125,13 +130,17 @@ class AtollCallback(Callback):
                 leave_if_told(self.learner)
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
-        trainer.progress_bar_metrics["run_progress"] = self.learner.progress
         _allow_more(trainer, trainer.current_epoch, trainer.global_step)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Swap in the merged model for Lightning to evaluate. The run doesn't wait."""
         if trainer.state.fn == "fit":
             self._use_merged("evaluation")
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Report the results now, because no batch follows the last evaluation."""
+        if trainer.state.fn == "fit" and not trainer.sanity_checking:
+            self.learner.show(**trainer.callback_metrics)
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -169,6 +178,41 @@ def _plan_of(trainer: Trainer) -> SitePlan:
     trainer.fit_loop._combined_loader = None  # noqa: SLF001
     rate = trainer.optimizers[0].defaults.get("lr") if trainer.optimizers else 0.0
     return SitePlan(steps, epochs, *data, float(rate or 0), clipping_of(trainer.gradient_clip_val))
+
+
+def continue_curves(trainer: Trainer, curve: str) -> None:
+    """Write TensorBoard's events to a folder named `curve`, unless the script has named one.
+
+    The logger keeps its own version, which also decides where the checkpoints go.
+    """
+    for each in trainer.loggers:
+        if type(each).__name__ == "TensorBoardLogger" and not isinstance(each.version, str):
+            each._experiment = type(each)(each.save_dir, each.name, curve).experiment  # noqa: SLF001
+
+
+def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
+    """Make tqdm's or rich's progress bar one bar for the run, instead of one for each epoch."""
+    is_rich = hasattr(bar, "train_progress_bar_id")
+    if not is_rich and not hasattr(bar, "init_train_tqdm"):
+        return
+    has_begun = False
+
+    def on_batch_end(trainer: Trainer, module: Any, outputs: Any, batch: Any, _: int) -> None:
+        nonlocal has_begun
+        step, length = step_of_run()
+        if not has_begun:  # what the run did before says nothing about the speed
+            type(bar).on_train_epoch_start(bar, trainer, module)
+        if not is_rich:
+            shown = bar.train_progress_bar
+            shown.desc, shown.total = "Run", length
+            shown.initial = shown.initial if has_begun else step
+        elif bar.progress is not None and bar.train_progress_bar_id is not None:
+            change = bar.progress.update if has_begun else bar.progress.reset
+            change(bar.train_progress_bar_id, description="Run", total=length, completed=step)
+        has_begun = True
+        type(bar).on_train_batch_end(bar, trainer, module, outputs, batch, step - 1)
+
+    bar.on_train_epoch_start, bar.on_train_batch_end = lambda *_: None, on_batch_end
 
 
 def _allow_more(trainer: Trainer, epoch: int, step: int) -> None:

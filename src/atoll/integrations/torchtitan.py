@@ -7,6 +7,7 @@ end follow the run, and it validates and saves the merged model.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -30,6 +31,21 @@ def shuffle_per_site(config: Any, name: str) -> None:
             "the data isn't shuffled, so sites with the same data train on the same batches: set "
             "shuffle=True in the dataloader's config, or give each site its own data"
         )
+
+
+def continue_curve(logger: Any, curve: str) -> None:
+    """Have this class of TensorBoard logger write to a folder named `curve`, not after the time."""
+    own = logger.__init__
+
+    def init(self: object, log_dir: str, *args: Any, **options: Any) -> None:
+        own(
+            self,
+            re.sub(r"\d{8}-\d{4}(?=(/(replica|rank)_\d+)*$)", curve, log_dir),
+            *args,
+            **options,
+        )
+
+    logger.__init__ = init
 
 
 class TitanLearner:

@@ -11,6 +11,7 @@ merged model, so early stopping and `load_best_model_at_end` are also based on t
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
 from contextlib import ExitStack
 from copy import copy
@@ -206,6 +207,20 @@ def _introduce_trainers() -> None:
         return (num_epochs, *rest)
 
     Trainer.set_initial_training_values = values
+
+
+def continue_curves(trainer: Trainer, curve: str) -> None:
+    """Replace the defaults that give a restart a new curve, or all sites the same name."""
+    args = trainer.args
+    folder = str(Path(args.output_dir, "runs", curve))
+    # Before version 5, the arguments have the folder, and call the run after `output_dir`.
+    if re.search(r"runs/[^/]+_\d\d-\d\d-\d\d_[^/]*$", getattr(args, "logging_dir", None) or ""):
+        args.logging_dir = folder
+    if args.run_name == args.output_dir:
+        args.run_name = None  # so that W&B takes the name from the environment
+    for each in trainer.callback_handler.callbacks:
+        if type(each).__name__ == "TensorBoardCallback":
+            each.logging_dir = getattr(each, "logging_dir", None) or folder
 
 
 def _reschedule(trainer: Trainer, num_steps: int) -> None:

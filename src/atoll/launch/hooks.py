@@ -9,6 +9,7 @@ These functions run in the middle of the library's import, so they import nothin
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
@@ -57,8 +58,9 @@ def join_transformers(module: ModuleType) -> None:
     """Give every `Trainer` the callback."""
 
     def add_callback(trainer: Any) -> None:
-        from atoll.integrations.transformers import AtollCallback
+        from atoll.integrations.transformers import AtollCallback, continue_curves
 
+        continue_curves(trainer, os.environ[site.CURVE])
         if _takes_over(trainer.callback_handler.callbacks, AtollCallback):
             trainer.add_callback(AtollCallback())
 
@@ -69,8 +71,9 @@ def join_lightning(module: ModuleType) -> None:
     """Give Lightning's `Trainer` the callback."""
 
     def add_callback(trainer: Any) -> None:
-        from atoll.integrations.lightning import AtollCallback
+        from atoll.integrations.lightning import AtollCallback, continue_curves
 
+        continue_curves(trainer, os.environ[site.CURVE])
         if _takes_over(trainer.callbacks, AtollCallback):
             trainer.callbacks.insert(0, AtollCallback())
 
@@ -82,12 +85,14 @@ def join_torchtitan(module: ModuleType) -> None:
     if not hasattr(module.Trainer, "engine_cls"):
         return
 
-    def shuffle(_: Any, config: Any) -> None:
-        from atoll.integrations.torchtitan import shuffle_per_site
+    def prepare(_: Any, config: Any) -> None:
+        from atoll.integrations.torchtitan import continue_curve, shuffle_per_site
 
         global _has_trainer
         _has_trainer = True  # it may step its optimizer to create the state for a checkpoint
         shuffle_per_site(config, os.environ[site.NAME])
+        metrics = sys.modules[module.MetricsProcessor.__module__]
+        continue_curve(metrics.TensorBoardLogger, os.environ[site.CURVE])
 
     def take_part(trainer: Any) -> None:
         from atoll.integrations.torchtitan import TitanLearner
@@ -95,7 +100,7 @@ def join_torchtitan(module: ModuleType) -> None:
         if _takes_over([], TitanLearner):
             TitanLearner(trainer).connect()
 
-    _before(module.Trainer, "__init__", shuffle, with_arguments=True)
+    _before(module.Trainer, "__init__", prepare, with_arguments=True)
     _before(module.Trainer, "train", take_part)
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import fcntl
 import logging
+import math
 import os
 import signal
 import subprocess
@@ -27,9 +28,13 @@ from pathlib import Path
 
 from atoll.access import site
 from atoll.access.invite import Invite
+from atoll.blobs import StoreError
+from atoll.blobs.places import store_at
 from atoll.core.reasons import ENDED
 from atoll.core.syncer_state import FINISHING
-from atoll.run.watcher import fetch_status
+from atoll.dashboard.history import HELD_OUT
+from atoll.run.watcher import announce_final_loss, fetch_status, tell_final_loss
+from atoll.syncer.status import load_status
 
 HEALTHY_S = 60.0
 """A command that has trained for this long works, whatever ends it later."""
@@ -46,6 +51,8 @@ NO_PYTHON = (
     "put `atoll run` inside docker, ssh, sudo or srun, and don't use `python -I` or `-E`"
 )
 NO_TRAINING = "it hasn't started a Trainer or taken a step with a torch optimizer"
+OVER_ALREADY = "the run is over, and its syncer has exited: `atoll export` saves the model"
+MAY_BE_OVER = "If the run has ended meanwhile, there is nothing left to do for this site"
 
 log = logging.getLogger("atoll.run")
 
@@ -65,14 +72,20 @@ class SiteCommand:
     keeps_stdout: bool
     """Whether the command's output goes to standard error instead."""
 
+    @property
+    def over_file(self) -> Path:
+        """Once the site has seen the run end, this file has the run's id."""
+        return self.checkpoint.with_suffix(".over")
+
     def environment(self, events: Path) -> dict[str, str]:
         """The environment of the command."""
         paths = [str(Path(__file__).with_name("boot")), os.environ.get("PYTHONPATH", "")]
+        curve = f"{self.name}-{self.invite.run_id[:12]}"
         # In Weights & Biases the sites form a group, and a restart continues the same curve.
         wandb = {
             "WANDB_RUN_GROUP": self.invite.run,
             "WANDB_NAME": self.name,
-            "WANDB_RUN_ID": f"{self.name}-{self.invite.run_id[:12]}",
+            "WANDB_RUN_ID": curve,
             "WANDB_RESUME": "allow",
         }
         return {
@@ -84,6 +97,7 @@ class SiteCommand:
             site.CHECKPOINT: str(self.checkpoint),
             site.EVENTS: str(events),
             site.LEAVE_S: str(self.leave_s),
+            site.CURVE: curve,
         }
 
 
@@ -108,8 +122,15 @@ class Attempt:
     @property
     def has_learner(self) -> bool:
         """Whether a process has joined, and not left yet."""
-        latest = {each.pid: each.kind for each in self.events}
+        latest = {each.pid: each.kind for each in self.events if each.kind != "shown"}
         return "joined" in latest.values()
+
+    @property
+    def final_loss(self) -> float | None:
+        """The first held-out loss after the run's end. A later one may be of another model."""
+        shown = (each.text.rpartition("=") for each in self.events if each.kind == "shown")
+        losses = (float(value) for name, _, value in shown if name in HELD_OUT)
+        return next(filter(math.isfinite, losses), None)
 
     @property
     def why_not_joining(self) -> str:
@@ -131,7 +152,11 @@ class Supervisor:
                 signal.signal(number, self._on_signal)
         num_failures, has_worked = 0, False
         while self._stop_by_s is None:
+            if self._was_over():
+                return 0, OVER_ALREADY
             attempt = self._attempt()
+            if attempt.has("over"):
+                self._note_end(attempt)
             if verdict := self._verdict(attempt):
                 return verdict
             is_healthy = attempt.trained_s >= HEALTHY_S
@@ -141,6 +166,7 @@ class Supervisor:
             why = attempt.last("unreachable") or f"the command {_how_it_ended(attempt.status)}"
             if num_failures >= (MAX_TRIES if has_worked else FIRST_TRIES):
                 text = f"{why}, and has failed {num_failures} times in a row: see its output above"
+                text += f". {MAY_BE_OVER}" if attempt.last("unreachable") else ""
                 return (1 if has_worked else site.MISTAKE), text
             pause_s = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** (num_failures - 1))
             log.warning("%s; starting it again in %g s", why, pause_s)
@@ -186,6 +212,28 @@ class Supervisor:
             text = f"the command {ended} without joining the run"
             return site.MISTAKE, text if attempt.status else f"{text}: {attempt.why_not_joining}"
         return None
+
+    def _was_over(self) -> bool:
+        """Whether the run is known to have ended, and no syncer is left to ask.
+
+        While a syncer answers, the command starts: it gets the final model, or a larger budget.
+        """
+        me = self._site
+        with suppress(OSError):
+            if me.over_file.read_text() == me.invite.run_id:
+                return not fetch_status(me.invite)
+        with suppress(StoreError):
+            if me.invite.store:  # it keeps the last status
+                has_ended = load_status(store_at(me.invite.store)).get("phase") == ENDED
+                return has_ended and not fetch_status(me.invite)
+        return False
+
+    def _note_end(self, attempt: Attempt) -> None:
+        me = self._site
+        with suppress(OSError):
+            me.over_file.parent.mkdir(parents=True, exist_ok=True)
+            me.over_file.write_text(me.invite.run_id)
+        tell_final_loss(me.invite, me.name, attempt.final_loss)
 
     def _ends_anyway(self) -> bool:
         """Whether the work that the learner sent as it left completes the run."""
@@ -236,6 +284,8 @@ class Supervisor:
             if attempt.has("joined"):
                 joined_s = time.monotonic()
                 log.info("the command has joined the run")  # some trainers hide the learner's log
+                self._site.over_file.unlink(missing_ok=True)  # the budget may have been raised
+                announce_final_loss(self._site.invite, self._site.name)
             elif attempt.has("joining"):
                 continue  # the learner says what it is waiting for, and has its own limit
             elif 0 < self._site.start_s < took_s:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ from atoll.run_log import OtherRun
 from atoll.run_log.identity import check_run
 from atoll.run_log.reader import is_being_written
 from atoll.syncer.status import load_status
-from atoll.wire.protocol import EVALUATION, HISTORY, RETIRE, REVOKE, ROOT, STATUS, STOP
+from atoll.wire.protocol import EVALUATION, FINAL_LOSS, HISTORY, RETIRE, REVOKE, ROOT, STATUS, STOP
 
 STATUS_S = 2.0
 LETTER_S = 5.0
@@ -193,6 +193,19 @@ def history_of(watcher: Watcher) -> Past:
 def tell_evaluation(invite: Invite, loss: float) -> None:
     """Show the loss of the merged model on the run's page. Does nothing if the syncer is down."""
     _ask(invite, "POST", f"{ROOT}/{invite.run}/{EVALUATION}?loss={loss}")
+
+
+def announce_final_loss(invite: Invite, site: str) -> None:
+    """Ask the syncer not to exit after the run until this site has called `tell_final_loss`."""
+    with suppress(ValueError):  # the page can do without
+        _ask(invite, "PUT", f"{ROOT}/{invite.run}/{FINAL_LOSS}?site={site}")
+
+
+def tell_final_loss(invite: Invite, site: str, loss: float | None) -> None:
+    """Show the final model's loss on a site's held-out data. None: the site hasn't measured it."""
+    query = f"site={site}" + ("" if loss is None else f"&loss={quote(str(loss))}")
+    with suppress(ValueError):
+        _ask(invite, "POST", f"{ROOT}/{invite.run}/{FINAL_LOSS}?{query}")
 
 
 def ask_to_stop(invite: Invite) -> None:

@@ -22,6 +22,7 @@ import resource
 import signal
 import sys
 import threading
+import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -41,6 +42,8 @@ from atoll.syncer.standby import LOOK_S, OVER, TRY, WAIT, OwnerWatch, Turn
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
 MAX_LOSSES = 5
+LAST_EVALUATION_S = 600.0
+"""How long to wait after the run for the sites' losses on the final model."""
 _MISTAKES = (LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound, SettingsError, SyncerError)
 
 log = logging.getLogger("atoll.syncer")
@@ -189,6 +192,10 @@ class _Process:
         while service.num_learners() and not service.wait(LOOK_S):
             pass  # a learner that is away counts for up to `max_away_s`
         service.wait(self._process_options.linger_s)  # so that an open page can show the end
+        until_s = time.monotonic() + LAST_EVALUATION_S
+        while service.expects_evaluations and time.monotonic() < until_s:
+            if service.wait(self._process_options.linger_s):
+                break
         if not isinstance(service.error, MergerLost):  # learners may still need the last versions
             self.stop()
 

@@ -21,6 +21,7 @@ from atoll import dashboard
 from atoll.access.passes import ANYBODY
 from atoll.blobs import StoreError
 from atoll.core.causes import ANOTHER_MODEL
+from atoll.core.ids import is_name
 from atoll.core.reasons import Reason
 from atoll.core.syncer_state import INITIAL
 from atoll.dashboard.history import History
@@ -38,6 +39,7 @@ from atoll.wire.limits import LARGEST
 from atoll.wire.model_files import MODEL_FILES_BYTES
 from atoll.wire.protocol import (
     EVALUATION,
+    FINAL_LOSS,
     HISTORY,
     LAYOUT,
     LAYOUT_BYTES,
@@ -110,6 +112,8 @@ class Pages:
             Command("POST", f"{root}/{RETIRE}", self.retire),
             Command("POST", f"{root}/{REVOKE}", self.revoke),
             Command("POST", f"{root}/{EVALUATION}", self.evaluation),
+            Command("PUT", f"{root}/{FINAL_LOSS}", self.expect_final_loss),
+            Command("POST", f"{root}/{FINAL_LOSS}", self.final_loss),
         ]
 
     async def health(self, _: web.Request) -> web.Response:
@@ -205,6 +209,17 @@ class Pages:
         best, best_at = self._history.best_held_out()
         self._history.held_out = loss
         await self._control.answer(self._driver.held_out_measured, loss, best, best_at)
+        return Result(202)
+
+    async def expect_final_loss(self, call: Call) -> Result:
+        """`?site=` may evaluate the final model, so don't exit as soon as the run has ended."""
+        self._history.expect(_trusted_site(call))
+        return Result(202)
+
+    async def final_loss(self, call: Call) -> Result:
+        """`?site=` is done. Its `?loss=` on the final model, if it has one, goes on the page."""
+        loss = _number(call, "loss") if "loss" in call.query else None
+        self._history.finish(_trusted_site(call), loss)
         return Result(202)
 
     # ------------------------------------------------------------ layout
@@ -308,6 +323,14 @@ class Pages:
     async def _blame(self, call: Call, why: str) -> None:
         if call.pass_.admits(name := call.learner):
             await self._control.answer(self._driver.blame, name, Reason(ANOTHER_MODEL, why))
+
+
+def _trusted_site(call: Call) -> str:
+    """The `?site=`, if the pass is for that site and isn't a guest's."""
+    name = call.query.get("site", "")
+    if call.pass_.is_guest or not is_name(name) or not call.pass_.admits(name):
+        raise Refusal(403, "role", "only a trusted site can report its final held-out loss")
+    return name
 
 
 def _number(call: Call, name: str) -> float:

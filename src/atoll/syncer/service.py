@@ -141,6 +141,11 @@ class SyncerService:
             raise
         return self.address
 
+    @property
+    def expects_evaluations(self) -> bool:
+        """Whether a site may still be evaluating the final model."""
+        return self._history.expects_more
+
     def num_learners(self) -> int:
         """How many learners are in the run, including those away; 0 once the service stops."""
         if not self._is_running:
