@@ -3,7 +3,7 @@
     python studies/bandwidth.py
 
 It prints what each method needs from the link of one data centre, once by formula and once by
-counting bytes on a simulated network. The jobs are the two published ones: 5 billion parameters and
+counting bytes on a simulated network. The jobs are two of the paper's: 5 billion parameters and
 one second per step, at two data centres in bf16 or at eight in int4. Then it compares our figures
 with the published ones, and shows what a slow link does to a decoupled run. `bandwidth.md` explains
 the conventions.
@@ -16,14 +16,12 @@ from typing import Any
 
 from bandwidth_counted import Counted, count, thin_line
 from bandwidth_formulas import (
-    PAIRS,
     SYSTEMS,
-    UTILISATION,
+    TABLE_13,
     UTILISATIONS,
     Job,
     System,
     average_bytes_s,
-    compare,
     gigabits,
     need_of,
     needed_bytes_s,
@@ -38,9 +36,9 @@ THIN_SHARES = (0.5, 0.75, 0.9, 1.0, 1.1, 1.25, 1.5, 2.0)
 
 def main() -> None:
     arguments = parser_of(__doc__).parse_args()
-    jobs = [of_job(pair.job) for pair in PAIRS]
+    jobs = [of_job(row.job) for row in (TABLE_13[0], TABLE_13[-1])]
     published = the_published()
-    thin = on_thin_lines(PAIRS[0].job)
+    thin = on_thin_lines(TABLE_13[0].job)
     if arguments.write:
         report = {"unit": "Gbit/s per link and direction", "jobs": jobs}
         write_results("bandwidth", report | {"published": published, "thin_line": thin})
@@ -85,25 +83,15 @@ def counted_of(job: Job, system: System, wanted: float) -> dict[str, float]:
 
 
 def the_published() -> list[dict[str, Any]]:
-    """Compare the published figures with ours, by the conventions that fit all and by others."""
-    print("\npublished, Gbit/s             read as           published    ours          counted")
+    """The paper's table 13, with our figures below each row."""
+    print(f"\n{'table 13, Gbit/s':32}" + "".join(f"{share:8.0%}" for share in UTILISATIONS))
     rows = []
-    for pair in PAIRS:
-        for each in compare(pair):
-            system: System = "decoupled" if each.what == "decoupled" else "data-parallel"
-            row: dict[str, Any] = {"datacenters": pair.job.num_sites, "what": each.what}
-            row |= {"convention": each.convention, "published": each.published, "ours": each.ours}
-            remark = ""
-            if each.chosen:
-                row["counted"] = counted = counted_of(pair.job, system, UTILISATION)
-                remark = f"{counted['up']:.3g}"
-                if system in WAITING:
-                    remark = f"a line of {counted['line']:.3g} gives {counted['utilisation']:.1%}"
-            rows.append(row)
-            print(
-                f"{each.what:13} {pair.job.num_sites} data centres  {each.convention:17}"
-                f"{each.published:10g}{each.ours:8.3g} {each.difference:+7.1%}  {remark}"
-            )
+    for row in TABLE_13:
+        rates = {"published": [*row.published]} | {each: row.ours(each) for each in row.systems}
+        rows.append({"datacenters": row.num_sites, "precision": row.precision} | rates)
+        for name, each in rates.items():
+            what = f"{row.num_sites}, {row.precision}, {name}"
+            print(f"{what:32}" + "".join(f"{rate:8.3g}" for rate in each))
     return rows
 
 
@@ -112,7 +100,7 @@ def on_thin_lines(job: Job) -> list[dict[str, float]]:
     print("\ndecoupled on a thin line: Gbit/s, rounds in time, work merged, participation, waiting")
     rows = []
     for share in THIN_SHARES:
-        result = thin_line(job, share * average_bytes_s(job, "decoupled-apart"))
+        result = thin_line(job, share * average_bytes_s(job, "decoupled"))
         row = {
             "line": gigabits(result.rate_bytes_s),
             "rounds": result.rounds,
@@ -139,7 +127,7 @@ def draw(job: dict[str, Any], thin: list[dict[str, float]]) -> None:
     with picture("bandwidth", (12.0, 4.8)) as figure:
         left, right = figure.subplots(1, 2)
         draw_needed(left, job["systems"])
-        draw_thin(right, thin, job["systems"]["decoupled-apart"]["average"])
+        draw_thin(right, thin, job["systems"]["decoupled"]["average"])
         title = "5 billion parameters, 1 s a step, {datacenters} data centres, {precision}"
         figure.suptitle(title.format(**job), fontsize=13)
 
@@ -200,7 +188,7 @@ def draw_thin(axes: Any, rows: list[dict[str, float]], need: float) -> None:
     axes.set_ylim(-3, 104)
     axes.set_xlabel("line of each learner, Gbit/s")
     axes.set_ylabel("%")
-    axes.set_title("Decoupled, syncer apart: a thin line costs rounds", loc="left", fontsize=12)
+    axes.set_title("Decoupled: a thin line costs rounds", loc="left", fontsize=12)
     axes.grid(alpha=0.25)
     axes.legend(frameon=False, loc="center right")
 

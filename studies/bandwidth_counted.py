@@ -14,7 +14,7 @@ from atoll.tensors.sizes import encoded_bytes
 from bandwidth_formulas import BACKWARD_SHARE, Job, System
 from simulator.network import Island, Link
 from simulator.payload import Payload
-from simulator.wire import BodySizes, Lane, body_sizes
+from simulator.wire import Lane, body_sizes
 from simulator.world import Conditions, World
 
 TOKENS_PER_STEP = 1000
@@ -56,8 +56,8 @@ class Thin:
 
 def count(job: Job, system: System, bytes_s: float) -> Counted:
     """Simulate a system on links with this rate, and count the bytes on the first one."""
-    if system in ("decoupled", "decoupled-apart"):
-        return _count_decoupled(job, bytes_s, spread=system == "decoupled")
+    if system == "decoupled":
+        return _count_decoupled(job, bytes_s)
     return _count_ring(Ring(job, bytes_s), job, system)
 
 
@@ -88,11 +88,8 @@ class WindowedLane(Lane):
 # ---------------------------------------------------------------- decoupled: the cores
 
 
-def decoupled_world(job: Job, bytes_s: float, spread: bool = False) -> World:
-    """Equally fast learners, one per data centre, on links with this rate in both directions.
-
-    `spread`: each data centre has some of the syncer's fragments. Their bytes don't use its link.
-    """
+def decoupled_world(job: Job, bytes_s: float) -> World:
+    """Equally fast learners, one per data centre, on links with this rate in both directions."""
     link = Link(delay_s=0.01, up_bytes_s=bytes_s, down_bytes_s=bytes_s)
     islands = [
         Island(f"site-{number}", job.step_s, 0.0, link, joins_at_s=0.01 * number)
@@ -104,26 +101,15 @@ def decoupled_world(job: Job, bytes_s: float, spread: bool = False) -> World:
     sizes = body_sizes(job.fragment_numels, job.precision, job.precision)
     conditions = Conditions(merge_s=0.01, sizes=sizes, check=False)
     world = World(settings, run, islands, conditions, Payload(TOKENS_PER_STEP))
-    for number, node in enumerate(world.learners.values()):
+    for node in world.learners.values():
         node.wire.up, node.wire.down = (
             WindowedLane(bytes_s, window_s=job.step_s) for _ in range(2)
         )
-        if spread:
-            node.sizes = _sizes_at(sizes, number, job.num_sites)
     return world
 
 
-def _sizes_at(sizes: BodySizes, site: int, num_sites: int) -> BodySizes:
-    """The sizes for one site: 0 for the fragments that the syncer keeps there."""
-    kept = (
-        tuple(0 if p % num_sites == site else size for p, size in enumerate(each))
-        for each in (sizes.up, sizes.down, sizes.full, sizes.initial)
-    )
-    return BodySizes(*kept)
-
-
-def _count_decoupled(job: Job, bytes_s: float, spread: bool) -> Counted:
-    world = decoupled_world(job, bytes_s, spread)
+def _count_decoupled(job: Job, bytes_s: float) -> Counted:
+    world = decoupled_world(job, bytes_s)
     _begin(world, job)
     round_s = job.H * job.step_s
     world.run_for(WARM_UP_ROUNDS * round_s)

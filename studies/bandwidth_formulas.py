@@ -14,18 +14,12 @@ Conventions, the same everywhere:
 * *decoupled*: learners send differences to a syncer and receive versions. Per learner and direction
   this takes the bytes of all fragments / (H * step time). Nobody waits for the link, so the
   utilisation is always 1. A slow link delays merges instead. So here the "needed bandwidth" is the
-  rate at which that share of the rounds is on time. `spread`: each data centre has 1 / D of the
-  syncer's fragments, so 1 / D of a learner's bytes never leave it. `apart`: the syncer is
-  elsewhere, as in Atoll, and all bytes leave.
+  rate at which that share of the rounds is on time. The syncer is elsewhere, so all bytes leave.
 
 Sizes are those of the real codecs, including the scales of int8 and int4.
 
-Four figures are published, for a model of 5 billion parameters with steps of one second: 104 Gbit/s
-for data-parallel training against 1.7 for decoupled (bf16), and 198 against 0.84 over eight data
-centres (few bits). The conventions behind them aren't. We get all four within 10 % if we assume two
-data centres for the first pair, the rate for 95 % utilisation for data-parallel training, and for
-decoupled training the average per learner and direction with a spread syncer. Other assumptions fit
-one figure better and another one worse.
+The paper counts its own method as *streaming* is counted here, with the same definition of
+utilisation (its appendix E.4). `TABLE_13` has its figures.
 """
 
 from __future__ import annotations
@@ -37,9 +31,9 @@ from typing import Literal, get_args
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
 
-System = Literal["data-parallel", "diloco", "streaming", "decoupled", "decoupled-apart"]
+System = Literal["data-parallel", "diloco", "streaming", "decoupled"]
 SYSTEMS: tuple[System, ...] = get_args(System)
-UTILISATIONS = (0.5, 0.8, 0.9, 0.95, 0.99)
+UTILISATIONS = (0.5, 0.75, 0.9, 0.95, 0.99)
 GIGABIT_BYTES = 1e9 / 8
 BACKWARD_SHARE = 2 / 3
 """The backward pass takes this part of a step, because it costs twice as much as the forward pass.
@@ -156,65 +150,36 @@ def gigabits(bytes_s: float) -> float:
 
 def _out_share(job: Job, system: System) -> float:
     """Bytes sent over a link for each byte of a round."""
-    if system in ("diloco", "streaming"):
-        return job.ring_share
-    return (job.num_sites - 1) / job.num_sites if system == "decoupled" else 1.0
+    return 1.0 if system == "decoupled" else job.ring_share
 
 
 # ---------------------------------------------------------------- the published figures
 
-UTILISATION = 0.95
-
 
 @dataclass(frozen=True, slots=True)
-class Pair:
-    """Two published figures in Gbit/s, and the job that we assume for them."""
+class Row:
+    """A row of the paper's table 13, for 5 billion parameters and steps of a second."""
 
-    job: Job
-    data_parallel: float
-    decoupled: float
-
-
-def _pair(num_sites: int, precision: Codec, data_parallel: float, decoupled: float) -> Pair:
-    return Pair(Job(5_000_000_000, 1.0, num_sites, precision), data_parallel, decoupled)
-
-
-PAIRS = (_pair(2, "bf16", 104, 1.7), _pair(8, "int4", 198, 0.84))
-
-
-@dataclass(frozen=True, slots=True)
-class Compared:
-    """A published figure and ours. `chosen`: by the conventions that fit all four."""
-
-    what: str
-    convention: str
-    published: float
-    ours: float
-    chosen: bool
+    num_sites: int
+    precision: Codec
+    systems: tuple[System, ...]
+    """What to compare it with: the way the paper counts, and Atoll's if that is another."""
+    published: tuple[float, ...]
+    """Gbit/s for each of `UTILISATIONS`."""
 
     @property
-    def difference(self) -> float:
-        """The relative difference."""
-        return self.ours / self.published - 1
+    def job(self) -> Job:
+        return Job(5_000_000_000, 1.0, self.num_sites, self.precision)
+
+    def ours(self, system: System) -> list[float]:
+        return [gigabits(needed_bytes_s(self.job, system, each)) for each in UTILISATIONS]
 
 
-def compare(pair: Pair) -> tuple[Compared, ...]:
-    """Both figures of a pair: by the conventions that fit all four, then by others."""
-    job = pair.job
-
-    def by_rate(share: float, chosen: bool = False) -> Compared:
-        rate = gigabits(needed_bytes_s(job, "data-parallel", share))
-        text = f"rate for {share:.0%}"
-        return Compared("data-parallel", text, pair.data_parallel, rate, chosen)
-
-    spread = gigabits(average_bytes_s(job, "decoupled"))
-    apart = gigabits(average_bytes_s(job, "decoupled-apart"))
-    return (
-        by_rate(UTILISATION, chosen=True),
-        Compared("decoupled", "average, spread", pair.decoupled, spread, True),
-        by_rate(0.5),
-        by_rate(0.8),
-        by_rate(0.9),
-        by_rate(0.99),
-        Compared("decoupled", "average, apart", pair.decoupled, apart, False),
-    )
+TABLE_13 = (
+    Row(2, "bf16", ("data-parallel",), (49, 81, 104, 113, 195)),
+    Row(2, "bf16", ("streaming", "decoupled"), (0.58, 1.2, 1.7, 1.9, 2.2)),
+    Row(2, "int4", ("streaming", "decoupled"), (0.15, 0.29, 0.43, 0.49, 0.53)),
+    Row(8, "bf16", ("data-parallel",), (85, 140, 183, 198, 391)),
+    Row(8, "bf16", ("streaming", "decoupled"), (1.0, 2.0, 3.0, 3.3, 3.8)),
+    Row(8, "int4", ("streaming", "decoupled"), (0.26, 0.51, 0.75, 0.84, 0.94)),
+)

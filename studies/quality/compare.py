@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import argparse
 import sys
+import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from atoll.run.run_file import read_run_file
+from atoll.run.run_file import parse, read_run_file
+from atoll.run.template import OWN, PORT, run_file_text
 from atoll.tensors.settings import SUITING, OuterSettings
 from configuration import changed
 from table import markdown, rows
@@ -28,6 +30,13 @@ MEAN = SUITING["mean"][0]
 def with_merge(run: TrainingSettings, outer: OuterSettings) -> TrainingSettings:
     """The same run with `rule = "mean"` and this outer optimizer."""
     return replace(run, merge=replace(run.merge, rule="mean", outer=outer))
+
+
+def as_in_the_paper(run: TrainingSettings) -> TrainingSettings:
+    """The same run with the settings that `atoll init --recipe paper` writes."""
+    text = run_file_text("paper", PORT, "127.0.0.1", run.protocol.M, OWN, recipe="paper")
+    paper = parse(tomllib.loads(text)).syncer
+    return replace(run, protocol=paper.protocol, merge=paper.merge, uplink=paper.uplink)
 
 
 METHODS: Mapping[str, tuple[str, Callable[[TrainingSettings], Trial]]] = {
@@ -49,8 +58,8 @@ METHODS: Mapping[str, tuple[str, Callable[[TrainingSettings], Trial]]] = {
         lambda run: changed(Trial("decoupled", run), K="all"),
     ),
     "decoupled-paper": (
-        "the same with the published receipt rule: overwrite and drop",
-        lambda run: changed(Trial("decoupled", run), receipt="overwrite", unmerged="drop"),
+        "with the settings of `atoll init --recipe paper`",
+        lambda run: Trial("decoupled", as_in_the_paper(run)),
     ),
     "decoupled-mean": (
         'the same under `rule = "mean"`, with the outer optimizer that suits it',

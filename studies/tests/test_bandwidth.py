@@ -7,14 +7,13 @@ import pytest
 from atoll.tensors.sizes import encoded_bytes
 from bandwidth_counted import WindowedLane, count, thin_line
 from bandwidth_formulas import (
-    PAIRS,
     SYSTEMS,
+    TABLE_13,
     UTILISATIONS,
     Job,
-    Pair,
+    Row,
     System,
     average_bytes_s,
-    compare,
     gigabits,
     need_of,
     needed_bytes_s,
@@ -28,8 +27,7 @@ WAITING: tuple[System, ...] = ("data-parallel", "diloco", "streaming")
 
 def test_the_averages_are_bytes_over_time() -> None:
     assert gigabits(average_bytes_s(FIVE, "data-parallel")) == pytest.approx(80.0)
-    assert gigabits(average_bytes_s(FIVE, "decoupled-apart")) == pytest.approx(80 / 24)
-    assert gigabits(average_bytes_s(FIVE, "decoupled")) == pytest.approx(40 / 24)
+    assert gigabits(average_bytes_s(FIVE, "decoupled")) == pytest.approx(80 / 24)
     eight = Job(5_000_000_000, 1.0, 8, "int4")
     sizes = sum(encoded_bytes("int4", each) for each in eight.fragment_numels)
     assert eight.round_bytes == sizes == pytest.approx(5e9 * 4.25 / 8, rel=1e-6)
@@ -37,7 +35,7 @@ def test_the_averages_are_bytes_over_time() -> None:
 
 
 def test_peak_equals_average_if_every_step_sends_a_fragment() -> None:
-    for system in ("streaming", "decoupled", "decoupled-apart"):
+    for system in ("streaming", "decoupled"):
         ratio = peak_bytes_s(FIVE, system) / average_bytes_s(FIVE, system)
         assert ratio == pytest.approx(1.0, rel=1e-6)
     few = Job(5_000_000_000, 1.0, 2, P=6)
@@ -69,32 +67,29 @@ def test_a_ring_on_the_simulated_wire_agrees_with_the_formula(
     assert found.up_bytes_s == pytest.approx(wanted * average_bytes_s(job, system), rel=0.02)
 
 
-@pytest.mark.parametrize("system", ["decoupled", "decoupled-apart"])
 @pytest.mark.parametrize(("num_sites", "precision"), [(2, "bf16"), (4, "int4")])
 def test_the_cores_on_the_simulated_wire_agree_with_the_formula(
-    system: System, num_sites: int, precision: str
+    num_sites: int, precision: str
 ) -> None:
     job = Job(5_000_000_000, 1.0, num_sites, precision)  # type: ignore[arg-type]
-    average = average_bytes_s(job, system)
-    found = count(job, system, 1.1 * average)
+    average = average_bytes_s(job, "decoupled")
+    found = count(job, "decoupled", 1.1 * average)
     assert found.utilisation == pytest.approx(1.0, abs=0.01), "nobody waits"
     for rate in (found.up_bytes_s, found.down_bytes_s):
         assert rate == pytest.approx(average, rel=0.1)
     for rate in (found.peak_up_bytes_s, found.peak_down_bytes_s):
-        assert rate <= 1.1 * peak_bytes_s(job, system) * 1.001
+        assert rate <= 1.1 * peak_bytes_s(job, "decoupled") * 1.001
 
 
-@pytest.mark.parametrize("pair", PAIRS, ids=("two", "eight"))
-def test_one_set_of_conventions_gives_all_published_figures_within_ten_percent(pair: Pair) -> None:
-    chosen = [each for each in compare(pair) if each.chosen]
-    assert [each.what for each in chosen] == ["data-parallel", "decoupled"]
-    assert all(abs(each.difference) < 0.1 for each in chosen), chosen
+@pytest.mark.parametrize("row", [TABLE_13[0], TABLE_13[3]], ids=("two", "eight"))
+def test_data_parallel_training_needs_what_the_paper_says_up_to_95_percent(row: Row) -> None:
+    assert row.ours("data-parallel")[:4] == pytest.approx(row.published[:4], rel=0.03)
 
 
 @pytest.mark.slow
 def test_slow_link_delays_merges_but_not_training() -> None:
     job = Job(5_000_000_000, 1.0, 2)
-    average = average_bytes_s(job, "decoupled-apart")
+    average = average_bytes_s(job, "decoupled")
     thin, wide = thin_line(job, 0.5 * average), thin_line(job, 2 * average)
     assert thin.stall < 0.01 and wide.stall < 0.01
     assert thin.rounds < 0.7 and thin.participation < 0.9
