@@ -10,7 +10,7 @@ Four real processes fine-tune a bf16 model in a run with default settings and TL
     processor        seconds per 10^9 and round in all processes. A GPU would do the part "between
                      steps": the copies, the addition, and DDP's broadcast
 
-Device memory is counted in a second, shorter run on the pretend GPU (`tests/pretend_gpu.py`).
+Device memory is counted in a second, smaller run on the pretend GPU (`tests/pretend_gpu.py`).
 
     python benchmarks/large_island.py [--params 5.4e8] [--ranks 4] [fsdp ddp zero3]
 """
@@ -48,6 +48,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 pretend_gpu: Any = importlib.import_module("pretend_gpu")
 
 AIMS = {"through_rank_0": 2.0, "host": 5.0, "device": 1.0, "processor": 8.0}
+SHORT = {"params": 2.7e8, "rounds": 1, "step_s": 0.1}
+"""For the pretend GPU, which is slow."""
 
 
 def distributed(model: nn.Module, how: str, device: str) -> nn.Module:
@@ -100,6 +102,7 @@ def learn(
         marks: list[list[float]] = []
         while len(marks) < 2:
             due_s, began_s = time.monotonic() + asked.step_s, time.thread_time()
+            jobs.model.before_writing()  # as an optimizer does
             for each in weights[step % 4 :: 4]:
                 each.add_((1e-3 * torch.randn(WIDTH // 8)).to(each.device, each.dtype))
             own_s, step = own_s + time.thread_time() - began_s, step + 1
@@ -110,7 +113,7 @@ def learn(
                 counts = time.process_time() - own_s, in_step_s, sum(together.ranks.num_bytes)
                 marks.append([learner.version / num_fragments, step, *counts])
     rounds, steps, cpu_s, in_step_s, num_bytes = (b - a for a, b in zip(*marks, strict=True))
-    near_bytes = jobs.model.num_rooms.near * jobs.model.room_bytes
+    near_bytes = jobs.model.num_rooms * jobs.model.room_bytes
     held = sum(each.numel() for each in weights)
     figures = {
         "through_rank_0": num_bytes / rounds / numel * (rank == 0),
@@ -157,7 +160,7 @@ def main() -> None:
     parser.add_argument("hows", nargs="*", default=["fsdp", "ddp", "zero3"])
     parser.add_argument("--params", type=float, default=5.4e8)
     parser.add_argument("--ranks", type=int, default=4)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--step-s", type=float, default=1.0)
     parser.add_argument("--quick", action="store_true", help="no pretend GPU; write no results")
     asked = parser.parse_args()
@@ -166,8 +169,9 @@ def main() -> None:
         report = {"machine": machine(), "instructions": instructions(), "parameters": numel}
         report |= {"ranks": asked.ranks, "step_s": asked.step_s}
         found = measure(how, argparse.Namespace(**vars(asked), pretend=False))
+        print(how, "by rank:", found, flush=True)
         if not asked.quick:
-            short = argparse.Namespace(**vars(asked) | {"rounds": 1}, pretend=True)
+            short = argparse.Namespace(**vars(asked) | SHORT, pretend=True)
             found = [a | b for a, b in zip(found, measure(how, short), strict=True)]
         site = {key: round(sum(each[key] for each in found), 2) for key in found[0]}
         first = {key: round(found[0][key], 2) for key in ("host", "processor")}

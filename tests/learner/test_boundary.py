@@ -126,11 +126,11 @@ def test_cut_before_a_prepared_install_builds_on_the_installed_version() -> None
 
 def test_more_jobs_than_rooms_take_turns() -> None:
     with started(mixed()) as jobs:
-        cuts = [CutJob(0) for _ in range(3 * sum(jobs.model.num_rooms))]
+        cuts = [CutJob(0) for _ in range(3 * jobs.model.num_rooms)]
         for cut in cuts:
             jobs.order(cut)
         while not jobs.is_idle:
-            assert len(jobs.ready) <= sum(jobs.model.num_rooms)
+            assert len(jobs.ready) <= jobs.model.num_rooms + 1
             jobs.carry_out(len(jobs.ready))
             time.sleep(0.001)
         assert not any(sent(jobs, cut).any() for cut in cuts)

@@ -74,7 +74,8 @@ def site_memory(params: int, P: int, num_gpus: int, value_bytes: int, codec: Cod
     """For a model that is sharded over the GPUs, with this many bytes per trained value."""
     owned = -(-params // num_gpus)
     room_bytes = value_bytes * -(-owned // P)
-    rooms = num_rooms(room_bytes, owned, owned)
-    pinned = num_gpus * rooms.host << (room_bytes - 1).bit_length()  # torch rounds it up
+    pinned = num_gpus << (room_bytes - 1).bit_length()  # torch rounds it up
     in_transit = IN_TRANSIT * encoded_bytes(codec, params // P)
-    return SiteMemory(4 * params + pinned + in_transit, pinned, rooms.near * room_bytes)
+    return SiteMemory(
+        4 * params + pinned + in_transit, pinned, num_rooms(room_bytes, owned) * room_bytes
+    )

@@ -5,14 +5,13 @@ It is a separate module so that `atoll plan` doesn't import torch.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from atoll.tensors.settings import CODECS, Codec
 
 BLOCK_NUMEL: dict[Codec, int] = {"fp32": 1, "bf16": 1, "int8": 256, "int4": 128}
 CODE_BYTES: dict[Codec, int] = {"int8": 256, "int4": 64}
 """Size of one block, without its scale."""
 SCALE_BYTES = 4
+MAX_ROOMS = 4
 LITTLE_BYTES = 32 << 20
 """Nobody misses this much memory."""
 
@@ -35,20 +34,8 @@ def num_blocks(codec: Codec, numel: int) -> int:
     return -(-numel // BLOCK_NUMEL[codec])
 
 
-class NumRooms(NamedTuple):
-    """How many buffers for a fragment a learner's process has on its device, and on the host."""
-
-    near: int
-    host: int
-
-
-def num_rooms(room_bytes: int, num_held: int, num_owned: int) -> NumRooms:
-    """As many as fit into a byte for each value that the device holds, and half a byte on the host
-    for each value that the process owns. Jobs wait for them, and more than 4 and 2 aren't used.
+def num_rooms(room_bytes: int, num_held: int) -> int:
+    """How many buffers for a fragment a learner has on a device: as many as fit into a byte for
+    each value that the device holds. Fragments aren't exactly equal, so it rounds up a little.
     """
-
-    def fitting(num_bytes: int, most: int) -> int:
-        # Fragments aren't exactly equal, so round up a little.
-        return min(most, max(1, int(max(num_bytes, LITTLE_BYTES) / max(1, room_bytes) + 0.05)))
-
-    return NumRooms(fitting(num_held, 4), fitting(num_owned // 2, 2))
+    return min(MAX_ROOMS, max(1, int(max(num_held, LITTLE_BYTES) / max(1, room_bytes) + 0.05)))

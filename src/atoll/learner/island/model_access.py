@@ -1,8 +1,8 @@
 """What happens to the model between two steps: one pass over the values of each job.
 
 Only the training thread uses this, and it never waits for a device. `share.py` has prepared an
-install in a `Room` on the device, which is added to the model. A cut is copied to a room in pinned
-host memory. That copy runs on a side stream during the next forward and backward pass, which don't
+install in a `Room` on the device, which is added to the model. A cut is copied to a room too, if possible
+the one in pinned host memory. That copy runs on a side stream during the next forward and backward pass, which don't
 change the parameters. Only the next optimizer step waits for it, on the device.
 
 All rooms are allocated while joining. If none is free, the next job waits in the background.
@@ -68,8 +68,8 @@ class ModelAccess:
         self.side = self._sides.get(self.device)
         """The stream on which other threads use the rooms."""
         self.room_bytes = max(self._offsets(at)[-1] for at in fragments)
-        num_owned = sum(each.numel for slices in self.slices for each in slices)
-        self.num_rooms = num_rooms(self.room_bytes, numels.total(), num_owned)
+        self.num_rooms = num_rooms(self.room_bytes, numels.total())
+        """How many are on the device. One more is on the host."""
         self._free: list[Room] = []
         self._freed = threading.Condition()
         self._copying: list[tuple[torch.device, Event]] = []
@@ -84,8 +84,7 @@ class ModelAccess:
     def allocate(self) -> None:
         """Allocate the rooms. Raises ValueError if the device is too full."""
         near = HOST if self.side is None else self.device
-        for number in range(sum(self.num_rooms)):
-            is_near = number < self.num_rooms.near
+        for is_near in [True] * self.num_rooms + [False]:
             device, pins = (near, False) if is_near else (HOST, self.side is not None)
             try:  # with zeros, or the OS would allocate the pages during a step
                 raw = torch.zeros(
@@ -94,7 +93,7 @@ class ModelAccess:
             except torch.OutOfMemoryError as error:
                 self._free.clear()
                 raise ValueError(
-                    f"{device} is too full: Atoll needs {self.num_rooms.near} buffers of "
+                    f"{device} is too full: Atoll needs {self.num_rooms} buffers of "
                     f"{self.room_bytes / 1e9:.2f} GB there. Free that much, shard the model over "
                     "more devices, or start the run with more fragments ([protocol] P)"
                 ) from error
@@ -107,7 +106,7 @@ class ModelAccess:
     # ------------------------------------------------------------ in any thread
 
     def take_room(self, for_install: bool, limit_s: float) -> Room | None:
-        """A free room, or None after waiting for one. Cuts prefer those on the host."""
+        """A free room, or None after waiting for one. Cuts prefer the one on the host."""
         with self._freed:
             usable = [each for each in self._free if each.is_for_installs or not for_install]
             if not usable:

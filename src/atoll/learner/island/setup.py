@@ -41,9 +41,10 @@ def jobs_for(
     if isinstance(ranks, Ranks):
         ranks.form_teams(division.teams, weights.given.values())
     model, portions = ModelAccess(division, weights, ranks), division.portions(ranks.rank)
-    num_rooms = sum(model.num_rooms) if model.side is None else model.num_rooms.host
+    num_rooms = 1 + model.num_rooms * (model.side is None)
     needed = num_rooms * model.room_bytes + 4 * sum(e.size for each in portions for e in each)
-    here = [each for host, each in ranks.exchange([_host(), needed]) if host == _host()]
+    hosts = ranks.exchange([socket.gethostname(), needed])
+    here = [each for host, each in hosts if host == hosts[ranks.rank][0]]
     ranks.agreed(lambda: _check_memory(sum(here), len(here)))
     ranks.agreed(model.allocate)
     share = Share(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
@@ -61,15 +62,11 @@ def saved_versions(ranks: Ranks | Alone, jobs: Jobs) -> dict[int, Version]:
     }
 
 
-def _host() -> str:
-    return socket.gethostname()
-
-
 def _check_memory(needed_bytes: int, num_processes: int) -> None:
     if needed_bytes > (free_bytes := free_memory_bytes()):
         who = f"the {num_processes} processes" if num_processes > 1 else "the process"
         raise ValueError(
-            f"{_host()} has too little memory: Atoll needs {needed_bytes / 1e9:.1f} GB for {who} "
-            f"there, mostly for a copy of the model in fp32, and {free_bytes / 1e9:.1f} GB are "
+            f"{socket.gethostname()} has too little memory: Atoll needs {needed_bytes / 1e9:.1f} "
+            f"GB for {who} there, mostly for the model in fp32, and {free_bytes / 1e9:.1f} GB are "
             "free. Ask for more (with Slurm, --mem), use more machines, or train adapters"
         )
