@@ -139,6 +139,11 @@ def measure(how: str, asked: argparse.Namespace) -> list[dict[str, float]]:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-"))) / "reef"
         new_run(folder)
+        if asked.long_rounds:
+            run_file = folder / "reef.toml"
+            run_file.write_text(
+                run_file.read_text().replace("[protocol]", '[protocol]\nfirst_H = "H"')
+            )
         syncer = subprocess.Popen(command("syncer", folder), stdout=subprocess.DEVNULL)
         stack.enter_context(syncer)
         stack.callback(syncer.terminate)
@@ -162,6 +167,7 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--step-s", type=float, default=1.0)
+    parser.add_argument("--long-rounds", action="store_true", help="H steps from the start")
     parser.add_argument("--quick", action="store_true", help="no pretend GPU; write no results")
     asked = parser.parse_args()
     numel = round(asked.params / (8 * WIDTH**2)) * (8 * WIDTH**2 + WIDTH)
@@ -169,16 +175,16 @@ def main() -> None:
         report = {"machine": machine(), "instructions": instructions(), "parameters": numel}
         report |= {"ranks": asked.ranks, "step_s": asked.step_s}
         found = measure(how, argparse.Namespace(**vars(asked), pretend=False))
-        print(how, "by rank:", found, flush=True)
-        if not asked.quick:
+        if not (asked.quick or asked.long_rounds):
             short = argparse.Namespace(**vars(asked) | SHORT, pretend=True)
             found = [a | b for a, b in zip(found, measure(how, short), strict=True)]
         site = {key: round(sum(each[key] for each in found), 2) for key in found[0]}
         first = {key: round(found[0][key], 2) for key in ("host", "processor")}
         missed = [key for key, aim in AIMS.items() if site.get(key, 0.0) > aim]
         print(how, json.dumps(site), f"of which rank 0: {first}; aims missed: {missed or 'none'}")
+        sys.stdout.flush()
         if not asked.quick:
-            case = f"{numel / 1e6:.0f}m-{how}"
+            case = f"{numel / 1e6:.0f}m-{how}" + "-long-rounds" * asked.long_rounds
             write_results("large_island", case, report | {"site": site, "rank_0": first})
 
 

@@ -198,18 +198,24 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
     assert per_billion == pytest.approx(expected, rel=0.25), "update src/atoll/run/costs.py"
 
 
-@pytest.mark.parametrize("case", ["201m-s3", "1007m-server"])
-def test_plan_agrees_with_the_benchmark_of_real_learners(case: str) -> None:
-    measured = json.loads((RESULTS / f"large_run-{case}.json").read_text())
-    params, P = measured["parameters"], len(measured["versions"])
-    plan = Plan(regions(0.0, 2, params=params), P, 24, 24, "int4", "int4")
-    training_bytes = costs.PROCESS_BYTES + 2 * params  # torch, and the model in bf16
-    planned = (
-        plan.learner_cores * plan.round_s / params * 1e9,
-        training_bytes + plan.learner_bytes,
+@pytest.mark.parametrize("case", ["fsdp", "ddp", "zero3"])
+def test_plan_agrees_with_the_benchmark_of_a_real_site(case: str) -> None:
+    measured = json.loads((RESULTS / f"large_island-537m-{case}.json").read_text())
+    params, site = measured["parameters"], measured["site"]
+    memory = costs.site_memory(params, 8, measured["ranks"], 4 if case == "zero3" else 2, "int4")
+    assert pytest.approx(site["processor"], rel=0.25) == costs.LEARNER_S * 1e9
+    assert memory.host / params == pytest.approx(site["host"], rel=0.25)
+    if case != "ddp":
+        assert measured["ranks"] * memory.device / params == pytest.approx(site["device"], rel=0.1)
+
+
+def test_more_gpus_divide_a_sites_work() -> None:
+    one, many = (
+        Plan(Setup(8 * 10**9, (Site("a", 3.0, gpus=gpus, nodes=nodes),)), 8, 24, 24, "int4", "int4")
+        for gpus, nodes in ((1, 1), ("H100:8", 2))
     )
-    for learner in measured["learners"].values():
-        assert planned == pytest.approx((learner["cost"], 1e9 * learner["peak_gb"]), rel=0.25)
+    assert one.learner_s == pytest.approx(16 * many.learner_s) and one.tau > many.tau
+    assert one.learner_bytes["device"] == 16 * many.learner_bytes["device"] == 8 * 10**9
 
 
 def test_the_example_is_read() -> None:

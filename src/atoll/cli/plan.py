@@ -29,6 +29,7 @@ def plan(
     step_s: Annotated[
         float, typer.Option(help="Seconds per optimizer step. Required without a file.")
     ] = 0.0,
+    gpus: Annotated[int, typer.Option(min=1, help="GPUs per site.")] = 8,
     step_tokens: Annotated[str, typer.Option(help="Tokens per step per site.")] = "1M",
     up_mbit_s: Annotated[float, typer.Option(help="Upload speed of a site; 0: no limit.")] = 1000,
     down_mbit_s: Annotated[float, typer.Option(help="Download speed; 0: same as upload.")] = 0.0,
@@ -66,6 +67,7 @@ def plan(
                 )
         site = {
             "step_s": step_s,
+            "gpus": gpus,
             "step_tokens": count_of(step_tokens, "--step-tokens"),
             "up_mbit_s": up_mbit_s,
             "down_mbit_s": down_mbit_s or up_mbit_s,
@@ -114,6 +116,7 @@ FIGURES = (
     "down_bytes_s",
     "learner_bytes",
     "learner_cores",
+    "learner_s",
     "rule",
     "cores",
     "num_mergers",
@@ -159,6 +162,7 @@ def _show(plan: Plan) -> None:
     usual, at_first = plan.fullness(fullest), plan.at_first.fullness(fullest)
     worst = min(setup.sites, key=plan.goodput_of)
     slowest = max(setup.sites, key=plan.join_s)
+    memory, num_gpus = plan.learner_bytes, plan.smallest_site.num_processes
     on_disk = plan.state_on_disk_bytes
     tokens = HOUR_S * plan.hours * plan.tokens_s
     rows = {
@@ -203,8 +207,15 @@ def _show(plan: Plan) -> None:
             f"and {_size(plan.rollback_bytes)} for rollbacks"
             + f" if there is room; {plan.disk_bytes_s / 1e6:,.1f} MB/s" * (not setup.bucket),
         ),
-        "learner's host memory": (_size(plan.learner_bytes), "in addition to what training needs"),
-        "learner's cores": (f"{plan.learner_cores:.1f}", "to encode, send and decode, at first"),
+        "learner's host memory": (
+            _size(memory["host"]),
+            f"over its {num_gpus} processes, on top of training; {_size(memory['pinned'])} pinned",
+        ),
+        "learner's GPU memory": (_size(memory["device"]), "on each GPU, for sharded fp32 weights"),
+        "learner's cores": (
+            f"{plan.learner_cores:.1f}",
+            f"at first; each process codes for {plan.learner_s:.1f} s per round",
+        ),
         "start": (short_duration(plan.start_s), "until every site has the initial weights"),
         "joining later": (
             short_duration(plan.join_s(slowest)),

@@ -66,6 +66,14 @@ class Site:
     """How long an interruption lasts."""
     price_per_hour: Amount = 0.0
     egress_per_gb: Amount = 0.0
+    gpus: Annotated[int, Meta(ge=0)] | Annotated[str, Meta(pattern=r"^(.*:)?\d+$")] = 8
+    """On each node: a number, or a text such as "A100:8". The model is sharded over them."""
+    nodes: Count = 1
+
+    @property
+    def num_processes(self) -> int:
+        """How many processes share Atoll's work."""
+        return self.nodes * max(1, int(str(self.gpus).rpartition(":")[2]))
 
     @property
     def tokens_s(self) -> float:
@@ -158,8 +166,6 @@ MIN_SNAPSHOT_ROUNDS = 4
 """A snapshot only writes a full copy of a fragment that has had this many merges since the last."""
 SNAPSHOTS = 3
 """Snapshots on disk at once, each with the log after it: two are kept, one is being written."""
-LEARNER_THREADS = 3
-"""How many threads of a learner encode a fragment, and how many decode one."""
 EGRESS_SHARE: Final = 0.2
 """The most that traffic may cost, as a share of what the machines cost."""
 LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
@@ -235,14 +241,13 @@ class Plan:
         return 2 * (site.latency_ms + bucket_ms) / 1000
 
     def turnaround_s(self, site: Site) -> float:
-        """The time from a fragment's call to the arrival of its new version. A learner encodes and
-        decodes some tiles while others travel.
-        """
+        """The time from a fragment's call to the arrival of its new version."""
         numel = self.fragment_params
-        coding_s = costs.LEARNER_S * numel / 2 / min(LEARNER_THREADS, self.fragment_tiles)
-        up_s = max(coding_s, _share(encoded_bytes(self.uplink, numel), site.up_mbit_s))
-        down_s = max(coding_s, _share(encoded_bytes(self.downlink, numel), site.down_mbit_s))
-        return up_s + self.merge_s + down_s + self.round_trip_s(site)
+        passing_s = costs.FIRST_PROCESS_S * numel / 2
+        up_s = max(passing_s, _share(encoded_bytes(self.uplink, numel), site.up_mbit_s))
+        down_s = max(passing_s, _share(encoded_bytes(self.downlink, numel), site.down_mbit_s))
+        coding_s = self._coding_s(site) / self.P
+        return coding_s + up_s + self.merge_s + down_s + self.round_trip_s(site)
 
     @property
     def start_s(self) -> float:
@@ -403,9 +408,25 @@ class Plan:
     # ------------------------------------------------------------ a learner
 
     @property
-    def learner_bytes(self) -> int:
-        """A learner's host memory: a copy of the model in fp32, and the fragments in transit."""
-        return FULL_BYTES * (self.setup.params + 7 * self.fragment_params)
+    def smallest_site(self) -> Site:
+        """The site with the fewest GPUs, where each has the most to do."""
+        return min(self.setup.sites, key=lambda each: each.num_processes)
+
+    @property
+    def learner_bytes(self) -> dict[str, int]:
+        """What Atoll adds to that site. Sharded weights are mostly trained in fp32, even if the
+        model is stored in bf16.
+        """
+        num = self.smallest_site.num_processes
+        return costs.site_memory(self.setup.params, self.P, num, FULL_BYTES, self.uplink)._asdict()
+
+    def _coding_s(self, site: Site) -> float:
+        return (costs.LEARNER_S - costs.FIRST_PROCESS_S) * self.setup.params / site.num_processes
+
+    @property
+    def learner_s(self) -> float:
+        """How long each process of that site needs to encode and decode its share in a round."""
+        return self._coding_s(self.smallest_site)
 
     @property
     def learner_cores(self) -> float:

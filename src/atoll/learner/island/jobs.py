@@ -33,7 +33,14 @@ from atoll.learner.island.division import Portion
 from atoll.learner.island.model_access import ModelAccess, Move, Room
 from atoll.learner.island.ranks import Alone, Ranks
 from atoll.learner.island.saved_share import SavedShare
-from atoll.learner.island.share import Encoded, NotFiniteError, Share, portion_of, put_together
+from atoll.learner.island.share import (
+    Encoded,
+    NotFiniteError,
+    Share,
+    by_block,
+    portion_of,
+    put_together,
+)
 from atoll.links import LinkError
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.settings import Codec
@@ -120,7 +127,7 @@ class JobResult:
 
 
 _Files = Sequence[TileFile | None]
-"""A portion's files for an install: the accepted cut, the full copy, and the steps."""
+"""A tile's files for an install: the accepted cut, the full copy, and the steps."""
 
 
 @dataclass(eq=False, slots=True)
@@ -241,9 +248,18 @@ class Jobs:
             with self._timed("hand out"):
                 files = _files_of(job, portions)
                 codecs = [[file.codec if file else None for file in each] for each in files]
-                raws = [file.raw for each in files for file in each if file]
-                self._ranks.send(replace(header, files=codecs), raws, rank)
-        own = _files_of(job, self.share.portions)
+                blocks = (  # views, unless the process has columns
+                    part[portion.blocks]
+                    for portion, each in zip(portions[header.fragment], files, strict=False)
+                    for file in filter(None, each)
+                    for part in by_block(file)
+                )
+                self._ranks.send(replace(header, files=codecs), blocks, rank)
+        portions, files = self.share.portions, _files_of(job, self.share.portions)
+        pairs = zip(portions[header.fragment], files, strict=False)
+        own = [[file and portion_of(file, portion) for file in each] for portion, each in pairs]
+        if isinstance(job, InstallJob):  # the job may wait for some steps
+            job.update, files = replace(job.update, tiles=()), []
         self._prepare(_Task(header, None if isinstance(job, NewLease) else job), own)
 
     def _receive(self) -> None:
@@ -261,7 +277,8 @@ class Jobs:
 
     def _receive_file(self, codec: Codec, portion: Portion, rank: int) -> TileFile:
         file = TileFile.empty(codec, portion.size)
-        self._ranks.fill(file.raw, rank)
+        for part in by_block(file):
+            self._ranks.fill(part, rank)
         return file
 
     def _prepare(self, task: _Task, files: Sequence[_Files]) -> None:
@@ -355,7 +372,9 @@ class Jobs:
                 self._collect(task.job, encoded, not_finite)
             else:
                 result = JobResult([each.file.codec for each in encoded], not_finite)
-                self._ranks.send(result, [t for e in encoded for t in (e.file.raw, e.shared)], 0)
+                self._ranks.send(
+                    result, (t for e in encoded for t in (*by_block(e.file), e.shared)), 0
+                )
 
     def _collect(self, job: CutJob, own: Sequence[Encoded], not_finite: str) -> None:
         """In the first process: receive everybody's portions of a cut, and put them together."""
@@ -378,13 +397,9 @@ class Jobs:
 
 
 def _files_of(job: Job | NewLease, portions: Sequence[Sequence[Portion]]) -> list[_Files]:
-    """The blocks that a process needs for a job."""
+    """The whole files of which a process needs some blocks for a job."""
     if not isinstance(job, InstallJob):
         return []
-    found: list[_Files] = []
-    for portion in portions[job.fragment]:
-        number = portion.tile.number
-        accepted = job.accepted.files.result()[number] if job.accepted else None
-        full, steps = job.update.tiles[number]
-        found.append([each and portion_of(each, portion) for each in (accepted, full, *steps)])
-    return found
+    cut, tiles = job.accepted.files.result() if job.accepted else None, job.update.tiles
+    numbers = (portion.tile.number for portion in portions[job.fragment])
+    return [(cut[n] if cut else None, tiles[n].full, *tiles[n].steps) for n in numbers]

@@ -1,9 +1,9 @@
 """What happens to the model between two steps: one pass over the values of each job.
 
-Only the training thread uses this, and it never waits for a device. `share.py` has prepared an
-install in a `Room` on the device, which is added to the model. A cut is copied to a room too, if possible
-the one in pinned host memory. That copy runs on a side stream during the next forward and backward pass, which don't
-change the parameters. Only the next optimizer step waits for it, on the device.
+The training thread does this, and never waits for a device. `share.py` has prepared an install in a
+`Room` on the device, which is added to the model. A cut is copied to a room too, if possible the
+one in pinned host memory. That copy runs on a side stream during the next forward and backward
+pass, which don't change the parameters. Only the next optimizer step waits for it, on the device.
 
 All rooms are allocated while joining. If none is free, the next job waits in the background.
 """

@@ -13,9 +13,10 @@ import math
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from itertools import chain
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import msgspec
@@ -266,11 +267,11 @@ class Ranks:
 
     # ------------------------------------------------------------ in background threads
 
-    def send(self, plain: Any, tensors: Sequence[Tensor], to: int) -> None:
+    def send(self, plain: Any, tensors: Iterable[Tensor], to: int) -> None:
         """Send a value as JSON, and then tensors. Waits until they are received."""
         body = torch.frombuffer(bytearray(msgspec.json.encode(plain)), dtype=torch.uint8)
         group = self._outward if self.is_first else self._inward
-        for tensor in (torch.tensor([body.numel()], device=HOST), body, *tensors):
+        for tensor in chain((torch.tensor([body.numel()], device=HOST), body), tensors):
             if tensor.numel():
                 with explain_lost_connection():
                     dist.send(tensor, to, group=group)

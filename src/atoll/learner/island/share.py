@@ -173,7 +173,7 @@ def portion_of(file: TileFile, portion: Portion) -> TileFile:
     if portion.size == file.size:
         return file
     found = TileFile.empty(file.codec, portion.size)
-    for target, source in zip(_by_block(found), _by_block(file), strict=True):
+    for target, source in zip(by_block(found), by_block(file), strict=True):
         target.copy_(source[portion.blocks])
     return found
 
@@ -199,11 +199,12 @@ def put_together(tile: Tile, portions: Sequence[tuple[Portion, Encoded]]) -> Til
 
 
 def _put(whole: TileFile, blocks: Tensor | slice, file: TileFile) -> None:
-    for target, source in zip(_by_block(whole), _by_block(file), strict=True):
+    for target, source in zip(by_block(whole), by_block(file), strict=True):
         target[blocks] = source
 
 
-def _by_block(file: TileFile) -> list[Tensor]:
+def by_block(file: TileFile) -> list[Tensor]:
+    """Views of a file's scales and codes, with a row for each block."""
     return [part.view(file.size // ALIGN, -1) for part in file.parts]
 
 
