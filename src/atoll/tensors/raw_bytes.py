@@ -9,6 +9,8 @@ import ctypes
 import mmap
 import os
 import sys
+import weakref
+from collections import deque
 from contextlib import suppress
 
 import numpy as np
@@ -17,23 +19,52 @@ from torch import Tensor
 
 assert sys.byteorder == "little", "payloads and digests are defined over little-endian bytes"
 
-MAPPED_BYTES = 5 << 20
-"""More than a tile in int4."""
+GRAIN_BYTES = 1 << 18
+"""Files of at least this size get their own mapping, which is a multiple of it."""
+KEPT_MAPPINGS, LARGEST_KEPT_BYTES = 8, 9 << 20
+"""Fresh pages are slow, so a few mappings are used again. The size is that of a tile in int8."""
+WIPE_ON_FORK = 18
+"""Linux's MADV_WIPEONFORK."""
+
+_unused = deque[mmap.mmap](maxlen=KEPT_MAPPINGS)
 
 
 def fresh_bytes(num_bytes: int) -> Tensor:
-    """Uninitialised memory for a file. It comes from numpy, because torch asks for aligned blocks,
-    which glibc rarely reuses for the next file of the same size.
+    """Uninitialised memory for a file.
 
-    Larger files, such as those with exact values, get their own mapping, or each thread that has
-    handled some would keep that much memory for ever. Mergers want that, and tell malloc so.
+    Files are made by one thread and freed by another. With malloc, each thread would keep as much
+    as it has ever held. Mergers tell malloc to use one heap instead (`merger/process.py`).
     """
-    if num_bytes > MAPPED_BYTES and "MALLOC_MMAP_MAX_" not in os.environ:
-        memory = mmap.mmap(-1, num_bytes, mmap.MAP_PRIVATE)
-        with suppress(AttributeError, OSError):  # only Linux has this
-            memory.madvise(mmap.MADV_HUGEPAGE)
-        return torch.frombuffer(memory, dtype=torch.uint8)
-    return torch.from_numpy(np.empty(num_bytes, np.uint8))
+    if num_bytes < GRAIN_BYTES or "MALLOC_MMAP_MAX_" in os.environ:
+        # From numpy, because glibc rarely reuses the aligned blocks that torch asks for.
+        return torch.from_numpy(np.empty(num_bytes, np.uint8))
+    size, memory = -(-num_bytes // GRAIN_BYTES) * GRAIN_BYTES, None
+    with suppress(StopIteration, ValueError):  # another thread may be quicker
+        _unused.remove(found := next(each for each in _unused.copy() if len(each) == size))
+        memory = found
+    memory = _mapped(size) if memory is None else memory
+    array = np.frombuffer(memory, np.uint8, num_bytes)
+    if size <= LARGEST_KEPT_BYTES:
+        weakref.finalize(array, _unused.append, memory)
+    return torch.from_numpy(array)
+
+
+def private_floats(numel: int) -> Tensor:
+    """Memory for fp32 values that forked processes, such as a loader's workers, don't inherit.
+    They would keep the old content of every page that we change.
+    """
+    memory = _mapped(4 * numel or 4)
+    if sys.platform == "linux":
+        with suppress(OSError):
+            memory.madvise(WIPE_ON_FORK)
+    return torch.from_numpy(np.frombuffer(memory, np.float32, numel))
+
+
+def _mapped(num_bytes: int) -> mmap.mmap:
+    memory = mmap.mmap(-1, num_bytes, mmap.MAP_PRIVATE)
+    with suppress(AttributeError, OSError):  # only Linux has this
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
 
 
 def byte_view(tensor: Tensor) -> memoryview:

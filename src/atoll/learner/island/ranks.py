@@ -145,7 +145,7 @@ class Ranks:
         self._teams: dict[tuple[tuple[int, ...], bool], Any] = {}
         self.num_bytes = [0, 0]
         """How many bytes of tensors this process has sent and received in the background."""
-        self._mine = torch.empty(_ROW.size, dtype=torch.uint8)
+        self._mine = torch.empty(_ROW.size, dtype=torch.uint8, device=HOST)
         self._rows = [torch.empty_like(self._mine) for _ in range(self.size)]
         self._views = [byte_view(row) for row in (self._mine, *self._rows)]
         self._work: dist.Work | None = None

@@ -33,6 +33,7 @@ from atoll.learner.island.division import Placed, Portion, Slice
 from atoll.tensors.codecs import decode_range
 from atoll.tensors.kernels import Kernels
 from atoll.tensors.published import TileUpdate
+from atoll.tensors.raw_bytes import private_floats
 from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN, Tile
@@ -77,7 +78,7 @@ class Share:
     def __init__(self, portions: Sequence[Sequence[Portion]], use: Kernels):
         self.portions, self._use = portions, use
         sizes = [[each.size for each in of_fragment] for of_fragment in portions]
-        self.values = [_empty(sum(each)) for each in sizes]
+        self.values = [private_floats(sum(each)) for each in sizes]
         """Each fragment's portions, one after the other."""
         self._values = [
             flat.split_with_sizes(each) for flat, each in zip(self.values, sizes, strict=True)
