@@ -33,7 +33,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from _common import instructions, machine, write_results
+from _common import RESULTS, instructions, machine, write_results
 from _syncer import peak_bytes
 from large_run import WIDTH, command, model_of, new_run
 from torch import nn
@@ -139,11 +139,6 @@ def measure(how: str, asked: argparse.Namespace) -> list[dict[str, float]]:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-"))) / "reef"
         new_run(folder)
-        if asked.long_rounds:
-            run_file = folder / "reef.toml"
-            run_file.write_text(
-                run_file.read_text().replace("[protocol]", '[protocol]\nfirst_H = "H"')
-            )
         syncer = subprocess.Popen(command("syncer", folder), stdout=subprocess.DEVNULL)
         stack.enter_context(syncer)
         stack.callback(syncer.terminate)
@@ -167,15 +162,15 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--step-s", type=float, default=1.0)
-    parser.add_argument("--long-rounds", action="store_true", help="H steps from the start")
-    parser.add_argument("--quick", action="store_true", help="no pretend GPU; write no results")
+    parser.add_argument("--no-device", action="store_true", help="keep the last device figures")
+    parser.add_argument("--quick", action="store_true", help="don't write the results")
     asked = parser.parse_args()
     numel = round(asked.params / (8 * WIDTH**2)) * (8 * WIDTH**2 + WIDTH)
     for how in asked.hows:
         report = {"machine": machine(), "instructions": instructions(), "parameters": numel}
         report |= {"ranks": asked.ranks, "step_s": asked.step_s}
         found = measure(how, argparse.Namespace(**vars(asked), pretend=False))
-        if not (asked.quick or asked.long_rounds):
+        if not asked.no_device:
             short = argparse.Namespace(**vars(asked) | SHORT, pretend=True)
             found = [a | b for a, b in zip(found, measure(how, short), strict=True)]
         site = {key: round(sum(each[key] for each in found), 2) for key in found[0]}
@@ -184,7 +179,11 @@ def main() -> None:
         print(how, json.dumps(site), f"of which rank 0: {first}; aims missed: {missed or 'none'}")
         sys.stdout.flush()
         if not asked.quick:
-            case = f"{numel / 1e6:.0f}m-{how}" + "-long-rounds" * asked.long_rounds
+            case = f"{numel / 1e6:.0f}m-{how}"
+            if asked.no_device:
+                site = (
+                    json.loads((RESULTS / f"large_island-{case}.json").read_text())["site"] | site
+                )
             write_results("large_island", case, report | {"site": site, "rank_0": first})
 
 

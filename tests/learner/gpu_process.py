@@ -18,6 +18,7 @@ from torch.distributed.fsdp import fully_shard
 import atoll
 import pretend_gpu
 from atoll.learner import checkpoint
+from atoll.tensors import sizes
 
 WIDTH = 16
 WAITS = {
@@ -58,6 +59,8 @@ def main() -> None:
         fully_shard(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     checkpoint.EVERY_S = 0.05
+    if "bf16" not in options:
+        sizes.LITTLE_BYTES = 0  # as with a large model, cuts then go to pinned memory
     island = atoll.IslandOptions(checkpoint=Path(record).with_suffix(".optimizer"))
     waits: list[str] = []
     try:

@@ -105,6 +105,17 @@ class Site:
                 engine.step()
                 self.note_step()
 
+    def unedited(self) -> None:
+        """For `atoll run`."""
+        import deepspeed
+
+        config = zero_config(self.options)
+        engine = deepspeed.initialize(model=self.model, optimizer=self.optimizer, config=config)[0]
+        while True:
+            engine.backward(engine(**questions("a", 16)).loss)
+            engine.step()
+            self.note_step()
+
     def refusals(self) -> None:
         import deepspeed
 

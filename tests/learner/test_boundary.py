@@ -130,7 +130,7 @@ def test_more_jobs_than_rooms_take_turns() -> None:
         for cut in cuts:
             jobs.order(cut)
         while not jobs.is_idle:
-            assert len(jobs.ready) <= jobs.model.num_rooms + 1
+            assert len(jobs.ready) <= jobs.model.num_rooms
             jobs.carry_out(len(jobs.ready))
             time.sleep(0.001)
         assert not any(sent(jobs, cut).any() for cut in cuts)

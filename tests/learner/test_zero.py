@@ -5,6 +5,7 @@ Each site only sees half of the questions, and alone it gets none of the other h
 
 from __future__ import annotations
 
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -32,7 +33,7 @@ __all__ = ["islands"]  # a fixture
 @pytest.mark.parametrize(
     "how",
     [
-        "engine 1",
+        "unedited 1",
         "engine 3 bf16 offload frozen",
         "accelerate 2 bf16 offload",
         "trainer 3 bf16",
@@ -45,7 +46,19 @@ def test_model_learns_from_a_sharded_and_a_plain_site(islands: Islands, how: str
     from learner.sharded_process import accuracies, new_model
 
     (islands.home / "steps").touch()
-    islands.start_each([str(SITE), str(islands.home), "a", *how.split()], "a", 2)
+    command = [str(SITE), str(islands.home), "a", *how.split()]
+    if "unedited" in how:
+        who = ["--invite", str(islands.home / "run.invite"), "--name", "a"]
+        torchrun = [
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            "--nproc-per-node=2",
+        ]
+        islands._start("a-0", ["-m", "atoll", "run", *who, "--", *torchrun, *command])
+    else:
+        islands.start_each(command, "a", 2)
     islands._start("b-0", [str(SITE), str(islands.home), "b", "plain", *how.split()])
     islands.wait_for_all(["a", "b"], limit_s=800.0)
     model, folder = new_model([]), islands.home / "runs" / "reef"
@@ -53,7 +66,8 @@ def test_model_learns_from_a_sharded_and_a_plain_site(islands: Islands, how: str
     model.load_state_dict(merged, strict=False)
     assert min(accuracies(model)) > 0.9
     ends = islands.ends("a")
-    assert len(ends) == 2 and all(min(each["accuracies"]) > 0.9 for each in ends), ends
+    assert len(ends) == 2 * ("unedited" not in how), "`atoll run` ends a loop that it doesn't know"
+    assert all(min(each["accuracies"]) > 0.9 for each in ends), ends
     if "trainer" in how:
         saved = load_file(islands.home / "saved" / "model.safetensors")
         assert all(torch.equal(saved[n], each.to(saved[n].dtype)) for n, each in merged.items())

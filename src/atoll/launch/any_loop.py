@@ -81,6 +81,12 @@ class AnyLoop:
         if not is_waiting or self._num_skipped >= MAX_SKIPPED:
             self._join()
 
+    def before_forward(self, engine: Any) -> None:
+        """Join with a DeepSpeed engine that is about to train, unless it has no ZeRO."""
+        is_first = self.is_ours and self._learner is None and torch.is_grad_enabled()
+        if is_first and engine.zero_optimization():
+            self._take_part([engine.module], [engine.optimizer])
+
     def _join(self) -> None:
         working = dict(self._trained)
         for each in self._trained:  # a wrapper steps before the optimizers that do its work
@@ -95,9 +101,12 @@ class AnyLoop:
         models = [each for each in dict.fromkeys(owners) if each is not None]
         if None in owners:
             site.refuse(f"an optimizer trains parameters of several separate modules. {BY_HAND}")
+        self._take_part(models, list(working))
+
+    def _take_part(self, models: list[nn.Module], working: list[Optimizer]) -> None:
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         try:
-            learner = self._learner = join(model, list(working))
+            learner = self._learner = join(model, working)
         except JoinError as error:  # the script might catch it, and train on alone
             raise SystemExit(f"atoll: {error}") from None
         if learner.data_group.group == 0:
@@ -115,7 +124,7 @@ class AnyLoop:
                 raise TrainingOver
             self._num_skipped = 0
 
-        learner.hooks.append([*working][-1].register_step_post_hook(stepped))
+        learner.hooks.append(learner.optimizers[-1].register_step_post_hook(stepped))
 
 
 def shuffle_per_site(loader: DataLoader[Any]) -> None:

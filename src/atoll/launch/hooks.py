@@ -24,34 +24,46 @@ SECOND_TRAINING = (
 )
 _has_trainer = False
 """Whether a known trainer has started in this process."""
+_loop: Any = None
 
 
 def watch_optimizers(torch: ModuleType) -> None:
     """Prepare for a training loop that Atoll doesn't know."""
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-    loop: Any = None
-
     def before_step(optimizer: Any, *_: object) -> None:
-        nonlocal loop
-        if _has_trainer:
-            return
-        if loop is None:
-            from atoll.launch.any_loop import AnyLoop
-
-            if not _has_learner():
-                _refuse_second_training()
-            loop = AnyLoop()
-        loop.before_step(optimizer)
+        if not _has_trainer:
+            _any_loop().before_step(optimizer)
 
     def before_reading(loader: Any) -> None:
-        if not _has_trainer and (loop.is_ours if loop else not _has_learner()):
+        if not _has_trainer and (_loop.is_ours if _loop else not _has_learner()):
             from atoll.launch.any_loop import shuffle_per_site
 
             shuffle_per_site(loader)
 
     register_optimizer_step_pre_hook(before_step)
     _before(torch.utils.data.DataLoader, "__iter__", before_reading)
+
+
+def watch_engines(module: ModuleType) -> None:
+    """Prepare for an unknown loop with DeepSpeed, whose optimizer only steps flat copies."""
+
+    def before_forward(engine: Any) -> None:
+        if not _has_trainer and engine.optimizer is not None:
+            _any_loop().before_forward(engine)
+
+    _before(module.DeepSpeedEngine, "forward", before_forward)
+
+
+def _any_loop() -> Any:
+    global _loop
+    if _loop is None:
+        from atoll.launch.any_loop import AnyLoop
+
+        if not _has_learner():
+            _refuse_second_training()
+        _loop = AnyLoop()
+    return _loop
 
 
 def join_transformers(module: ModuleType) -> None:

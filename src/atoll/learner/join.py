@@ -329,7 +329,7 @@ def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processe
         raise JoinError(
             "FullyShardedDataParallel hides the model's parameters: shard the model with "
             "torch.distributed.fsdp.fully_shard. With accelerate, set fsdp_version: 2, and with a "
-            'Trainer, fsdp_config={"fsdp_version": 2}'
+            'Trainer, fsdp_config={"version": 2}'
         )
     if local.engine is None:
         refuse_unrelated(local.optimizers, merged.values())

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from atoll.tensors.settings import LARGE_NUMEL, Codec, Rule
-from atoll.tensors.sizes import encoded_bytes, num_rooms
+from atoll.tensors.sizes import MAX_ROOMS, encoded_bytes, num_rooms
 
 # ---------------------------------------------------------------- benchmarks/large_syncer.py
 
@@ -34,11 +34,11 @@ PROCESS_BYTES = 400_000_000
 
 # ---------------------------------------------------------------- benchmarks/large_island.py
 
-LEARNER_S = 7e-9
-"""Per parameter merged: a site cuts, encodes, sends, receives, decodes and installs it."""
-FIRST_PROCESS_S = 2.5e-9
+LEARNER_S = 9e-9
+"""Per parameter merged: a site encodes, sends, receives and decodes it. Its GPUs do the rest."""
+FIRST_PROCESS_S = 3e-9
 """The part of that which isn't divided among its processes: TLS, digests and passing tiles on."""
-IN_TRANSIT = 6
+IN_TRANSIT = 12
 """How many encoded fragments a site holds at its peak."""
 
 # ---------------------------------------------------------------- benchmarks/merge_speed.py
@@ -74,8 +74,9 @@ def site_memory(params: int, P: int, num_gpus: int, value_bytes: int, codec: Cod
     """For a model that is sharded over the GPUs, with this many bytes per trained value."""
     owned = -(-params // num_gpus)
     room_bytes = value_bytes * -(-owned // P)
-    pinned = num_gpus << (room_bytes - 1).bit_length()  # torch rounds it up
+    on_device = num_rooms(room_bytes, owned)
+    pinned = num_gpus * (on_device < MAX_ROOMS) << (room_bytes - 1).bit_length()  # as torch rounds
     in_transit = IN_TRANSIT * encoded_bytes(codec, params // P)
     return SiteMemory(
-        4 * params + pinned + in_transit, pinned, num_rooms(room_bytes, owned) * room_bytes
+        4 * params + pinned + in_transit, pinned, on_device * room_bytes
     )

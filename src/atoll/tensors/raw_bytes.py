@@ -21,8 +21,8 @@ assert sys.byteorder == "little", "payloads and digests are defined over little-
 
 GRAIN_BYTES = 1 << 18
 """Files of at least this size get their own mapping, which is a multiple of it."""
-KEPT_MAPPINGS, LARGEST_KEPT_BYTES = 8, 9 << 20
-"""Fresh pages are slow, so a few mappings are used again. The size is that of a tile in int8."""
+KEPT_MAPPINGS, LARGEST_KEPT_BYTES = 8, 5 << 20
+"""Fresh pages are slow, so a few mappings are used again. The size is that of a tile in int4."""
 WIPE_ON_FORK = 18
 """Linux's MADV_WIPEONFORK."""
 

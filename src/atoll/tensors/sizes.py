@@ -12,6 +12,7 @@ CODE_BYTES: dict[Codec, int] = {"int8": 256, "int4": 64}
 """Size of one block, without its scale."""
 SCALE_BYTES = 4
 MAX_ROOMS = 4
+"""With this many buffers, a learner's jobs hardly ever wait for one."""
 LITTLE_BYTES = 32 << 20
 """Nobody misses this much memory."""
 

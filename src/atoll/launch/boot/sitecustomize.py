@@ -24,6 +24,7 @@ HOOKS = {
     "transformers.trainer": "join_transformers",
     "lightning.pytorch.trainer.trainer": "join_lightning",
     "pytorch_lightning.trainer.trainer": "join_lightning",
+    "deepspeed.runtime.engine": "watch_engines",
     "torchtitan.trainer": "join_torchtitan",
 }
 

@@ -1,9 +1,10 @@
 """What happens to the model between two steps: one pass over the values of each job.
 
 The training thread does this, and never waits for a device. `share.py` has prepared an install in a
-`Room` on the device, which is added to the model. A cut is copied to a room too, if possible the
-one in pinned host memory. That copy runs on a side stream during the next forward and backward
-pass, which don't change the parameters. Only the next optimizer step waits for it, on the device.
+`Room` on the device, which is added to the model. A cut is copied to a room too. If the device has
+few, there is one more for cuts in pinned host memory. The copy runs on a side stream during the
+next forward and backward pass, which don't change the parameters. Only the next optimizer step
+waits for it, on the device.
 
 All rooms are allocated while joining. If none is free, the next job waits in the background.
 """
@@ -26,7 +27,7 @@ from atoll.learner.island.division import Division, Slice
 from atoll.learner.island.ranks import Alone, Ranks
 from atoll.learner.island.share import Share, Staging
 from atoll.learner.island.weights import Weights
-from atoll.tensors.sizes import num_rooms
+from atoll.tensors.sizes import MAX_ROOMS, num_rooms
 
 
 @dataclass(eq=False)
@@ -69,7 +70,8 @@ class ModelAccess:
         """The stream on which other threads use the rooms."""
         self.room_bytes = max(self._offsets(at)[-1] for at in fragments)
         self.num_rooms = num_rooms(self.room_bytes, numels.total())
-        """How many are on the device. One more is on the host."""
+        """How many are on the device."""
+        self.num_host_rooms = int(self.num_rooms < MAX_ROOMS)
         self._free: list[Room] = []
         self._freed = threading.Condition()
         self._copying: list[tuple[torch.device, Event]] = []
@@ -84,7 +86,7 @@ class ModelAccess:
     def allocate(self) -> None:
         """Allocate the rooms. Raises ValueError if the device is too full."""
         near = HOST if self.side is None else self.device
-        for is_near in [True] * self.num_rooms + [False]:
+        for is_near in [True] * self.num_rooms + [False] * self.num_host_rooms:
             device, pins = (near, False) if is_near else (HOST, self.side is not None)
             try:  # with zeros, or the OS would allocate the pages during a step
                 raw = torch.zeros(

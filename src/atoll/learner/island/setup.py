@@ -41,7 +41,7 @@ def jobs_for(
     if isinstance(ranks, Ranks):
         ranks.form_teams(division.teams, weights.given.values())
     model, portions = ModelAccess(division, weights, ranks), division.portions(ranks.rank)
-    num_rooms = 1 + model.num_rooms * (model.side is None)
+    num_rooms = model.num_host_rooms + model.num_rooms * (model.side is None)
     needed = num_rooms * model.room_bytes + 4 * sum(e.size for each in portions for e in each)
     hosts = ranks.exchange([socket.gethostname(), needed])
     here = [each for host, each in hosts if host == hosts[ranks.rank][0]]
