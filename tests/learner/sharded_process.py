@@ -168,6 +168,8 @@ class Site:
             save_strategy="no",
             **{"optim": "adamw_torch", "report_to": "none", "disable_tqdm": True, **how},
         )
+        state, rank = arguments.distributed_state, dist.get_rank()  # without GPUs, it counts one
+        state.num_processes, state.process_index, state.local_process_index = 2, rank, rank
         table = questions("a", 4096)
         rows = [{key: table[key][n] for key in table} for n in range(4096)]
         paced = transformers.TrainerCallback()

@@ -77,6 +77,4 @@ def site_memory(params: int, P: int, num_gpus: int, value_bytes: int, codec: Cod
     on_device = num_rooms(room_bytes, owned)
     pinned = num_gpus * (on_device < MAX_ROOMS) << (room_bytes - 1).bit_length()  # as torch rounds
     in_transit = IN_TRANSIT * encoded_bytes(codec, params // P)
-    return SiteMemory(
-        4 * params + pinned + in_transit, pinned, on_device * room_bytes
-    )
+    return SiteMemory(4 * params + pinned + in_transit, pinned, on_device * room_bytes)
