@@ -255,8 +255,8 @@ class Jobs:
                     for part in by_block(file)
                 )
                 self._ranks.send(replace(header, files=codecs), blocks, rank)
-        portions, files = self.share.portions, _files_of(job, self.share.portions)
-        pairs = zip(portions[header.fragment], files, strict=False)
+        files = _files_of(job, self.share.portions)
+        pairs = zip(self.share.portions[header.fragment], files, strict=False)
         own = [[file and portion_of(file, portion) for file in each] for portion, each in pairs]
         if isinstance(job, InstallJob):  # the job may wait for some steps
             job.update, files = replace(job.update, tiles=()), []
