@@ -77,11 +77,13 @@ def test_both_networks_of_a_gan_are_found_whichever_steps_first(run: Run) -> Non
     assert len(load_file(run.export() / "model.safetensors")) == 12
 
 
-def test_site_that_is_started_again_after_the_run_has_nothing_to_do(run: Run) -> None:
-    script = run.begin("--steps", 30, "--learners", 1).script(LOOP)
+@pytest.mark.parametrize("has_store", [False, True], ids=["it saw the end", "the store knows"])
+def test_site_that_starts_after_the_run_has_nothing_to_do(run: Run, has_store: bool) -> None:
+    store = ("--at", run.home / "store") if has_store else ()
+    script = run.begin("--steps", 30, "--learners", 1, *store).script(LOOP)
     run.site("ann", *script).exits_with(0)
     wait_until(lambda: not run.status())  # the syncer exits
-    said = run.site("ann", *script).exits_with(0)
+    said = run.site("bob" if has_store else "ann", *script).exits_with(0)
     assert "the run is over, and its syncer has exited" in said and "first row" not in said
 
 
