@@ -1,7 +1,7 @@
 """Runs all benchmarks, one after the other, and prints which ones failed.
 
 A benchmark is a file in `benchmarks/` that needs no arguments. Files that begin with an underscore
-are helpers. Benchmarks measure time, so don't run anything else meanwhile. Storms take hours and
+are helpers. Benchmarks measure time, so don't run anything else meanwhile. Some take hours and
 are left out: run them one at a time.
 """
 
@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent.parent / "benchmarks"
-HOURS = ("soak.py", "storm_32.py", "storm_8.py")
+HOURS = ("beside_others.py", "soak.py", "storm_32.py", "storm_8.py")
 
 
 def benchmarks(folder: Path) -> list[Path]:

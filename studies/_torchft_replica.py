@@ -17,9 +17,9 @@ from typing import Any
 
 import torch
 from torch.distributed import init_process_group
-from torchft.local_sgd import DiLoCo  # type: ignore[import-not-found]
-from torchft.manager import Manager  # type: ignore[import-not-found]
-from torchft.process_group import ProcessGroupGloo  # type: ignore[import-not-found]
+from torchft.local_sgd import DiLoCo
+from torchft.manager import Manager
+from torchft.process_group import ProcessGroupGloo
 
 from atoll.core.order import EpochOrder
 from atoll.run.run_file import RunFile, read_run_file

@@ -1,6 +1,6 @@
 """Compares with torchft what happens when one of two replicas is killed.
 
-    python studies/beside_torchft.py [--kills 5] [--venv FOLDER]
+    python studies/beside_torchft.py [--kills 5]
 
 It measures how long the other replica stops, and how long it takes until the killed one is back.
 Model, pace, H and machine are the same in all three runs, which take place one after the other:
@@ -11,7 +11,7 @@ Model, pace, H and machine are the same in all three runs, which take place one 
 
 A replica that was killed (with SIGKILL) is back when the whole model contains work that it did
 afterwards. torchft synchronises the whole model at once. For Atoll, that work has to be merged into
-every fragment. torchft gets an environment of its own, with the torch of this one.
+every fragment. torchft gets an environment of its own, `build/torchft`.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT / "benchmarks"))
 from _common import machine  # noqa: E402
 from _growth import children_of  # noqa: E402
+from _torchft import VERSION, install  # noqa: E402
 
-PACKAGE = "torchft-nightly"
 RUN_FILE = ROOT / "configs" / "storms" / "micro-2.toml"
 REPLICA = Path(__file__).with_name("_torchft_replica.py")
 Life = tuple[str, int]
@@ -73,11 +73,10 @@ class Kill:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=5)
-    parser.add_argument("--venv", type=Path, help="environment with torchft, made if it is missing")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="atoll-torchft-") as folder:
         home = Path(folder)
-        python = install(arguments.venv or home / "venv")
+        python = install()
         kills = {
             "torchft": of_torchft(python, home, arguments.kills),
             "atoll": of_atoll(home / "atoll", arguments.kills, is_forked=False),
@@ -88,7 +87,7 @@ def main() -> int:
     report = {
         "machine": machine(),
         "torch": version("torch"),
-        "torchft": version_of(python),
+        "torchft": VERSION,
         "settings": settings,
         **{f"{name}_kills": [vars(kill) for kill in of_side] for name, of_side in kills.items()},
     }
@@ -109,35 +108,6 @@ def spread(seconds: Iterable[float]) -> str:
 
 
 # ---------------------------------------------------------------- torchft
-
-
-def install(venv: Path) -> Path:
-    """Make an environment with torchft and the torch of this one. Returns its Python."""
-    python = venv / "bin" / "python"
-    if not (venv / "bin" / "torchft_lighthouse").exists():
-        subprocess.run([sys.executable, "-m", "venv", str(venv)], check=True)
-        code = "import sysconfig; print(sysconfig.get_path('purelib'))"
-        new_packages, our_packages = (
-            _output_of(each, code) for each in (python, Path(sys.executable))
-        )
-        source = str(ROOT / "src")
-        Path(new_packages, "atoll-environment.pth").write_text(f"{our_packages}\n{source}\n")
-        pins = venv / "constraints.txt"
-        pins.write_text(f"torch=={version('torch').partition('+')[0]}\n")
-        command = [str(python), "-m", "pip", "install", "-q", PACKAGE, "-c", str(pins)]
-        subprocess.run(command, check=True)
-    return python
-
-
-def version_of(python: Path) -> str:
-    return _output_of(
-        python, f"from importlib.metadata import version; print(version('{PACKAGE}'))"
-    )
-
-
-def _output_of(python: Path, code: str) -> str:
-    command = [str(python), "-c", code]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
 
 
 def of_torchft(python: Path, home: Path, num_kills: int) -> list[Kill]:
