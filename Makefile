@@ -22,13 +22,14 @@ SEEDS ?= 1000
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-trainers demo docs test test-slow test-all check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-trainers demo docs test test-slow test-all test-engines check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
 	@echo 'make test      run the quick tests, in a few minutes'
 	@echo 'make test-slow run tests that take seconds each'
 	@echo 'make test-all  run all tests, with every extra'
+	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
 	@echo 'make check     check format, lint, types and structure'
 	@echo 'make audit     look for known vulnerabilities in the dependencies; asks osv.dev'
 	@echo 'make format    fix format and lint'
@@ -102,6 +103,11 @@ test-slow: $(STAMP)
 
 test-all: $(EXTRAS_STAMP)
 	$(BIN)/python -m pytest -m 'heavy or not heavy' $(PYTEST_FLAGS)
+
+# Installs a Debian tree, Kubernetes and SkyPilot into build/lab: about 2 GB.
+test-engines: $(EXTRAS_STAMP)
+	$(BIN)/python scripts/lab.py
+	$(BIN)/python -m pytest -m heavy tests/engines $(PYTEST_FLAGS)
 
 check: $(STAMP)
 	$(BIN)/ruff format --check .

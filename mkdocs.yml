@@ -71,9 +71,9 @@ nav:
       - Fine-tuning: docs/fine-tuning.md
       - Several GPUs per site: docs/islands.md
       - Several machines:
-          - Several sites: docs/several-sites.md
+          - Start a whole run: docs/up.md
+          - By hand: docs/several-sites.md
           - Without a server: docs/without-a-server.md
-          - Slurm, Ray, Kubernetes: docs/schedulers.md
           - Planning: docs/planning.md
           - Security: SECURITY.md
       - Operation:

@@ -267,7 +267,7 @@ class Costs:
 def costs_of(campaign: Campaign, report: Report) -> tuple[Costs, Measured]:
     """The costs of a finished campaign."""
     tapes = read_tapes(campaign.session.folder.tapes)
-    measured = measure(tapes, campaign.session.local.began_s, campaign.begun_s)
+    measured = measure(tapes, campaign.session.launch.began_s, campaign.begun_s)
     run_file, struck = campaign.run_file, campaign.injector.struck
     end_s = min(campaign.begun_s + 60 * campaign.minutes, campaign.ended_s)
     window, wall_s = (round(campaign.begun_s, 2), round(end_s, 2)), end_s - campaign.begun_s

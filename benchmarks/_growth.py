@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.chaos.campaign import Campaign
+from atoll.chaos.orders import pid_of
 
 EVERY_S = 5.0
 SETTLED_S = 20.0
@@ -209,11 +210,8 @@ def children_of(pid: int) -> list[int]:
 
 def _processes(campaign: Campaign) -> Iterator[tuple[str, str, int]]:
     """The role, name and id of every process of the campaign."""
-    local = campaign.session.local
     yield "launcher", "launcher", os.getpid()
     yield "links", "links", campaign.links.pid
-    if local.syncer.is_running:
-        yield "syncer", "syncer", local.syncer.pid
-    for child in local.learners.values():
-        if child.is_running:
-            yield "learner", child.name, child.pid
+    for name in campaign.session.launch.parts:
+        if pid := pid_of(campaign.orders, name):
+            yield "syncer" if name == "syncer" else "learner", name, pid

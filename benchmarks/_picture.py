@@ -10,7 +10,7 @@ from typing import Any
 from _costs import Costs, Measured, Pace, Round
 
 from atoll.chaos.campaign import Campaign
-from atoll.chaos.kinds import KINDS, SYNCER, Group
+from atoll.chaos.kinds import KINDS, Group
 from atoll.run.report import Fault
 
 COLOURS: dict[Group, str] = {
@@ -40,7 +40,7 @@ def draw(
     mpl.use("Agg")
     from matplotlib import pyplot as plt
 
-    names = [SYNCER, *campaign.session.local.learners]
+    names = list(campaign.session.launch.parts)
     height = 4.2 + 0.16 * len(names) if len(names) > 12 else 4.6 + 0.3 * len(names)
     ratios = [1.5, 1.5, max(3.0, 0.17 * len(names) * 1.6)]
     figure, (top, middle, bottom) = plt.subplots(

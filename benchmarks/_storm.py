@@ -22,7 +22,7 @@ from _syncer import busy_cores_s
 
 from atoll.chaos.campaign import Campaign
 from atoll.chaos.fault_plan import FaultPlan, StormSettings, faults_of, read_plan
-from atoll.cli.train import show_run
+from atoll.cli.up import show_run
 from atoll.run.run_file import RunFile, read_run_file
 
 ROOT = Path(__file__).resolve().parents[1]

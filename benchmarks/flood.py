@@ -160,7 +160,7 @@ def strangers(port: int, each_s: float, num_hosts: int) -> None:
 def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> str:
     """A row of the table."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["atoll.run.preloaded"])
+    context.set_forkserver_preload(["atoll.learner", "atoll.train.step", "torch._dynamo"])
     settings = {"protocol": {"M": options.learners + 1}, "uplink": "int4"}
     role = Role.TRUSTED if options.trusted else Role.LEARNER
     with ScriptedSyncer(settings, tls=True) as syncer, context.Pool(options.learners) as pool:

@@ -8,7 +8,7 @@ run. `Mbit/s` only count contributions and versions.
 * busy: training is as fast as possible, and takes a whole core. On a machine with two cores, the
   syncer then takes time from training.
 * paced: a step takes at least twice its CPU time, as if an accelerator did the training. The time
-  of `learner.step` is added to that, as in `atoll train`.
+  of `learner.step` is added to that, as in `atoll learner`.
 
 It measures this with a link of 1 Gbit/s in each direction and without a limit, with and without
 TLS. The aims are for 1 Gbit/s: 95 % kept, or 93 % with TLS, at 900 Mbit/s or more.

@@ -7,7 +7,7 @@ a real syncer, in turn (A B A B). H = P = 24, with int8 in both directions.
   syncer takes its time from training.
 * paced: steps are slower, so that learners and syncer together use less than 60 % of all cores, as
   if accelerators did the training. A short trial finds out how slow. The time of `learner.step` is
-  added to that, as in `atoll train`.
+  added to that, as in `atoll learner`.
 
 The aim is to keep 98 % of the tokens per second. `kept` is the median over all turns. `kept work`
 is the same per CPU second of learners and syncer, which hardly depends on other programs.

@@ -6,7 +6,8 @@
 A tier is the heavy tests of one folder in `tests/`. It is needed if that folder has changed, or the
 package with the same name, or something that everything depends on. Heavy tests at the top of
 `tests/` test the whole system, so any change of the source needs them. Those of `studies/` are one
-tier. If it is unknown what has changed, all tiers run.
+tier. Each file of `tests/engines` is a tier, and they come last: they take longest. If it
+is unknown what has changed, all tiers run.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from pathlib import Path, PurePosixPath
 ROOT = Path(__file__).resolve().parent.parent
 WHOLE_SYSTEM = "whole-system"
 STUDIES = "studies"
+ENGINES = "engines"
+LAST = ("engines/kubernetes", "engines/ray")
 COMMON = ("src/atoll/core/", "tests/conftest.py", "pyproject.toml", "constraints.txt", ".ci/")
 ALSO = {
     "examples": ("examples/",),
@@ -69,8 +72,10 @@ def tiers_of(files: list[str]) -> dict[str, list[str]]:
         parts = PurePosixPath(name).parts
         folder = parts[1] if len(parts) > 2 else WHOLE_SYSTEM
         tier = STUDIES if parts[0] == STUDIES else folder
+        if tier == ENGINES:
+            tier += f"/{PurePosixPath(name).stem.removeprefix('test_')}"
         tiers.setdefault(tier, []).append(name)
-    return tiers
+    return dict(sorted(tiers.items(), key=lambda each: (ENGINES in each[0], LAST.count(each[0]))))
 
 
 def watched_by(tier: str) -> tuple[str, ...]:
@@ -79,6 +84,8 @@ def watched_by(tier: str) -> tuple[str, ...]:
         return ("src/", "tests/test_", "tests/pair.py", *COMMON)
     if tier == STUDIES:
         return ("studies/", *COMMON)
+    if tier.startswith(ENGINES):
+        return ("src/atoll/launch/", "tests/engines/", "scripts/lab", *COMMON)
     return (f"src/atoll/{tier}/", f"tests/{tier}/", *ALSO.get(tier, ()), *COMMON)
 
 

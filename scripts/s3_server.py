@@ -25,7 +25,7 @@ START_S = 240.0
 
 @contextmanager
 def s3_server(
-    home: Path, identities: Sequence[Mapping[str, object]] = ()
+    home: Path, identities: Sequence[Mapping[str, object]] = (), host: str = "127.0.0.1"
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Serve a bucket `runs` from a new folder. Meanwhile, environment variables point to it."""
     home.mkdir()
@@ -33,12 +33,12 @@ def s3_server(
     us = {"name": "us", "credentials": [KEYS], "actions": actions}
     (home / "s3.json").write_text(json.dumps({"identities": [us, *identities]}))
     port = free_port()
-    command = [str(WEED), "server", f"-dir={home}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3"]
+    command = [str(WEED), "server", f"-dir={home}", f"-ip={host}", f"-ip.bind={host}", "-s3"]
     command += [f"-s3.port={port}", f"-s3.config={home / 's3.json'}", "-volume.max=10"]
     command += ["-s3.port.iceberg=0", "-s3.port.lance=0", "-master.telemetry=false"]
     command += [f"-{name}.port={free_port()}" for name in ("master", "volume", "filer")]
     command += [f"-{name}.port.grpc={free_port()}" for name in ("master", "volume", "filer", "s3")]
-    variables = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}", "AWS_REGION": "us-east-1"}
+    variables = {"AWS_ENDPOINT_URL": f"http://{host}:{port}", "AWS_REGION": "us-east-1"}
     variables |= {
         "AWS_ACCESS_KEY_ID": KEYS["accessKey"],
         "AWS_SECRET_ACCESS_KEY": KEYS["secretKey"],

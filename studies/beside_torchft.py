@@ -3,11 +3,10 @@
     python studies/beside_torchft.py [--kills 5]
 
 It measures how long the other replica stops, and how long it takes until the killed one is back.
-Model, pace, H and machine are the same in all three runs, which take place one after the other:
+Model, pace, H and machine are the same in both runs, which take place one after the other:
 
 * torchft's DiLoCo over Gloo, with its lighthouse, and a torchrun per replica that restarts it;
-* `atoll train`, if its learners start from scratch, as torchrun's do;
-* `atoll train` as it is: it forks learners from a process that has already imported everything.
+* `atoll up`, whose learners also start from scratch.
 
 A replica that was killed (with SIGKILL) is back when the whole model contains work that it did
 afterwards. torchft synchronises the whole model at once. For Atoll, that work has to be merged into
@@ -79,8 +78,7 @@ def main() -> int:
         python = install()
         kills = {
             "torchft": of_torchft(python, home, arguments.kills),
-            "atoll": of_atoll(home / "atoll", arguments.kills, is_forked=False),
-            "atoll_forked": of_atoll(home / "forked", arguments.kills, is_forked=True),
+            "atoll": of_atoll(home / "atoll", arguments.kills),
         }
     run = read_run_file(RUN_FILE)
     settings = {"H": run.syncer.protocol.H, "min_step_s": run.local.min_step_s, "replicas": 2}
@@ -184,8 +182,8 @@ def records(lines: Path) -> list[dict[str, Any]]:
 # ---------------------------------------------------------------- Atoll
 
 
-def of_atoll(folder: Path, num_kills: int, is_forked: bool) -> list[Kill]:
-    """Kill a learner of `atoll train` as often, at the same intervals."""
+def of_atoll(folder: Path, num_kills: int) -> list[Kill]:
+    """Kill a learner of `atoll up` as often, at the same intervals."""
     run = read_run_file(RUN_FILE)
     faults = [
         PlannedFault(SETTLE_S + n * (SETTLE_S + BETWEEN_S), "kill", "island-1")
@@ -193,13 +191,9 @@ def of_atoll(folder: Path, num_kills: int, is_forked: bool) -> list[Kill]:
     ]
     minutes = (faults[-1].at_s + SETTLE_S + BETWEEN_S) / 60
     campaign = Campaign(folder, run, faults, minutes)
-    looks = campaign.run()
-    next(looks)  # all learners run now, so the new commands are for their restarts
-    for child in () if is_forked else campaign.session.local.learners.values():
-        child.command = ["/usr/bin/env", *child.command]  # starts a new Python instead of a fork
-    for _ in looks:
+    for _ in campaign.run():
         pass
-    tapes, began_s = read_tapes(campaign.session.folder.tapes), campaign.session.local.began_s
+    tapes, began_s = read_tapes(campaign.session.folder.tapes), campaign.session.launch.began_s
     first_merges_s = first_merges_of(tapes, began_s)
     ends = boundaries_of(tapes, began_s, "island-0")
     kills = []

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
-from atoll.run.starter import Process, start
+from starter import Process, start
 
 TESTS = Path(__file__).resolve().parent
 PATH = f"{TESTS.parent / 'src'}{os.pathsep}{TESTS}"

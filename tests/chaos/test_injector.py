@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -15,7 +16,6 @@ from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck, Targets
 from atoll.chaos.injector import Injector
 from atoll.chaos.network import Links
-from atoll.run.child import Child
 
 LIMIT_S = 20.0
 
@@ -31,18 +31,18 @@ class FastClock:
         return 900.0 * self.looks
 
 
-@pytest.fixture
-def child(tmp_path: Path) -> Iterator[Child]:
-    sleeper = [sys.executable, "-c", "import time; time.sleep(600)"]
-    child = Child("island-0", sleeper, tmp_path / "log")
-    yield child
-    child.stop(LIMIT_S)
+SLEEPER = """
+import pathlib, sys
+from atoll.chaos.orders import announce
+announce(pathlib.Path(sys.argv[1]), "island-0")
+sys.stdin.read()
+"""
 
 
 @pytest.fixture
-def injector_of(child: Child, tmp_path: Path) -> Iterator[Callable[[list[PlannedFault]], Injector]]:
-    """An injector for faults on this process."""
-    targets = Targets({"island-0": child}, Links(1, 0), {"island-0": 0}, tmp_path, tmp_path)
+def injector_of(tmp_path: Path) -> Iterator[Callable[[list[PlannedFault]], Injector]]:
+    """An injector for faults on `SLEEPER`."""
+    targets = Targets(Links(1, 0), {"island-0": 0}, tmp_path, tmp_path)
     made: list[Injector] = []
 
     def make(faults: list[PlannedFault]) -> Injector:
@@ -62,7 +62,7 @@ def wait_until(is_so: Callable[[], bool]) -> None:
 
 
 def test_fault_waits_for_its_target_without_a_limit(
-    child: Child, injector_of: Callable[[list[PlannedFault]], Injector]
+    tmp_path: Path, injector_of: Callable[[list[PlannedFault]], Injector]
 ) -> None:
     injector = injector_of([PlannedFault(0.0, "kill", "island-0")])
     injector.begin()
@@ -70,10 +70,12 @@ def test_fault_waits_for_its_target_without_a_limit(
     clock = injector.clock
     wait_until(lambda: clock.looks > 10)
     assert injector.struck == [] and not injector.is_over
-    child.start()
-    wait_until(lambda: injector.is_over)
-    assert len(injector.struck) == 1 and injector.left_out == []
-    assert child.process is not None and child.process.poll() == -signal.SIGKILL
+    with subprocess.Popen(
+        [sys.executable, "-c", SLEEPER, tmp_path], stdin=subprocess.PIPE
+    ) as child:
+        wait_until(lambda: injector.is_over)
+        assert len(injector.struck) == 1 and injector.left_out == []
+        assert child.wait(LIMIT_S) == -signal.SIGKILL
 
 
 def test_fault_that_still_waits_at_the_end_is_skipped(

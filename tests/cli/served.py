@@ -13,7 +13,7 @@ from pathlib import Path
 import forked
 from atoll.access.addresses import Address, parse_address
 from atoll.cli import main
-from atoll.run.run_file import read_run_file
+from atoll.run.run_file import RunFile, read_run_file
 from atoll.run.run_folder import RunFolder
 
 SRC = Path(__file__).resolve().parents[2] / "src"
@@ -43,6 +43,13 @@ def prepare(run_file: Path, folder: RunFolder) -> None:
     service = run.syncer.service
     standby = [parse_address(service.standby)] if service.standby else []
     folder.admit(run.name, [Address("127.0.0.1", service.port), *standby], has_tls=False)
+
+
+def begun(folder: RunFolder, run: RunFile) -> RunFile:
+    """Make the folder for a run as its first syncer leaves it."""
+    folder.admit(run.name, [Address("127.0.0.1", 1)], has_tls=False)
+    folder.begin(run)
+    return run
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""What `atoll train` shows during a run, and its report."""
+"""What `atoll up` shows during a run, and its report."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rich.console import Console
 
 from atoll.cli.display import show_report, view
 from atoll.core.causes import MISSING, sentence
-from atoll.run.processes import Progress
+from atoll.run.progress import Progress
 from atoll.run.report import Fault, Report
 
 STATUS: dict[str, Any] = {

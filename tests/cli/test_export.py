@@ -63,7 +63,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, A
     """The folder of a finished run, and its report."""
     home = tmp_path_factory.mktemp("trained")
     (home / "small.toml").write_text(RUN)
-    done = atoll("train", home / "small.toml", "--dir", home / "run", "--json")
+    done = atoll("up", home / "small.toml", "--dir", home / "run", "--json")
     assert done.returncode == 0, done.stderr
     return home / "run", json.loads(done.stdout.splitlines()[-1])
 

@@ -56,7 +56,7 @@ def test_run_for_own_loops_has_no_model_and_shows_the_code(tmp_path, capsys):
     assert init(folder, "--preset", "own", "--tokens", 5000) == 0
     said = capsys.readouterr().out
     assert f"atoll run --invite {folder}/run.invite --name site-a -- " in said
-    assert "atoll learner" not in said and "atoll train" not in said
+    assert "atoll learner" not in said and "atoll up" not in said
     assert not read_run_file(folder / "reef.toml").names_model
 
 
@@ -64,7 +64,7 @@ def test_json_is_one_document(tmp_path, capsys):
     assert init(tmp_path / "reef", "--address", "localhost:7", "--preset", "small", "--json") == 0
     document = json.loads(capsys.readouterr().out)
     assert document["run"] == "reef" and document["tls"] is False
-    assert list(document["next"]) == ["syncer", "learner", "watch", "export", "train"]
+    assert list(document["next"]) == ["syncer", "learner", "watch", "export", "up"]
     assert not read_invite(tmp_path / "reef/run.invite").has_tls
 
 

@@ -23,18 +23,16 @@ from torch import nn
 import atoll
 import forked
 from atoll.run.run_folder import free_port
-from atoll.run.starter import Process
 from atoll.run.watcher import watcher_at
 from cli.served import LIMIT_S
 from docs.test_pages import ROOT, blocks
+from starter import Process
 
 NOT_RUN = {
     "make": "CI runs these targets",
     "pip": "`make release` installs the package",
     "hf": "it needs an account",
     "python": "the examples have their own tests, in tests/examples",
-    "kubectl": "needs a cluster",
-    "sbatch": "tests/examples/test_schedulers.py runs that script under Slurm",
 }
 """`test_pages.py` still checks the options of our own scripts and targets."""
 KEEP_RUNNING = ("syncer", "learner", "watch")
@@ -62,6 +60,10 @@ class Reader:
                 self._init(run, options)
             case ["atoll", "run", *_]:
                 pass  # tests/launch runs it with the real trainers
+            case ["atoll", "up", *words]:  # tests/launch and tests/engines start such runs
+                self._finish("up", "--print", *words)
+            case ["atoll", "logs" | "down", *_]:
+                pass
             case ["atoll", "plan" | "doctor", *_] as words:
                 self._finish(*words[1:])
             case ["atoll", "move", *_] as words:

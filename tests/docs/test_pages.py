@@ -25,6 +25,7 @@ from atoll.chaos.fault_plan import parse_plan
 from atoll.cli import build_app
 from atoll.run.run_file import parse
 from atoll.run.run_folder import RunFolder, free_port, invite_at
+from atoll.run.sites import sites_in
 from atoll.run.template import run_file_text
 from atoll.run.watcher import ask_to_stop
 from cli.served import served
@@ -38,7 +39,7 @@ PAGES = [
 ]
 PAGES.remove(ROOT / "docs/contributing/map.md")  # docstrings
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-OF_OTHERS = {"export", "for", "hf", "kubectl", "sbatch"}
+OF_OTHERS = {"export", "for", "hf"}
 """Commands whose options aren't ours."""
 
 
@@ -134,6 +135,8 @@ def test_settings_in_the_docs_are_valid(block: Block) -> None:
     plain = tomllib.loads(block.text)
     if "storm" in plain:
         parse_plan(plain)
+    elif "site" in plain:
+        sites_in(plain)
     else:
         parse({"run": {"run": "reef", "budget_steps": 1}, **plain})
 

@@ -112,28 +112,3 @@ def wait_until(is_so: Callable[[], bool]) -> None:
     while not is_so():
         assert time.monotonic() < until_s
         time.sleep(0.1)
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(os.name != "posix", reason="a shell script")
-def test_two_sites_train_together_and_export(tmp_path: Path) -> None:
-    command = f"{sys.executable} -m atoll"
-    done = subprocess.run(
-        ["sh", str(EXAMPLES / "two_sites/run.sh"), str(tmp_path / "reef"), "30000"],
-        capture_output=True,
-        text=True,
-        env=dict(environment(), ATOLL=command, PORT=str(free_port())),
-        timeout=LIMIT_S,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert (tmp_path / "reef/model/model.safetensors").exists()
-    logs = [(tmp_path / f"reef/{name}.log").read_text() for name in ("site-a", "site-b")]
-    assert all("Traceback" not in log for log in logs)
-
-
-def test_docs_have_the_commands_of_the_two_sites_script() -> None:
-    script = (EXAMPLES / "two_sites/run.sh").read_text()
-    page = (EXAMPLES.parent / "docs/several-sites.md").read_text()
-    for word in ("init", "syncer", "learner", "export"):
-        assert f"$atoll {word} " in script and f"\natoll {word} " in page

@@ -27,11 +27,11 @@ from atoll.learner.follower import follow_run
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
 from atoll.run.parameters import from_syncer
-from atoll.run.starter import Process
 from atoll.run.watcher import fetch_status
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
+from starter import Process
 from syncer.client import RUN, SECRET, Client, serving, settings_of, until
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -13,10 +13,10 @@ import forked
 from atoll.access.invite import Invite, read_invite
 from atoll.run.run_file import read_run_file, with_leases, write_resolved
 from atoll.run.run_folder import RunFolder, free_port
-from atoll.run.starter import Process
 from atoll.run.watcher import fetch_status
 from atoll.tape.verify import VerifyReport, verify
 from cli.served import prepare
+from starter import Process
 
 SRC = Path(__file__).resolve().parents[2] / "src"
 LIMIT_S = 90.0

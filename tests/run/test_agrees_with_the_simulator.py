@@ -13,15 +13,17 @@ on a quiet machine, 94 % at a load of 20 on two cores. Bytes per call and per ve
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from atoll.run.processes import LocalRun
-from atoll.run.run_file import RunFile, parse
+from atoll.launch.up import Launch
+from atoll.run.run_file import RunFile, parse, to_plain
 from atoll.run.run_folder import RunFolder
+from atoll.run.sites import sites_in
 from atoll.tensors.layout import Layout
 from atoll.train.model import build_model
 from simulator.network import Island, Link
@@ -70,21 +72,14 @@ class Story:
 
 def real(run_file: RunFile, directory: Path, layout: Layout) -> Story:
     """Do the run with real processes."""
-    folder = RunFolder(directory)
-    run_file = folder.prepare(run_file)
-    local = LocalRun(folder, run_file)
-    status: dict[str, Any] = {}
+    launch = Launch(sites_in(to_plain(run_file)), RunFolder(directory))
     until_s = time.monotonic() + LIMIT_S
-    try:
-        local.start()
-        while not local.is_over:
-            assert time.monotonic() < until_s, (local.progress.incidents, status.get("waiting"))
-            status = local.poll().status or status
-            time.sleep(0.2)
-    finally:
-        local.stop()
-    hurt = {each.name for each in local.progress.incidents} - {"run"}
-    assert not hurt, f"a run that was not disturbed: {local.progress.incidents}"
+    with closing(launch.run()) as looks:
+        for progress in looks:
+            assert time.monotonic() < until_s, (progress.incidents, progress.status.get("waiting"))
+    hurt = {each.name for each in progress.incidents} - {"run"}
+    assert not hurt, f"a run that was not disturbed: {progress.incidents}"
+    status = progress.status
     tally, counts = status["tally"], status["counts"]
     version_0 = 4 * layout.numel
     return Story(

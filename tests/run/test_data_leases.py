@@ -11,6 +11,7 @@ from atoll.core.settings import SettingsError
 from atoll.run.run_file import RunFile, parse, read_run_file, with_leases, with_leases_or_why
 from atoll.run.run_folder import RunFolder
 from atoll.train.data import load_sources
+from cli import served
 
 
 def run_of(text: Path, **tables: dict[str, object]) -> RunFile:
@@ -59,13 +60,13 @@ def test_resumed_run_keeps_its_leases_but_takes_new_service_settings(
     text: Path, tmp_path: Path
 ) -> None:
     folder = RunFolder(tmp_path / "run")
-    begun = folder.prepare(with_leases(run_of(text)))
+    begun = served.begun(folder, with_leases(run_of(text)))
     text.write_text("the data is another one now")
-    again = folder.prepare(run_of(text, service={"keep_snapshots": 5, "port": 1}))
+    again = folder.resume(run_of(text, service={"keep_snapshots": 5, "port": 1}))
     assert again.syncer.run == begun.syncer.run
     service = replace(begun.syncer.service, keep_snapshots=5)
     assert again.syncer.service == service, "where it listens was told to learners"
     assert read_run_file(folder.run_file).syncer.service.keep_snapshots == 5
-    assert folder.prepare(again) == again
+    assert folder.resume(again) == again
     with pytest.raises(SettingsError, match="budget_tokens: 1,000 in the run, 999 in the file"):
-        folder.prepare(run_of(text, run={"budget_tokens": 999}))
+        folder.resume(run_of(text, run={"budget_tokens": 999}))

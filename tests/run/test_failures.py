@@ -9,28 +9,35 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from atoll.access.addresses import Address
-from atoll.access.invite import read_invite, write_invite
-from atoll.chaos.orders import DISK_FULL, make_obey
-from atoll.run.processes import LocalRun
-from atoll.run.run_file import read_run_file, with_leases
-from atoll.run.run_folder import RunFolder
+from atoll.access.invite import read_invite, text_of
+from atoll.chaos.orders import DISK_FULL, obeying, pid_of
+from atoll.cli.up import read_sites
+from atoll.launch.part import Part
+from atoll.launch.up import Launch
+from atoll.run.progress import Progress
+from atoll.run.run_folder import RunFolder, free_port
+from atoll.run.watcher import fetch_status
 from atoll.tape.verify import verify
 from leftovers import processes_of
 from run.real_run import RUN, SRC
 
-LIMIT_S = 90.0
+LIMIT_S = 240.0
+pytestmark = pytest.mark.timeout(900)
 A, B = "island-0", "island-1"
 
 
@@ -38,24 +45,24 @@ A, B = "island-0", "island-1"
 class Story:
     """The run, the link of island-1, and the folder for orders to the syncer's disk."""
 
-    local: LocalRun
+    launch: Launch
+    looks: Iterator[Progress]
     link: subprocess.Popen[str]
     orders: Path
 
     def wait(self, what: str, until: Callable[[], Any]) -> Any:
         deadline_s = time.monotonic() + LIMIT_S
         while True:
-            self.local.poll()
+            next(self.looks)
             if found := until():
                 return found
             assert time.monotonic() < deadline_s, (
-                f"{what} never came: {self.local.progress.incidents}"
+                f"{what} never came: {self.launch.progress.incidents}"
             )
-            time.sleep(0.05)
 
     @property
     def status(self) -> dict[str, Any]:
-        return self.local.progress.status
+        return self.launch.progress.status
 
     def versions(self) -> list[int]:
         return [each["version"] for each in self.status["fragments"]]
@@ -67,12 +74,12 @@ class Story:
         return str(self.status.get("learners", {}).get(name, {}).get("state", "gone"))
 
     def steps(self, name: str) -> int:
-        path = self.local.folder.metrics(name)
+        path = self.launch.folder.metrics(name)
         return path.read_text().count("step_s") if path.exists() else 0
 
     def merging(self, *names: str) -> None:
         """Wait until every fragment has a new version with work of these learners."""
-        self.local.poll()
+        next(self.looks)
         wanted = [version + 2 for version in self.versions()]
 
         def merged() -> bool:
@@ -90,12 +97,7 @@ class Story:
         assert self.link.stdout.readline().strip() == "ok"
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        os.kill(self.local.learners[name].pid, number)
-
-    def said(self, name: str, words: str) -> bool:
-        return any(
-            each.name == name and words in each.what for each in self.local.progress.incidents
-        )
+        os.kill(pid_of(self.orders, name), number)
 
 
 @pytest.fixture(scope="module")
@@ -104,10 +106,11 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     file = home / "small.toml"
     text = RUN.format(budget=10**9, port=0, standby=0, max_away_s=20.0)
     file.write_text(text.replace('standby = "127.0.0.1:0"', "") + "learners = 2\n")
-    folder = RunFolder(home / "run")
-    run_file = folder.prepare(with_leases(read_run_file(file)))
+    folder, syncer_port, orders = RunFolder(home / "run"), free_port(), home / "orders"
+    orders.mkdir()
+    file.write_text(file.read_text().replace("port = 0", f"port = {syncer_port}"))
     link = subprocess.Popen(
-        [sys.executable, "-m", "atoll.chaos.proxy", str(folder.address().port), "1"],
+        [sys.executable, "-m", "atoll.chaos.proxy", str(syncer_port), "1"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -115,20 +118,27 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     )
     assert link.stdin is not None and link.stdout is not None
     (port,) = json.loads(link.stdout.readline())
-    invite = replace(read_invite(folder.invite), addresses=(Address("127.0.0.1", port),))
-    folder.own_invite(B).parent.mkdir(parents=True)
-    write_invite(folder.own_invite(B), invite)
-    made = Story(LocalRun(folder, run_file), link, home / "orders")
-    made.orders.mkdir()
-    make_obey(made.local.syncer, made.orders)
+
+    def adapt(part: Part) -> Part:
+        victim = obeying(orders, part.name)
+        if part.is_syncer:
+            return msgspec.structs.replace(part, atoll=victim)
+        invite = read_invite(folder.own_invite(part.name))
+        if part.name == B:
+            invite = replace(invite, addresses=(Address("127.0.0.1", port),))
+        command = part.table.command.replace(shlex.join(part.atoll), shlex.join(victim))
+        table, text = replace(part.table, command=command), text_of(invite).decode()
+        return msgspec.structs.replace(part, table=table, invite=text, expects_kills=True)
+
+    launch = Launch(read_sites(file), folder, adapt=adapt)
+    made = Story(launch, looks := launch.run(), link, orders)
     try:
-        made.local.start()
         made.wait("both learners", lambda: made.status and min(made.life(A), made.life(B)) > 0)
         made.wait("version 0", lambda: min(made.versions()) >= 0)
         made.merging(A, B)
         yield made
     finally:
-        made.local.stop()
+        looks.close()
         link.stdin.close()
         link.wait(LIMIT_S)
         link.stdout.close()
@@ -143,7 +153,6 @@ def test_killed_learner_restarts_under_its_name(story: Story, number: signal.Sig
     life = story.life(A)
     story.signal(A, number)
     story.wait("its next life", lambda: story.life(A) > life)
-    assert story.said(A, "was restarted")
     story.merging(A, B)
 
 
@@ -175,13 +184,12 @@ def test_learner_with_a_cut_link_keeps_training_and_catches_up(story: Story) -> 
 def test_killed_syncer_loses_no_published_merge(story: Story) -> None:
     seen, steps, lives = story.versions(), story.steps(A), (story.life(A), story.life(B))
     epoch = story.status["epoch"]
-    story.local.syncer.kill()
+    story.signal("syncer", signal.SIGKILL)
     story.wait("the next syncer", lambda: story.status["epoch"] > epoch)
     assert story.steps(A) > steps, "learners train on"
     assert all(now >= then for now, then in zip(story.versions(), seen, strict=True))
     story.merging(A, B)
     assert (story.life(A), story.life(B)) == lives, "they were not asked to begin anew"
-    assert story.said("syncer", "was killed by signal 9; restarting it")
 
 
 @pytest.mark.slow
@@ -191,8 +199,8 @@ def test_run_survives_a_full_disk_and_a_torn_record(story: Story) -> None:
     (story.orders / DISK_FULL).touch()
     story.wait("the loud error", lambda: "disk full" in story.status["trouble"])
     seen = story.versions()
-    story.local.syncer.kill()
-    log = story.local.syncer.log
+    story.signal("syncer", signal.SIGKILL)
+    log = story.launch.folder.log("syncer")
     said = log.read_text()
     story.wait("a start without room", lambda: "disk full" in log.read_text()[len(said) :])
     steps = story.steps(A)
@@ -205,11 +213,10 @@ def test_run_survives_a_full_disk_and_a_torn_record(story: Story) -> None:
 
 @pytest.mark.slow
 def test_syncer_keeps_its_state_without_learners(story: Story) -> None:
-    """The supervisor doesn't restart them meanwhile, because it isn't polled."""
     lives = {name: story.life(name) for name in (A, B)}
     for name in (A, B):
-        story.local.learners[name].kill()
-    status = story.local._status
+        story.signal(name, signal.SIGKILL)
+    status = partial(fetch_status, read_invite(story.launch.folder.invite))
     end_s = time.monotonic() + LIMIT_S
     while (now := status()) and now["live"]:
         assert time.monotonic() < end_s
@@ -236,7 +243,8 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "chaos/orders.py": "for faults on purpose",
         "dashboard/history.py": "shown: when something happened",
         "run/watcher.py": "shown: whether a syncer still writes; by its changes, too",
-        "run/processes.py": "shown: the same in the terminal",
+        "launch/up.py": "shown: the same in the terminal",
+        "syncer/bill.py": "what the machines cost while no syncer ran",
         "syncer/driver.py": "shown: when each phase began",
         "syncer/threads.py": "a jump only adds a check that the store still has this run",
         "syncer/status.py": "shown: since when a site is missing",

@@ -11,10 +11,13 @@ import pytest
 
 from atoll.cli import main
 from atoll.core.settings import SettingsError
+from atoll.launch.up import Launch
 from atoll.run.run_file import RunFile, parse, read_run_file, to_plain, with_leases
 from atoll.run.run_folder import RunFolder
+from atoll.run.sites import sites_in
 from atoll.run_log.reader import blobs_of
 from atoll.run_log.writer import begin_run
+from cli.served import begun
 from full_disk import no_room
 from run.real_run import RUN
 
@@ -27,7 +30,7 @@ def prepared(tmp_path: Path) -> tuple[RunFolder, RunFile]:
     text = RUN.format(budget=10**9, port=0, standby=0, max_away_s=20.0)
     file.write_text(text.replace('standby = "127.0.0.1:0"', "") + "learners = 1\n")
     folder = RunFolder(tmp_path / "run")
-    run_file = folder.prepare(with_leases(read_run_file(file)))
+    run_file = begun(folder, with_leases(read_run_file(file)))
     return folder, run_file
 
 
@@ -44,10 +47,9 @@ def prepared(tmp_path: Path) -> tuple[RunFolder, RunFile]:
 def test_run_with_an_impossible_model_is_refused_before_writing(
     tables: dict[str, object], fix: str, tmp_path: Path
 ) -> None:
+    plain = {"run": {"run": "small", "budget_tokens": 1000}, **tables}
     with pytest.raises(SettingsError, match=fix):
-        RunFolder(tmp_path / "run").prepare(
-            parse({"run": {"run": "small", "budget_tokens": 1000}, **tables})
-        )
+        list(Launch(sites_in(plain), RunFolder(tmp_path / "run")).run())
     assert not (tmp_path / "run").exists()
 
 
@@ -55,12 +57,12 @@ def test_run_is_new_until_a_syncer_has_started_it(
     prepared: tuple[RunFolder, RunFile],
 ) -> None:
     folder, run_file = prepared
-    assert folder.prepare(run_file) == run_file and folder.is_new, "whoever prepared it was killed"
+    assert folder.resume(run_file) == run_file and folder.is_new, "whoever prepared it was killed"
     begin_run(blobs_of(folder.state, run_file.name), run_file.name, {})
-    assert folder.prepare(run_file) == run_file and not folder.is_new
+    assert folder.resume(run_file) == run_file and not folder.is_new
     (folder.tapes / "syncer.tape").touch()
     shutil.rmtree(folder.state / run_file.name)
-    assert folder.prepare(run_file) == run_file and not folder.is_new, "its state is lost"
+    assert folder.resume(run_file) == run_file and not folder.is_new, "its state is lost"
 
 
 def test_budget_can_only_be_raised_even_after_the_end(
@@ -101,7 +103,7 @@ def test_all_commands_refuse_a_folder_of_another_version(
     plain = json.loads(folder.invite.read_text())
     folder.invite.write_text(json.dumps({**plain, "format": 1, "shards": 2}))
     for command in (
-        ["train", own, "--dir", root],
+        ["up", own, "--dir", root],
         ["syncer", own, "--dir", root],
         ["learner", "--invite", folder.invite],
         ["watch", root],

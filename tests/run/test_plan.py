@@ -18,9 +18,9 @@ from atoll.run.plan import (
     Site,
     SyncerPlace,
     choose,
-    read_setup,
     setup_from,
 )
+from atoll.run.sites import read_setup
 from atoll.syncer.snapshots import MIN_FOLDED
 from atoll.tape.record import KEPT_BYTES
 from atoll.tensors.sizes import encoded_bytes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from atoll.run.run_file import (
     to_plain,
     write_resolved,
 )
+from atoll.run.sites import LaunchTable, SiteTable
 from atoll.tensors.settings import OuterSettings
 from atoll.train.settings import DataSettings, ModelSettings, TrainSettings
 
@@ -131,9 +133,12 @@ def test_docs_list_all_settings_with_their_defaults() -> None:
             _, key, default, _ = line.split("|", maxsplit=3)
             page[heading.replace("At the top.", "") + key.strip(" `")] = default.strip(" `")
     known = dict(_flat(to_plain(parse(SMALL))))
+    for table, kind in (("launch", LaunchTable), ("site", SiteTable)):
+        for key, value in asdict(kind()).items():
+            known[f"{table}.{key}"] = list(value) if isinstance(value, tuple) else value
     assert page.keys() == known.keys()
     told = {key: tomllib.loads(f"x = {value}")["x"] for key, value in page.items() if value}
-    assert page.keys() - told.keys() == {"run.run", "run.budget_tokens"}
+    assert page.keys() - told.keys() == {"run.run", "run.budget_tokens", "site.name", "site.on"}
     assert told == {key: known[key] for key in told}
 
 

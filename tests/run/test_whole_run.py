@@ -106,7 +106,7 @@ def test_run_trains_to_its_end_and_writes_a_report(tmp_path: Path) -> None:
     file = run_file(tmp_path, 60_000)
     data = f'[train.data]\nkind = "text"\npath = "{own}"'  # whose path is for these learners too
     file.write_text(file.read_text().replace("[train.data]", data))
-    report = answer("train", str(file), "--dir", str(run_dir), "--json")
+    report = answer("up", str(file), "--dir", str(run_dir), "--json")
     assert report["loss_last"] < report["loss_first"] - 1.0  # type: ignore[operator]
     assert report["tokens_trained"] >= 60_000  # type: ignore[operator]
     assert report["ledger_balanced"] and report["verified"] and report["faults"] == 0
@@ -125,15 +125,43 @@ def test_run_trains_to_its_end_and_writes_a_report(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_ctrl_c_stops_a_run_and_the_same_command_continues_it(tmp_path: Path) -> None:
     run_dir, file = tmp_path / "run", run_file(tmp_path, 150_000)
-    process = atoll("train", str(file), "--dir", str(run_dir))
+    process = atoll("up", str(file), "--dir", str(run_dir))
     wait_until("a learner steps", lambda: has_stepped(run_dir))
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=LIMIT_S)
     assert process.returncode == 130
     assert processes_of(run_dir) == []
-    report = answer("train", str(file), "--dir", str(run_dir), "--json")
+    report = answer("up", str(file), "--dir", str(run_dir), "--json")
     assert report["verified"], report
     assert report["tokens_trained"] >= 150_000  # type: ignore[operator]
+
+
+@needs_proc
+@pytest.mark.slow
+def test_sigterm_stops_all_processes_of_a_run(tmp_path: Path) -> None:
+    file, run_dir = run_file(tmp_path, 10**9), tmp_path / "run"
+    run = atoll("up", str(file), "--dir", str(run_dir))
+    try:
+        wait_until("a learner has trained", lambda: has_stepped(run_dir) or run.poll() is not None)
+        assert len(processes_of(run_dir)) >= 3
+        run.send_signal(signal.SIGTERM)
+        _, err = run.communicate(timeout=LIMIT_S)
+    finally:
+        run.kill()
+    assert run.returncode == 128 + signal.SIGTERM, err
+    assert processes_of(run_dir) == []
+    logs = [(run_dir / "logs" / f"island-{n}.log").read_text() for n in range(2)]
+    assert any("it received SIGTERM" in log for log in logs)
+
+    changed = tmp_path / "changed.toml"
+    changed.write_text(file.read_text().replace("batch_size = 4", "batch_size = 8"))
+    again = atoll("up", str(changed), "--dir", str(run_dir))
+    assert again.stderr is not None
+    said = next(line for line in again.stderr if "batch_size" in line)
+    again.send_signal(signal.SIGKILL)
+    again.communicate(timeout=LIMIT_S)
+    assert "train.batch_size keeps its original value, 4, instead of 8." in said
+    wait_until("nothing is left", lambda: not processes_of(run_dir))
 
 
 @pytest.mark.slow
@@ -150,7 +178,7 @@ def test_run_continues_by_itself_after_a_rollback(tmp_path: Path) -> None:
         *older, last = kept()
         return any(each.is_undone for each in older) and last.tokens > early.tokens
 
-    with atoll("train", str(file), "--dir", str(run_dir), "--json") as process:
+    with atoll("up", str(file), "--dir", str(run_dir), "--json") as process:
         try:
             wait_until("there are snapshots", lambda: has_stepped(run_dir) and len(kept()) >= 3)
             early = next(each for each in kept() if each.mark)
@@ -168,7 +196,7 @@ def test_run_continues_by_itself_after_a_rollback(tmp_path: Path) -> None:
 @pytest.mark.heavy
 def test_killed_parent_ends_its_child_processes(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
-    process = atoll("train", str(run_file(tmp_path, 10_000_000)), "--dir", str(run_dir))
+    process = atoll("up", str(run_file(tmp_path, 10_000_000)), "--dir", str(run_dir))
     wait_until("a learner steps", lambda: has_stepped(run_dir))
     process.kill()
     process.communicate(timeout=LIMIT_S)
@@ -178,7 +206,7 @@ def test_killed_parent_ends_its_child_processes(tmp_path: Path) -> None:
 def test_a_mistake_in_the_run_file_is_one_line_with_the_fix(tmp_path: Path) -> None:
     path = tmp_path / "bad.toml"
     path.write_text(RUN.format(budget=1000).replace("H = 4", "H = 2"))
-    process = atoll("train", str(path))
+    process = atoll("up", str(path))
     _, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode == 2
     assert "set P to at most 2" in err and "Traceback" not in err

@@ -96,7 +96,7 @@ def test_run_ends_at_its_cost_limit(tmp_path: Path) -> None:
         Merger(client).round()
         client.download(0)
         ended = client.expect(words.Ended)
-        assert "traffic cost" in ended.why and "max_cost = 0.5" in ended.why
+        assert "its cost" in ended.why and "max_cost = 0.5" in ended.why
         assert client.http.status()["cost"] >= 0.5
         client.leave()
 

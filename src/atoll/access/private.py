@@ -1,7 +1,4 @@
-"""Reads and writes files that contain secrets. Only their owner may read them (mode 0600).
-
-An existing file is never overwritten.
-"""
+"""Reads and writes files that contain secrets. Only their owner may read them (mode 0600)."""
 
 from __future__ import annotations
 
@@ -35,6 +32,14 @@ def write_private(path: Path, data: bytes) -> None:
     except OSError as error:
         path.unlink()  # otherwise the next try would find that it already exists
         raise AccessError(f"can't write {path}: {error.strerror}") from error
+
+
+def replace_private(path: Path, data: bytes) -> None:
+    """Like `write_private`, but replace the file if it exists. Readers never see half of it."""
+    new = path.with_name(f"{path.name}.new")
+    new.unlink(missing_ok=True)  # left behind by a crash
+    write_private(new, data)
+    new.replace(path)
 
 
 def read_private(path: Path, check: Callable[[bytes], T]) -> T:

@@ -7,26 +7,34 @@ stopped and all faults are lifted.
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from atoll.access.addresses import Address
-from atoll.access.invite import read_invite, write_invite
+from atoll.access.invite import read_invite, text_of
 from atoll.access.passes import Role
 from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Targets
 from atoll.chaos.injector import Injector, versions_in
 from atoll.chaos.kinds import KINDS
 from atoll.chaos.network import Links
-from atoll.chaos.orders import make_obey
+from atoll.chaos.orders import obeying
 from atoll.core.settings import SettingsError
+from atoll.launch.engines import EngineError
+from atoll.launch.part import Part
+from atoll.launch.session import Session
+from atoll.launch.up import Launch
 from atoll.run import report
-from atoll.run.processes import LaunchError, Progress, Session
-from atoll.run.run_file import RunFile, with_leases
-from atoll.run.run_folder import LOOPBACK, RunFolder, refuse_taken
+from atoll.run.progress import Progress
+from atoll.run.run_file import RunFile, to_plain
+from atoll.run.run_folder import LOOPBACK, RunFolder, free_port, refuse_taken
+from atoll.run.sites import sites_in
 
 TOGETHER_S = 600.0
 """The time allowed for all learners to start training."""
@@ -36,14 +44,12 @@ WARM_ROUNDS = 2.0
 """How long to wait before the first fault, in units of H steps (one merge of every fragment)."""
 SETTLE_ROUNDS = 1.5
 """How long to wait after the last recovery, in the same units, so that pending work is merged."""
-RESTARTS = 10_000
-"""Effectively unlimited. The usual limit on restarts would end a run with many faults."""
 START_S = 120.0
 """Extra budget, in seconds of training, for learners that start before the others."""
 
 
 def run_for(run_file: RunFile, minutes: float) -> RunFile:
-    """The same run, but with enough budget for the whole plan, and with unlimited restarts."""
+    """The same run, but with enough budget for the whole plan."""
     train, local = run_file.train, run_file.local
     if local.min_step_s <= 0:
         raise SettingsError(
@@ -58,7 +64,6 @@ def run_for(run_file: RunFile, minutes: float) -> RunFile:
         run_file,
         syncer=replace(run_file.syncer, run=run),
         train=replace(train, budget_tokens=budget),
-        local=replace(local, restarts=RESTARTS),
     )
 
 
@@ -79,20 +84,26 @@ class Campaign:
     links: Links = field(init=False)
     injector: Injector = field(init=False)
     _together_s: float = float("inf")
+    _link_of: dict[str, int] = field(default_factory=dict)
     _status: dict[str, Any] = field(default_factory=dict)
 
     def run(self) -> Generator[Progress, None, None]:
         """Run the campaign, yielding its progress for display. Call `report` afterwards."""
         refuse_taken(self.root, "--dir")
         folder = RunFolder(self.root)
-        self.run_file = folder.prepare(with_leases(run_for(self.run_file, self.minutes)))
-        names = [f"island-{number}" for number in range(self.run_file.local.learners)]
-        self.links = Links(folder.address().port, len(names))
+        self.run_file = run_for(self.run_file, self.minutes).with_syncer(
+            "service", port=free_port()
+        )
+        file = sites_in(to_plain(self.run_file))
+        self._link_of = {each.name: number for number, each in enumerate(file.sites)}
+        self.links = Links(self.run_file.syncer.service.port, len(file.sites))
         try:
             self.links.open()
-            self._write_invites(folder, names)
-            self.session = Session(folder, self.run_file, self._on_progress)
-            self.injector = self._make_injector(folder, names)
+            launch = Launch(file, folder, adapt=self._exposed)
+            self.session = Session(launch, self._on_progress)
+            run_dir = folder.state / self.run_file.name
+            targets = Targets(self.links, self._link_of, run_dir, self.orders)
+            self.injector = Injector(self.faults, targets, launch.say, lambda: self.now_s)
             yield from self._run_session()
         finally:
             self.links.close()
@@ -106,9 +117,14 @@ class Campaign:
         return self.session.report()
 
     @property
+    def orders(self) -> Path:
+        """The folder through which the processes get their orders."""
+        return self.root / "links"
+
+    @property
     def now_s(self) -> float:
         """Seconds since the run's processes were started."""
-        return time.monotonic() - self.session.local.began_s
+        return time.monotonic() - self.session.launch.began_s
 
     @property
     def storm_s(self) -> float:
@@ -149,37 +165,32 @@ class Campaign:
         """How long it takes to merge every fragment once."""
         return self.run_file.syncer.protocol.H * self.run_file.local.min_step_s
 
-    def _write_invites(self, folder: RunFolder, names: list[str]) -> None:
-        """Give each learner an invite that points at its own proxy port. Liars join as guests."""
-        liars = {each.who for each in self.faults if KINDS[each.kind].group == "lie"}
-        for name, port in zip(names, self.links.ports, strict=True):
-            invite = read_invite(folder.invite)
-            if name in liars:
-                invite = invite.with_pass(folder.own_secret(), name, Role.LEARNER)
-            path = folder.own_invite(name)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write_invite(path, replace(invite, addresses=(Address(LOOPBACK, port),)))
-
-    def _make_injector(self, folder: RunFolder, names: list[str]) -> Injector:
-        local = self.session.local
-        orders = folder.root / "links"
-        orders.mkdir()
-        for child in (local.syncer, *local.learners.values()):
-            make_obey(child, orders)
-        targets = Targets(
-            processes={**local.learners, "syncer": local.syncer},
-            links=self.links,
-            link_of={name: number for number, name in enumerate(names)},
-            run_dir=folder.state / self.run_file.name,
-            orders=orders,
+    def _exposed(self, part: Part) -> Part:
+        """The part as a process that obeys orders. A learner gets its own link, and a liar joins as
+        a guest.
+        """
+        self.orders.mkdir(exist_ok=True)
+        victim = obeying(self.orders, part.name)
+        if part.is_syncer:
+            return msgspec.structs.replace(part, atoll=victim)
+        folder = self.session.folder
+        invite = read_invite(folder.own_invite(part.name))
+        if any(each.who == part.name and KINDS[each.kind].group == "lie" for each in self.faults):
+            invite = invite.with_pass(folder.own_secret(), part.name, Role.LEARNER)
+        address = Address(LOOPBACK, self.links.ports[self._link_of[part.name]])
+        command = shlex.join([*victim, *shlex.split(part.table.command)[len(part.atoll) :]])
+        return msgspec.structs.replace(
+            part,
+            table=replace(part.table, command=command),
+            invite=text_of(replace(invite, addresses=(address,))).decode(),
+            expects_kills=True,
         )
-        return Injector(self.faults, targets, local.say, lambda: self.now_s)
 
     def _on_progress(self, session: Session) -> None:
         """Called regularly in the main thread: check what has recovered, and start the faults once
         all learners are training.
         """
-        progress = session.local.progress
+        progress = session.launch.progress
         answers = progress.status is not self._status  # each answer is a new object
         self._status = progress.status
         self.injector.look(self._status if answers else {})
@@ -194,12 +205,12 @@ class Campaign:
             self._together_s = min(self._together_s, self.now_s)
         if self.now_s >= self._together_s + WARM_ROUNDS * self._round_s:
             self.begun_s = self.now_s
-            self.session.local.say(
+            self.session.launch.say(
                 "run", f"all {len(training)} learners are training: starting the faults"
             )
             self.injector.begin()
         elif self.now_s > TOGETHER_S:
-            raise LaunchError(
+            raise EngineError(
                 f"only {len(training)} of {self.run_file.local.learners} learners are training "
                 f"after {TOGETHER_S:.0f} s: see {self.root / 'logs'}, or start fewer"
             )

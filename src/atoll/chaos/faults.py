@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.blobs.folder import TEMPORARY, FolderBlobs
 from atoll.chaos.fault_plan import PlannedFault
-from atoll.chaos.kinds import KINDS
+from atoll.chaos.kinds import KINDS, SYNCER
 from atoll.chaos.network import WHOLE, Links
-from atoll.chaos.orders import DISK_FULL, clock_order, lie_order
+from atoll.chaos.orders import DISK_FULL, clock_order, lie_order, pid_of
 from atoll.chaos.proxy import Shape
-from atoll.run.child import Child
-from atoll.run.starter import Process
 from atoll.run_log import LogDamaged
 from atoll.run_log.reader import LOG
 from atoll.run_log.snapshots import SNAPSHOTS, read_snapshot
@@ -73,24 +73,22 @@ class Struck:
 
 @dataclass(slots=True)
 class Targets:
-    """Everything that faults can hit: processes by name, and the learners' links.
+    """Everything that faults can hit: the processes that obey `orders`, and the learners' links.
 
     `link_of` maps a learner's name to the number of its link.
     """
 
-    processes: Mapping[str, Child]
     links: Links
     link_of: Mapping[str, int]
     run_dir: Path
     """The run's folder in the store."""
     orders: Path
     """The folder for files that tell a process to simulate a fault (`chaos/orders.py`)."""
-    _frozen: dict[str, Process] = field(default_factory=dict)
+    _frozen: dict[str, int] = field(default_factory=dict)
 
     def begin(self, fault: PlannedFault) -> str | None:
         """Inject a fault. Returns a note to show (often empty), or None if the target is down."""
-        process = self.processes[fault.who].process
-        if process is None or process.poll() is not None:
+        if not (pid := pid_of(self.orders, fault.who)):
             return None
         if fault.kind in SHAPES:
             self.links.shape([self.link_of[fault.who]], *SHAPES[fault.kind])
@@ -103,12 +101,14 @@ class Targets:
         elif KINDS[fault.kind].group == "lie":
             lie_order(self.orders, fault.who).write_text(fault.kind)
         elif KINDS[fault.kind].group == "freeze":
-            self._frozen[fault.who] = process
+            self._frozen[fault.who] = pid
             self._tell_frozen()
-            process.send_signal(signal.SIGSTOP)
+            _send(pid, signal.SIGSTOP)
         else:
-            process.send_signal(signal.SIGKILL)
-            process.wait(DEATH_S)
+            _send(pid, signal.SIGKILL)
+            until_s = time.monotonic() + DEATH_S
+            while pid_of(self.orders, fault.who) == pid and time.monotonic() < until_s:
+                time.sleep(0.01)
             if fault.kind == "torn_log":
                 return tear_log(self.run_dir)
             if fault.kind == "torn_snapshot":
@@ -126,21 +126,26 @@ class Targets:
         elif KINDS[fault.kind].group == "lie":
             lie_order(self.orders, fault.who).unlink(missing_ok=True)
         elif fault.who in self._frozen:
-            self._frozen.pop(fault.who).send_signal(signal.SIGCONT)
+            _send(self._frozen.pop(fault.who), signal.SIGCONT)
             self._tell_frozen()
 
     def lift_all(self) -> None:
         """End all faults, so that the processes can be stopped normally."""
         for name in list(self._frozen):
-            self._frozen.pop(name).send_signal(signal.SIGCONT)
+            _send(self._frozen.pop(name), signal.SIGCONT)
         (self.orders / DISK_FULL).unlink(missing_ok=True)
-        for name in self.processes:
+        for name in (SYNCER, *self.link_of):
             clock_order(self.orders, name).unlink(missing_ok=True)
             lie_order(self.orders, name).unlink(missing_ok=True)
         self.links.shape(list(self.link_of.values()))
 
     def _tell_frozen(self) -> None:
-        self.links.frozen([each.pid for each in self._frozen.values()])
+        self.links.frozen(list(self._frozen.values()))
+
+
+def _send(pid: int, number: signal.Signals) -> None:
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
 
 
 def tear_log(run_dir: Path) -> str:

@@ -10,11 +10,14 @@ The injector gives an *order* by creating a file in a folder, and cancels it by 
 from __future__ import annotations
 
 import errno
+import fcntl
+import os
+import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from atoll.blobs.disk import Buffer, Disk
-from atoll.run.child import Child
 
 DISK_FULL = "disk-full"
 _true_time_s = time.time
@@ -40,10 +43,27 @@ class DiskOnOrders(Disk):
         return 0 if self._full.exists() else super().free_bytes(path)
 
 
-def make_obey(child: Child, orders: Path) -> None:
-    """Change a child's command, so that it obeys orders the next time it starts."""
-    python, _, _, *arguments = child.command  # python -m atoll ...
-    child.command = [python, "-m", "atoll.chaos.victim", str(orders), child.name, *arguments]
+def obeying(orders: Path, name: str) -> tuple[str, ...]:
+    """The command that runs Atoll in a process that obeys orders (`victim.py`)."""
+    return (sys.executable, "-m", "atoll.chaos.victim", str(orders.absolute()), name)
+
+
+def announce(orders: Path, name: str) -> None:
+    """Let `pid_of` find this process, for as long as it lives."""
+    fd = os.open(orders / f"pid-{name}", os.O_WRONLY | os.O_CREAT, 0o600)
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    os.write(fd, f"{os.getpid():<20}".encode())
+
+
+def pid_of(orders: Path, name: str) -> int:
+    """The ID of the process that obeys the orders for `name`; 0 if none is running."""
+    with suppress(FileNotFoundError), (orders / f"pid-{name}").open("r+") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            file.truncate(0)  # so that it isn't taken for the next process's
+        except BlockingIOError:
+            return int(file.read() or 0)
+    return 0
 
 
 def clock_order(orders: Path, name: str) -> Path:

@@ -19,7 +19,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from atoll.chaos.orders import DiskOnOrders, jump_on_orders, lie_order
+from atoll.chaos.orders import DiskOnOrders, announce, jump_on_orders, lie_order
 from atoll.learner.island.jobs import CutJob
 from atoll.learner.learner import Learner
 from atoll.learner.transfers import Transfers
@@ -68,6 +68,7 @@ def lie_on_orders(orders: Path, name: str) -> None:
 
 if __name__ == "__main__":
     folder, who = Path(sys.argv.pop(1)), sys.argv.pop(1)
+    announce(folder, who)
     jump_on_orders(folder, who)
     lie_on_orders(folder, who)
     with mock.patch("atoll.blobs.folder.Disk", partial(DiskOnOrders, folder)):

@@ -36,7 +36,9 @@ from atoll.cli.output import print_json
 
 COMMANDS: Final[dict[str, str]] = {
     "demo": "Train on three learners, kill one, and watch the run heal.",
-    "train": "Run a syncer and learners on this machine, and restart any that die.",
+    "up": "Start a whole run: on this machine, over SSH, on Slurm, Kubernetes, Ray or in clouds.",
+    "logs": "Show what a site or the syncer of `atoll up` has printed.",
+    "down": "End a run, fetch its model, and remove everything that `atoll up` has made.",
     "init": "Prepare a run: run file, certificates, invite.",
     "syncer": "Start a run's syncer.",
     "run": "Make a training command one site of a run, without changing it.",
@@ -56,6 +58,8 @@ COMMANDS: Final[dict[str, str]] = {
     "chaos": "Break a run on purpose, and check that it recovers.",
 }
 """Every command and its line in `atoll --help`, in the order shown there."""
+HIDDEN: Final = ("part",)
+"""Commands that only Atoll itself calls."""
 OTHER_FOLDER = "use a folder that you can write to"
 FREE_SPACE = "free some disk space, or use another disk"
 DISK_FIXES: Final[dict[int | None, str]] = {
@@ -95,6 +99,8 @@ def _report(arguments: list[str], error: Exception, message: str, fix: str) -> i
         kind = type(error).__name__
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
+        if output := str(getattr(error, "output", "")).rstrip():  # of a command that has failed
+            print(*(f"  | {line}" for line in output.splitlines()[-30:]), sep="\n", file=sys.stderr)
         print("atoll:", *message.split(), file=sys.stderr)  # on one line
         if fix:
             print(f"  fix: {fix}", file=sys.stderr)
@@ -110,7 +116,9 @@ def build_app(arguments: Sequence[str]) -> typer.Typer:
         pretty_exceptions_enable=False,
     )
     app.callback()(_options)
-    named = next((each for each in arguments if each in COMMANDS), "")
+    named = next((each for each in arguments if each in (*COMMANDS, *HIDDEN)), "")
+    if named in HIDDEN:
+        app.command(named, hidden=True)(load(named))
     for name, line in COMMANDS.items():
         function = load(name) if name == named else _not_loaded
         app.command(name, short_help=line, help=_help_of(function))(function)

@@ -10,7 +10,7 @@ import typer
 
 from atoll.chaos.fault_plan import StormSettings, faults_of, read_plan
 from atoll.cli.output import JsonLines
-from atoll.cli.train import finish, show_run
+from atoll.cli.up import finish, show_run
 from atoll.run.run_file import read_run_file
 
 

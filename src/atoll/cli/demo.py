@@ -10,9 +10,10 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import JsonLines, Opens
-from atoll.cli.train import finish, run_here
-from atoll.run.processes import Session
-from atoll.run.run_file import read_run_file
+from atoll.cli.up import finish, read_sites, report_of
+from atoll.launch.session import Session
+from atoll.launch.up import Launch
+from atoll.run.run_folder import RunFolder
 
 KILL_AT = 0.45
 VICTIM = "island-1"
@@ -30,12 +31,13 @@ def demo(
     Everything runs on this machine, in real processes. The final report shows the loss, how much of
     the training was merged, and the traffic.
     """
-    run = read_run_file(Path(str(resources.files("atoll.cli") / "demo.toml")))
+    file = read_sites(Path(str(resources.files("atoll.cli") / "demo.toml")))
     folder = directory or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
-    finish(run_here(run, folder, as_json, opens, _kill_one), as_json)
+    session = Session(Launch(file, RunFolder(folder)), _kill_one)
+    finish(report_of(session, as_json, opens), as_json)
 
 
 def _kill_one(session: Session) -> None:
     """Kill one learner, once, when the merged share of the budget reaches `KILL_AT`."""
-    if not session.faults and session.local.progress.share >= KILL_AT:
+    if not session.faults and session.launch.progress.share >= KILL_AT:
         session.kill(VICTIM)

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from atoll.cli.headline import COLOURS, figures, truncated
 from atoll.cli.quantities import mega, short_duration
-from atoll.run.processes import Progress
+from atoll.run.progress import Progress
 from atoll.run.report import Fault, Report
 
 BAR_COLUMNS = 30

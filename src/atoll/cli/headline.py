@@ -45,6 +45,8 @@ def summary(status: dict[str, Any]) -> str:
         text += f" ({share_merged(status)} of those trained)"
     if "training" in times:
         text += f" in {short_duration(times['ended'] - times['training'])}"
+    if status.get("cost"):
+        text += f", cost {status['cost']:.2f}"
     return text if is_whole else f"{text}, {status['health']['why']}"
 
 

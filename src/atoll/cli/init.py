@@ -131,10 +131,10 @@ def _print_next_steps(
         "learner": ["atoll", "learner", "--invite", learner_invite, "--name", "site-a"],
         "watch": ["atoll", "watch", folder],
         "export": ["atoll", "export", folder, "--out", f"{folder}-model"],
-        "train": ["atoll", "train", run_file, "--dir", f"{folder}-here"],
+        "up": ["atoll", "up", run_file, "--dir", f"{folder}-here"],
     }
     if is_own:
-        del commands["learner"], commands["train"]
+        del commands["learner"], commands["up"]
     if addresses[1:] or store:
         commands["standby"] = [*commands["syncer"], "--standby"]
     lines = {step: shlex.join(words) for step, words in commands.items()}
@@ -173,4 +173,4 @@ def _print_next_steps(
         )
     print(f"\nWatch the run, and save the model:\n\n  {lines['watch']}\n  {lines['export']}")
     if not is_own:
-        print(f"\nTo try everything on this machine first:\n\n  {lines['train']}")
+        print(f"\nTo try everything on this machine first:\n\n  {lines['up']}")

@@ -7,13 +7,13 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from atoll.access import site
 from atoll.access.invite import INVITE
 from atoll.blobs.places import is_bucket
 from atoll.cli.output import log_to_stderr
@@ -29,9 +29,14 @@ long to serve the final versions to the other learners.
 
 
 def learner(
-    invite: Annotated[Path, typer.Option(help="The run's invite or bucket.", readable=False)],
+    invite: Annotated[
+        Path, typer.Option(envvar=site.INVITE, help="The run's invite or bucket.", readable=False)
+    ],
     name: Annotated[
-        str, typer.Option(help="A name that stays the same across restarts. Default: hostname.")
+        str,
+        typer.Option(
+            envvar=site.NAME, help="A name that stays the same across restarts. Default: hostname."
+        ),
     ] = "",
     device: Annotated[
         str, typer.Option(help="Device, such as cuda:1. Default: as in the run file.")
@@ -56,7 +61,8 @@ def learner(
     checkpoint: Annotated[
         Path | None,
         typer.Option(
-            help="File for the optimizer's state. Default: next to the invite, if possible."
+            envvar=site.CHECKPOINT,
+            help="File for the optimizer's state. Default: next to the invite, if possible.",
         ),
     ] = None,
     max_up_mbit_s: Annotated[
@@ -67,9 +73,6 @@ def learner(
     tapes: Annotated[
         Path | None, typer.Option(help="Record this learner's decisions in this folder.")
     ] = None,
-    watch_stdin: Annotated[
-        bool, typer.Option("--watch-stdin", help="Stop when standard input closes.")
-    ] = False,
     leave_s: Annotated[
         float,
         typer.Option(metavar="S", help="Seconds allowed after SIGTERM to send the remaining work."),
@@ -102,8 +105,6 @@ def learner(
     from atoll.learner import IslandOptions
 
     log_to_stderr("info")
-    if watch_stdin:
-        _stop_with_parent()
     if checkpoint is None:  # use a fixed path, so that the same command finds it after a crash
         beside = invite / INVITE if invite.is_dir() else invite
         is_shared = is_bucket(str(invite)) or (invite / LOG).is_dir()
@@ -137,14 +138,3 @@ def learner(
         raise typer.Exit(1)
     why = f": {me.why_over}" if me.why_over else ", but the syncer hasn't confirmed it yet"
     training.say(f"this learner has left{why}", sys.stderr)
-
-
-def _stop_with_parent() -> None:
-    """Exit when standard input closes, as it does when the parent process dies."""
-
-    def watch() -> None:
-        while os.read(sys.stdin.fileno(), 4096):
-            pass
-        os._exit(1)
-
-    threading.Thread(target=watch, name="atoll-parent", daemon=True).start()

@@ -15,6 +15,12 @@ from rich.console import Console
 OwnFolder = Annotated[Path, typer.Argument(help="The run's folder, made by `atoll init`.")]
 Operated = Annotated[Path, typer.Argument(help="The run's folder, or an operator's invite.")]
 Watched = Annotated[Path, typer.Argument(help="The run's folder, invite or bucket.")]
+Launched = Annotated[str, typer.Argument(help="The run's name, file or folder.")]
+RunDir = Annotated[Path | None, typer.Option("--dir", help="Run folder. Default: runs/NAME.")]
+Sites = Annotated[
+    list[str] | None,
+    typer.Option("--site", metavar="PLACE", help="Without the run's folder: look for it here."),
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
 JsonLines = Annotated[bool, typer.Option("--json", help="Print JSON lines, then the report.")]
 Opens = Annotated[bool, typer.Option("--open", help="Open the run's page in a browser.")]

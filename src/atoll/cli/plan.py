@@ -12,7 +12,8 @@ from rich.table import Table
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.settings import SettingsError
-from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, choose, read_setup, setup_from
+from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, choose, setup_from
+from atoll.run.sites import read_setup
 
 
 def plan(

@@ -9,9 +9,11 @@ import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.core.settings import SettingsError
+from atoll.launch.up import recorded_places
 from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.sites import HERE
 from atoll.run.watcher import ENTRY_S, fetch_status
-from atoll.run_log.identity import RUN_ID
+from atoll.run_log.identity import delete_run
 from atoll.run_log.reader import is_being_written
 
 
@@ -27,6 +29,8 @@ def rm(
     folder = RunFolder(run)
     folder.own_secret()  # only the run's owner may delete it
     invite = invite_at(run)
+    if any(on != HERE for _, on in recorded_places(folder)):
+        raise SettingsError(f"run {invite.run!r} has parts on other machines: use `atoll down`")
     blobs, where = folder.blobs(), f"{folder.place}/{invite.run}"
     # A syncer that is slow to answer letters still writes its log.
     if fetch_status(invite) or (folder.is_shared and is_being_written(blobs, ENTRY_S)):
@@ -35,8 +39,8 @@ def rm(
     if not yes:
         also = f" and {len(names)} files in {where}" if names else ""
         typer.confirm(f"Delete {run}{also}?", abort=True)
-    blobs.delete(name for name in names if name != RUN_ID)
-    blobs.delete(name for name in names if name == RUN_ID)  # last, since it keeps the name taken
+    if names:
+        delete_run(blobs)
     shutil.rmtree(run)
     if as_json:
         print_json({"removed": str(run), "names": len(names)})

@@ -1,4 +1,10 @@
-"""`atoll run -- COMMAND`: makes a training command one site of a run, without changing it.
+"""Starts runs. `atoll up` starts a whole one, and `atoll run` one site of it.
+
+`up.py` turns a run file into parts (`parts.py`), and has an engine start each at its place
+(`engines/`). On every node a script (`part.py`) then keeps the syncer running, or `atoll run` with
+its tunnel (`keeper.py`). `down.py` undoes all that.
+
+`atoll run -- COMMAND` makes a training command one site of a run, without changing it:
 
     atoll run             starts the command, restarts it, and stops it       `supervisor.py`
      └ trl sft            every Python process loads a hook at its start      `boot/`

@@ -71,6 +71,7 @@ class SiteCommand:
     """How long the command may take to begin training; 0 means no limit."""
     keeps_stdout: bool
     """Whether the command's output goes to standard error instead."""
+    healthy_s: float = HEALTHY_S
 
     @property
     def over_file(self) -> Path:
@@ -159,7 +160,7 @@ class Supervisor:
                 self._note_end(attempt)
             if verdict := self._verdict(attempt):
                 return verdict
-            is_healthy = attempt.trained_s >= HEALTHY_S
+            is_healthy = attempt.trained_s >= self._site.healthy_s
             # A syncer that is away says nothing about the command.
             has_worked = has_worked or is_healthy or bool(attempt.last("unreachable"))
             num_failures = 1 if is_healthy else num_failures + 1

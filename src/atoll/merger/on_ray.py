@@ -8,6 +8,7 @@ lost, the syncer starts again with the machines that are there by then. They end
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import socket
 from concurrent.futures import Future
@@ -26,6 +27,8 @@ from atoll.merger.process import MAX_CALLS
 from atoll.run_log.reader import LOG
 
 CONNECT_S = 10.0
+BUCKET_KEYS = ("AWS_", "GOOGLE_", "AZURE_")
+"""The syncer passes on the environment variables that start like this."""
 
 log = logging.getLogger("atoll.syncer")
 
@@ -33,9 +36,10 @@ log = logging.getLogger("atoll.syncer")
 class _Actor:
     """Runs in Ray's worker process."""
 
-    def __init__(self, assignment: Assignment, last_entry: str) -> None:
+    def __init__(self, assignment: Assignment, last_entry: str, keys: dict[str, str]) -> None:
         from atoll.merger.merger import Merger
 
+        os.environ.update(keys | dict(os.environ))  # the machine's own come first
         blobs, self._store = store_at(assignment.store), assignment.store
         # Ask by name first, because a network disk may give an old listing.
         self._sees_run = bool(blobs.get(last_entry) or blobs.names(LOG, last_entry))
@@ -133,6 +137,7 @@ def start_actors(assignment: Assignment, blobs: Blobs) -> list[MergerActor]:
         raise MergerLost("the Ray cluster has no machine with CPUs left")
     # It reserves no CPUs, so that it can't be left waiting. Don't run other work on these machines.
     kind = ray.remote(num_cpus=0, max_concurrency=MAX_CALLS)(_Actor)
+    keys = {name: each for name, each in os.environ.items() if name.startswith(BUCKET_KEYS)}
     actors, last_entry = [], blobs.names(LOG)[-1]
     for number, node in enumerate(sorted(nodes, key=lambda each: each["NodeID"])):
         threads = max(assignment.num_threads, int(node["Resources"]["CPU"]))
@@ -141,7 +146,7 @@ def start_actors(assignment: Assignment, blobs: Blobs) -> list[MergerActor]:
         )
         place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
         name = f"merger {number} on {node['NodeManagerHostname']}"
-        actor = kind.options(scheduling_strategy=place).remote(own, last_entry)
+        actor = kind.options(scheduling_strategy=place).remote(own, last_entry, keys)
         actors.append(MergerActor(actor, name))
     log.info("started a merger on each of the %d machines of the Ray cluster", len(actors))
     return actors

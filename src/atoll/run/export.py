@@ -13,15 +13,18 @@ Tensors are asked for one at a time, and at most one shard of them is in memory.
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from safetensors import SafetensorError
+import torch
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
@@ -75,6 +78,39 @@ def write_model(
         text = readme.replace("{run}", parameters.run).replace("{loader}", exported.loader)
         (folder / "README.md").write_text(text, encoding="utf-8")
     return exported
+
+
+def write_verified(
+    out: Path, parameters: Parameters, run_file: RunFile, base: str = "", partial: bool = False
+) -> None:
+    """Like `write_model`, then read the files back. Raises SettingsError unless they hold every
+    tensor of the run, exactly as it was when its download was checked.
+    """
+    expected = Counter[bytes]()
+
+    class Noting(Mapping[str, Tensor]):
+        def __getitem__(self, name: str) -> Tensor:
+            tensor = parameters.tensors[name]
+            expected[_digest(tensor)] += 1
+            return tensor
+
+        def __iter__(self) -> Iterator[str]:
+            return iter(parameters.tensors)
+
+        def __len__(self) -> int:
+            return len(parameters.tensors)
+
+    write_model(out, replace(parameters, tensors=Noting()), run_file, base, partial)
+    num_wrong = len(parameters.tensors) - expected.total()
+    for path in out.rglob("*.safetensors"):
+        with suppress(SafetensorError), safe_open(path, "pt") as file:
+            expected -= Counter(_digest(file.get_tensor(name)) for name in file.keys())  # noqa: SIM118
+    if num_wrong := num_wrong + expected.total():
+        raise SettingsError(f"{num_wrong} tensors in {out} are damaged: use another disk for --out")
+
+
+def _digest(tensor: Tensor) -> bytes:
+    return hashlib.sha256(tensor.contiguous().view(-1).view(torch.uint8).numpy().data).digest()
 
 
 def _write_reference(

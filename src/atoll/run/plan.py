@@ -15,10 +15,8 @@ fragments, then longer rounds. What each part costs was measured, and is in `cos
 from __future__ import annotations
 
 import math
-import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
@@ -133,18 +131,6 @@ class Setup:
             raise SettingsError("tokens and budget_money are both set: use only one of them")
         if self.budget_money and not any(each.price_per_hour for each in self.sites):
             raise SettingsError("budget_money needs prices: set price_per_hour for each site")
-
-
-def read_setup(path: Path) -> Setup:
-    """Read a TOML file with `params`, a [[site]] table for each site, [syncer], and a budget."""
-    try:
-        return setup_from(tomllib.loads(path.read_text(encoding="utf-8")))
-    except SettingsError as error:
-        raise SettingsError(f"{path}: {error}") from error
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise SettingsError(
-            f"can't read the sites in {path} ({error}): see examples/plan for an example"
-        ) from error
 
 
 def setup_from(plain: Mapping[str, Any]) -> Setup:

@@ -3,7 +3,7 @@
     [run] [protocol] [merge] [outer] [service]   for the syncer (see `syncer/settings.py`)
     [train] [train.model] [train.data] ...       for the built-in trainer. Without [train.model],
                                                  learners bring their own model
-    [local]                                      for `atoll train`: how many learners to start here
+    [local]                                      for `atoll up` without [[site]] tables (`sites.py`)
 
 Each setting belongs in exactly one place. M defaults to the number of learners in [local].
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, is_dataclass, replace
+from dataclasses import dataclass, is_dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -23,7 +23,6 @@ from msgspec import Meta
 from atoll.blobs.disk import write_whole
 from atoll.core.settings import (
     BUDGET_KEYS,
-    INTERNAL,
     ProtocolSettings,
     RunSettings,
     SettingsError,
@@ -48,7 +47,7 @@ SYNCER_KEYS = (*SYNCER_TABLES, *TOP_LEVEL_KEYS)
 
 @dataclass(frozen=True, slots=True)
 class LocalSettings:
-    """How `atoll train` runs everything on one machine."""
+    """How `atoll up` runs the built-in trainer on one machine."""
 
     learners: Count = 3
     """How many learners to start."""
@@ -58,13 +57,11 @@ class LocalSettings:
     """Minimum time per step, for small machines. Also applies to `atoll learner`."""
     evaluate_every_s: Positive = 30.0
     """Time between measurements of the merged model's held-out loss."""
-    restarts: int = field(default=20, metadata=INTERNAL)
-    """How many times a process may be restarted within 10 minutes before the run gives up."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunFile:
-    """All settings of a run: for the syncer, the built-in trainer, and `atoll train`."""
+    """All settings of a run: for the syncer, the built-in trainer, and `atoll up`."""
 
     syncer: SyncerSettings
     train: TrainSettings

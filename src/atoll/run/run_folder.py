@@ -8,6 +8,7 @@ tapes/          recordings of everything that the syncer and the learners decide
 learners/NAME/  a learner's metrics.jsonl, its optimizer's state, and perhaps its own invite
 logs/           what the processes printed
 report.json     how the run went
+up/             what `atoll up` keeps: its run file, where the parts are, and those on this machine
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from atoll.access import AccessError
-from atoll.access.addresses import Address, is_loopback, parse_address
+from atoll.access.addresses import Address
 from atoll.access.invite import (
     INVITE,
     Invite,
@@ -34,7 +35,7 @@ from atoll.access.invite import (
     write_invite,
 )
 from atoll.access.passes import ANYBODY, Role, Secret, new_secret, presented
-from atoll.access.private import write_private
+from atoll.access.private import replace_private, write_private
 from atoll.access.tls import make_certificate, server_context, write_credentials
 from atoll.blobs.disk import Disk
 from atoll.blobs.interface import Blobs
@@ -64,7 +65,7 @@ LOOPBACK = "127.0.0.1"
 
 @dataclass(frozen=True, slots=True)
 class RunFolder:
-    """The paths in a run folder. `prepare` creates the folder, or resumes the run in it."""
+    """The paths in a run folder. `admit` and `begin` create a run, and `resume` continues it."""
 
     root: Path
 
@@ -92,6 +93,31 @@ class RunFolder:
     def certificate_key(self) -> Path:
         """The certificate's key."""
         return self.root / "keys" / "server.key"
+
+    @property
+    def tunnel_key(self) -> Path:
+        """The SSH key with which sites reach the syncer."""
+        return self.root / "keys" / "tunnel"
+
+    @property
+    def sites_file(self) -> Path:
+        """The run file of the last `atoll up`, with its sites."""
+        return self.root / "up" / "run.toml"
+
+    @property
+    def places(self) -> Path:
+        """The file that says where `atoll up` has put each part."""
+        return self.root / "up" / "places.json"
+
+    @property
+    def has_run(self) -> Path:
+        """A file that exists once `atoll up` has seen the syncer answer."""
+        return self.root / "up" / "has-run"
+
+    @property
+    def run_id(self) -> str:
+        """The ID of the run in this folder; empty if there is none."""
+        return read_invite(self.invite).run_id if self.invite.exists() else ""
 
     @property
     def state(self) -> Path:
@@ -165,13 +191,8 @@ class RunFolder:
         return self.root / f"{name.replace('*', 'any')}.invite"
 
     def own_invite(self, learner: str) -> Path:
-        """A learner's own invite, if it has one. With `atoll chaos`, each has its own address."""
+        """The invite that `atoll up` has made for a site."""
         return self.root / "learners" / learner / "run.invite"
-
-    def invite_for(self, learner: str) -> Path:
-        """The invite that a learner uses."""
-        own = self.own_invite(learner)
-        return own if own.exists() else self.invite
 
     def log(self, name: str) -> Path:
         """The log file for a process's output."""
@@ -186,28 +207,6 @@ class RunFolder:
         """
         has_tapes = self.tapes.is_dir() and any(self.tapes.iterdir())
         return self.tapes.is_dir() and not has_tapes and not has_begun(self.blobs())
-
-    def prepare(self, run_file: RunFile) -> RunFile:
-        """Create the folder of a new run, or resume the run in it. Returns the run's settings."""
-        if not run_file.names_model:
-            raise SettingsError(
-                'the run file has no model: add [train.model], such as preset = "tiny". '
-                "To train with your own loop, use `atoll syncer` instead"
-            )
-        if self.run_file.exists():
-            return self.resume(run_file)
-        if self.root.exists() and any(self.root.iterdir()):
-            raise SettingsError(
-                f"{self.root} isn't empty and isn't a run folder: use another --dir"
-            )
-        run_file = _on_this_machine(run_file)
-        service = run_file.syncer.service
-        standby = [parse_address(service.standby)] if service.standby else []
-        addresses = [Address(LOOPBACK, service.port), *standby]
-        _layout_of(run_file)  # raises if the model can't be split like this
-        self.admit(run_file.name, addresses, has_tls=False)
-        self.begin(run_file)
-        return run_file
 
     def admit(
         self, run: str, addresses: Sequence[Address], has_tls: bool, store: str = ""
@@ -236,10 +235,7 @@ class RunFolder:
 
     def replace_invite(self, invite: Invite) -> None:
         """Replace `run.invite` atomically."""
-        new = self.invite.with_suffix(".new")
-        new.unlink(missing_ok=True)  # left behind by a crash
-        write_invite(new, invite)
-        new.replace(self.invite)
+        replace_private(self.invite, text_of(invite))
 
     def begin(self, run_file: RunFile) -> None:
         """Write `run.toml`, and create the subfolders."""
@@ -349,28 +345,18 @@ def _with_data_of(asked: RunFile, kept: RunFile) -> RunFile:
     return asked.with_syncer("run", dataset_items=old.dataset_items, lease_items=lease_items)
 
 
-def free_port() -> int:
-    """A free port on this machine, below 32768.
+def free_port(wanted: int = 0) -> int:
+    """A free port on this machine: the one that is wanted, or else one below 32768.
 
     The system gives higher ports to outgoing connections. One of those could take the port in the
     seconds before the syncer listens on it.
     """
-    for _ in range(100):
-        port = 20_000 + secrets.randbelow(12_000)
+    for number in range(100):
+        port = wanted if wanted and not number else 20_000 + secrets.randbelow(12_000)
         with socket.socket() as probe, suppress(OSError):
             probe.bind((LOOPBACK, port))
             return port
     raise SettingsError("can't find a free port: set port in [service]")
-
-
-def _on_this_machine(run_file: RunFile) -> RunFile:
-    """The same run, but its syncer only accepts local connections. The port is chosen now, so that
-    the learners find the syncer again after a restart.
-    """
-    port, standby = run_file.syncer.service.port, run_file.syncer.service.standby
-    if standby and not is_loopback(parse_address(standby).host):
-        standby = ""
-    return run_file.with_syncer("service", host=LOOPBACK, port=port or free_port(), standby=standby)
 
 
 # ---------------------------------------------------------------- writing a folder atomically

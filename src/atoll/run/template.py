@@ -109,7 +109,7 @@ port = {port}
 """
 TRAINER = """\
 
-# Everything below is for the built-in trainer: `atoll learner` and `atoll train`.
+# Everything below is for the built-in trainer: `atoll learner` and `atoll up`.
 
 [train]
 # Sequences per step, each model.context tokens long. `atoll learner` can override this per site.
@@ -132,6 +132,6 @@ kind = "stdlib"
 learning_rate = {rate}
 
 [local]
-# How many learners `atoll train` starts on this machine.
+# How many learners `atoll up` starts on this machine.
 learners = {learners}
 """

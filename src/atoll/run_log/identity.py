@@ -19,6 +19,12 @@ def reserve(blobs: Blobs, run_id: str, place: str) -> None:
         raise RunExists(f"{place} belongs to another run: use another name or location")
 
 
+def delete_run(blobs: Blobs) -> None:
+    """Delete all files of a run."""
+    blobs.delete(name for name in blobs.names("") if name != RUN_ID)
+    blobs.delete([RUN_ID])  # last, since it keeps the name taken
+
+
 def check_run(blobs: Blobs, run_id: str) -> None:
     """Raise OtherRun if the store is reserved for another run."""
     if blobs.get(RUN_ID) not in (None, run_id.encode()):

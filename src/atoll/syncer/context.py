@@ -21,8 +21,6 @@ class Counts:
     bytes_in: int = 0
     bytes_out: int = 0
     snapshots: int = 0
-    cost_before: float = 0.0
-    """What the run's traffic had cost when this process started."""
     refused: dict[str, int] = field(default_factory=dict)
 
     def refuse(self, code: str) -> None:

@@ -28,7 +28,7 @@ from atoll.blobs.disk import Disk
 from atoll.blobs.folder import FolderBlobs
 from atoll.blobs.interface import Blobs
 from atoll.blobs.places import check_store, is_bucket
-from atoll.core.syncer_state import TRAINING
+from atoll.core.syncer_state import INITIAL, TRAINING
 from atoll.dashboard.history import History
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.pool import MergerPool, PoolOptions
@@ -231,7 +231,7 @@ class SyncerService:
         elif options.layout is not None:
             self.driver.lay_out_now(options.layout).result()
         self._history = History(blobs)
-        self.counts.cost_before = self._history.past.status.get("cost", 0.0)
+        self.driver.bill.resume(self._history.past.status, self._history.past.at)
         self.driver.wall_times = self._history.past.status.get("wall_times", {})
 
     def _start_mergers(self, layout: Layout) -> MergerPool:
@@ -325,8 +325,11 @@ class SyncerService:
                 return  # the service is stopping
             self._history.look(status)
             self._log_health(status["health"])
-            if status["phase"] == TRAINING and (why := self.driver.over_limit()):
+            why = self.driver.over_limit()
+            if why and status["phase"] == TRAINING:
                 context.control.ask(self.driver.stop_asked, why)
+            elif why and status["phase"] in ("starting", INITIAL):
+                self._fail(SyncerError(f"no learner has brought a model yet, and {why}"))
             if self._history.needs_saving:
                 await context.workers.work(self._history.save)
             for place in self.driver.uploads.forget_idle(time.monotonic() - idle_s):

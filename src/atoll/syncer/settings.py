@@ -73,8 +73,12 @@ class ServiceSettings:
     """End the run this many hours after training began, downtime included; 0: no limit."""
     price_per_gb: float = 0.0
     """The price per GB that leaves the syncer's machine or the bucket. The page shows the total."""
+    price_per_hour: float = 0.0
+    """What the machines cost that are paid for all the time. `atoll up` sets it."""
+    site_prices: dict[str, float] = field(default_factory=dict)
+    """What each learner costs per hour while it is in the run. `atoll up` sets it."""
     max_cost: float = 0.0
-    """End the run when its traffic has cost this much; 0: no limit."""
+    """End the run when its machines and its traffic have cost this much; 0: no limit."""
     ray: str = ""
     """The address of a Ray cluster, or "auto", to merge on all its machines. The run has to be in
     a bucket or a shared folder."""
@@ -92,11 +96,13 @@ class ServiceSettings:
     """Longest time between two snapshots, if there are merges."""
 
     def __post_init__(self) -> None:
-        for name in ("max_hours", "price_per_gb", "max_cost", "memory_bytes"):
+        for name in ("max_hours", "price_per_gb", "price_per_hour", "max_cost", "memory_bytes"):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise SettingsError(f"{name} = {getattr(self, name)!r}: set it to 0 or more")
-        if self.max_cost and not self.price_per_gb:
-            raise SettingsError("max_cost needs price_per_gb: set it to what a GB of traffic costs")
+        if not all(0 <= each < float("inf") for each in self.site_prices.values()):
+            raise SettingsError("site_prices: set each to 0 or more")
+        if self.max_cost and not (self.price_per_gb or self.price_per_hour or self.site_prices):
+            raise SettingsError("max_cost needs price_per_gb, or a price_per_hour for the sites")
         if not 0 <= self.port < 1 << 16:
             raise SettingsError(
                 f"port = {self.port} must be between 0 and 65535; 0 picks a free one"

@@ -1,6 +1,6 @@
 """Imports everything that a syncer or a learner needs, without starting a thread.
 
-The fork server imports this module (`run/starter.py`).
+The fork server imports this module (`starter.py`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Starts Python programs quickly, by forking a process that has already imported everything.
+"""Starts Python programs for tests quickly, by forking a process that has imported everything.
 
 Importing torch takes two seconds or more, in every process and after every restart. The fork server
 of `multiprocessing` imports it only once. The server doesn't initialize a GPU or open connections,
@@ -20,13 +20,13 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from multiprocessing import forkserver
 from multiprocessing.connection import Connection
 from multiprocessing.connection import wait as wait_for
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 from typing import IO, Self
 
+TESTS = Path(__file__).resolve().parent
 TRIES = 100
 PAUSE_S = 0.05
 NAME_BYTES = 15
@@ -105,15 +105,13 @@ class Forked:
 
 def _context() -> ForkServerContext:
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["atoll.run.preloaded"])
+    # The server of Python 3.11 ignores `sys.path`, and skips a module that it can't find.
+    if str(TESTS) not in os.environ.get("PYTHONPATH", ""):
+        os.environ["PYTHONPATH"] = os.pathsep.join(
+            filter(None, [os.getenv("PYTHONPATH"), str(TESTS)])
+        )
+    context.set_forkserver_preload(["preloaded"])
     return context
-
-
-def preload() -> None:
-    """Start the fork server, so that it imports everything while the caller does other things."""
-    if sys.platform == "linux":
-        _context()
-        forkserver.ensure_running()
 
 
 def _fork(context: ForkServerContext, program: tuple[object, ...]) -> ForkServerProcess:
@@ -184,5 +182,5 @@ def _run_in_fork(
             sys.path.insert(0, str(Path(how).parent))
             runpy.run_path(how, run_name="__main__")
     finally:  # shut down as a normal interpreter does: join threads, then run atexit handlers
-        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001
-        atexit._run_exitfuncs()  # noqa: SLF001
+        threading._shutdown()  # type: ignore[attr-defined]
+        atexit._run_exitfuncs()

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.run import starter
-from atoll.run.starter import Process
+import starter
+from starter import Process
 
 LIMIT_S = 60.0
 PROGRAM = """

@@ -1,0 +1,229 @@
+"""`atoll up`: start a whole run, and show it until it ends."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import signal
+import sys
+import tomllib
+import webbrowser
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from types import FrameType
+from typing import Annotated, Any, NoReturn
+
+import typer
+
+from atoll.cli.display import RunDisplay, show_report
+from atoll.cli.headline import headline
+from atoll.cli.output import JsonLines, Opens, RunDir, page, print_json
+from atoll.core.settings import SettingsError
+from atoll.launch.session import Session
+from atoll.launch.up import Launch
+from atoll.run.progress import Progress
+from atoll.run.report import Report
+from atoll.run.run_file import dump, read_toml
+from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.sites import HERE, SYNCER, SitesFile, names_of, sites_in
+
+RUNS = Path("runs")
+
+
+def up(
+    words: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="FILE | -- COMMAND", help="A run file, or the command that trains."),
+    ] = None,
+    sites: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--site",
+            metavar="PLACE",
+            help="here, ssh://me@box, slurm://me@login/PARTITION, k8s://CONTEXT/NAMESPACE, "
+            "ray://HEAD or sky://CLOUD. Repeat it for each site.",
+        ),
+    ] = None,
+    name: Annotated[str, typer.Option(help="The run's name. Default: this folder's.")] = "",
+    steps: Annotated[
+        int,
+        typer.Option(
+            min=0,
+            help="Optimizer steps of all sites together. Default: as in the trainer's config.",
+        ),
+    ] = 0,
+    setup: Annotated[
+        str, typer.Option(metavar="CODE", help="Bash code that installs or activates everything.")
+    ] = "",
+    secrets: Annotated[
+        list[str] | None,
+        typer.Option("--secret", metavar="NAME", help="Pass on this environment variable."),
+    ] = None,
+    gpus: Annotated[str, typer.Option(help="GPUs for each site, such as 8 or A100:8.")] = "",
+    image: Annotated[str, typer.Option(help="Container image, for Kubernetes and clouds.")] = "",
+    at: Annotated[
+        str, typer.Option(metavar="STORE", help="Keep the run in a bucket or a shared folder.")
+    ] = "",
+    directory: RunDir = None,
+    only_print: Annotated[
+        bool, typer.Option("--print", help="Show the manifests and scripts, and start nothing.")
+    ] = False,
+    detach: Annotated[
+        bool, typer.Option("--detach", help="Exit once the sites have joined or are queued.")
+    ] = False,
+    as_json: JsonLines = False,
+    opens: Opens = False,
+) -> None:
+    """Start a whole run: on this machine, over SSH, on Slurm, Kubernetes, Ray or in clouds.
+
+    For example: atoll up --site ssh://me@box --site slurm://me@login/gpu -- trl sft --config
+    sft.yaml
+
+    This checks every site, copies the working folder, runs the setup, starts the syncer and the
+    sites, and shows the run. Repeating it only starts what is missing, and removes sites that you
+    have left out. Ctrl-C stops the sites on this machine; all others go on, and heal by themselves.
+    `atoll down` fetches the model.
+    """
+    launch = {"setup": setup, "secrets": secrets, "image": image, "at": at}
+    if sites and words:
+        launch["command"] = shlex.join(words)
+        name = name or re.sub(r"[^\w.-]+", "-", Path.cwd().name, flags=re.ASCII).strip("._-")
+        text = _file_of(
+            name, steps, {key: each for key, each in launch.items() if each}, sites, gpus
+        )
+        file = sites_in(tomllib.loads(text))
+        folder = RunFolder(directory or RUNS / file.name)
+    elif sites or len(words or ()) != 1:
+        raise SettingsError(
+            "pass a run file, or sites and a command: atoll up --site here -- python train.py"
+        )
+    elif name or steps or gpus or any(launch.values()):
+        raise SettingsError("with a run file, the run's settings belong in it: remove the options")
+    else:
+        assert words is not None
+        path = file_of_run(words[0], directory) or Path(words[0])
+        file, text = read_sites(path), path.read_text(encoding="utf-8")
+        folder = (
+            RunFolder(directory) if directory else _folder_of(path) or RunFolder(RUNS / file.name)
+        )
+    launched = Launch(file, folder, text, detach)
+    if only_print:
+        print(f"# ======== the run file\n{text}\n" * bool(sites) + launched.render())
+        return
+    is_all_here = all(each.on in ("", HERE) for each in (file.syncer, *file.sites))
+    if is_all_here and not detach and not any(each.command for each in file.sites):
+        finish(report_of(Session(launched), as_json, opens), as_json)
+        return
+    try:
+        show_run(launched.run(), as_json, lambda: launched.page * opens)
+    except KeyboardInterrupt:
+        what = "goes on at the other sites" if launched.has_remote_parts else "is stopped"
+        print(f"run {file.name!r} {what}; {_next(launched)}", file=sys.stderr)
+        raise
+    status = launched.progress.status
+    if as_json:
+        states = {name: each.phase for name, each in launched.states.items()}
+        result = {"command": "up", "run": file.name, "over": launched.has_ended, "parts": states}
+        print_json(result | {"cost": status.get("cost", 0.0)})
+    elif launched.has_ended:
+        how = headline(status) if status.get("phase") == "ended" else "is over"
+        print(f"run {file.name!r} {how}\nnext: {_down(launched)}")
+    else:
+        print(f"run {file.name!r} is up; {_next(launched)}")
+
+
+def _down(launched: Launch) -> str:
+    name, root = launched.file.name, launched.folder.root
+    return f"atoll down {name}" + ("" if root == RUNS / name else f" --dir {root}")
+
+
+def _next(launched: Launch) -> str:
+    return (
+        f"repeat this command to see it again. To fetch the model and clean up: {_down(launched)}"
+    )
+
+
+def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], gpus: str) -> str:
+    """The run file that says the same as these options."""
+    text = dump({"run": {"run": name, "budget_steps": steps}, "launch": launch})
+    taken = [SYNCER]
+    for place in places:  # named after its machine, cluster or cloud
+        kind, _, target = place.partition("://")
+        host = re.split(r"[:,]", target.partition("/")[0].partition(",")[0].rpartition("@")[2])[0]
+        host = host if host[:1].isdigit() else host.partition(".")[0]
+        stem = "-".join(re.findall(r"[A-Za-z0-9]+", host[:30])) or kind
+        taken.append(next(each for each in names_of(stem, len(taken) + 1) if each not in taken))
+        site = {"name": taken[-1], "on": place} | ({"gpus": gpus} if gpus else {})
+        text += f"\n[[site]]\n{dump(site)}"
+    return text
+
+
+def file_of_run(run: str, directory: Path | None) -> Path | None:
+    """The run file for what the user typed: a file, a run's name, or its folder."""
+    folders = (directory or RUNS / run, Path(run))
+    paths = (Path(run), Path(f"{run}.toml"), *(RunFolder(each).sites_file for each in folders))
+    return next((path for path in paths if path.is_file()), None)
+
+
+def _folder_of(path: Path) -> RunFolder | None:
+    """The run's folder, if this is the copy of the run file in it."""
+    folder = RunFolder(path.parent.parent)
+    return folder if folder.sites_file == path and folder.invite.exists() else None
+
+
+def read_sites(path: Path) -> SitesFile:
+    """Read a run file with its sites. Raises SettingsError."""
+    plain, folder = read_toml(path), _folder_of(path)
+    try:
+        return sites_in(plain, invite_at(folder.invite).run if folder else path.stem)
+    except SettingsError as error:
+        raise SettingsError(f"{path}: {error}") from error
+
+
+def report_of(session: Session, as_json: bool, opens: bool) -> Report:
+    """Show a run of the built-in trainer on this machine, and return its report."""
+    show_run(session.run(), as_json, lambda: session.launch.page * opens)
+    return session.report()
+
+
+def show_run(
+    looks: Generator[Progress, None, None], as_json: bool, address: Callable[[], str] = str
+) -> None:
+    """Show a run until it ends. Once `address` returns a URL, open that in a browser."""
+    with _stopped_by_sigterm(), closing(looks), RunDisplay() as display:
+        for progress in looks:
+            if address():
+                webbrowser.open(address())
+                address = str
+            display.show(progress)
+            if as_json:
+                state = {"event": "progress", "phase": progress.phase, "share": progress.share}
+                print_json({**state, "trained": progress.trained, "running": progress.running})
+        display.show(progress)
+
+
+@contextmanager
+def _stopped_by_sigterm() -> Iterator[None]:
+    """Make SIGTERM end this command cleanly, as Ctrl-C does. A second SIGTERM is ignored."""
+
+    def stop(number: int, _: FrameType | None) -> NoReturn:
+        signal.signal(number, signal.SIG_IGN)
+        raise SystemExit(128 + number)
+
+    before = signal.signal(signal.SIGTERM, stop)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def finish(report: Report, as_json: bool) -> None:
+    """Print the report. Exit with code 1 unless `Report.is_good`."""
+    if as_json:
+        print_json(asdict(report))
+    else:
+        show_report(page(), report)
+    if not report.is_good:
+        raise typer.Exit(1)

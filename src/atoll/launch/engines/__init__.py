@@ -1,0 +1,197 @@
+"""An engine starts the parts of a run at one place, by calling the user's own tools.
+
+    here                          this machine
+    ssh://me@box                  a machine that `ssh` reaches; with commas, several as one site
+    slurm://me@login/PARTITION    through a login node, or directly: slurm:///PARTITION
+    k8s://CONTEXT/NAMESPACE       either may be left out
+    ray://HEAD                    or ray://auto on a machine of the cluster
+    sky://CLOUD/REGION            either may be left out
+
+Once started, a part needs nothing from the machine that started it. An engine keeps no state here:
+it finds a run's parts by the run's name. All of its methods are safe to repeat.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+import shutil
+import subprocess
+import zlib
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import ClassVar
+
+import msgspec
+
+from atoll.access.addresses import Address
+from atoll.core.settings import SettingsError
+from atoll.launch.part import Part, PartState, SshTunnel
+from atoll.run.run_folder import RunFolder
+
+ENGINES = {
+    "here": "Here",
+    "ssh": "Ssh",
+    "slurm": "Slurm",
+    "k8s": "Kubernetes",
+    "ray": "Ray",
+    "sky": "Sky",
+}
+"""The class in each engine's module."""
+CALL_S = 120.0
+"""The time limit of a call that neither copies nor sets up anything."""
+USE_BUCKET = 'keep the run in a bucket, with --at s3://NAME or [launch] at = "s3://NAME"'
+
+
+class EngineError(ValueError):
+    """An engine can't do what was asked. `output` has the last lines that a command printed."""
+
+    def __init__(self, message: str, output: str = "") -> None:
+        super().__init__(message)
+        self.output = output
+
+
+class Engine(ABC):
+    """One place, and one run's parts there. Methods raise EngineError."""
+
+    look_s: ClassVar[float] = 3.0
+    """The least time between two calls of `look`, so that we don't burden a shared cluster."""
+    is_always_paid: ClassVar[bool] = False
+    """Whether its machines cost money even while no part runs on them."""
+    keys: ClassVar[tuple[str, ...]] = ()
+    """Which of `folder`, `image` and `options` mean something here."""
+
+    def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        self.on, self.run, self.folder = on, run, folder
+        self.target = on.partition("://")[2]
+
+    @abstractmethod
+    def check(self, parts: Sequence[Part]) -> list[Part]:
+        """Check that these parts can run here. Returns them, perhaps with GPUs assigned."""
+
+    @abstractmethod
+    def render(self, part: Part) -> str:
+        """What `start` submits, for people to read. It contains no secret."""
+
+    @abstractmethod
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        """Bring the part's files here, without starting it. None keeps the old working folder."""
+
+    def probe(self, part: Part) -> None:  # noqa: B027  # most engines can't
+        """Check that a prepared site will reach the syncer, if that can be known in advance."""
+
+    @abstractmethod
+    def start(self, part: Part) -> None:
+        """Start a prepared part that isn't active."""
+
+    @abstractmethod
+    def look(self) -> dict[str, PartState]:
+        """The run's parts here, by name, including those that are only prepared."""
+
+    @abstractmethod
+    def logs(self, name: str, num_lines: int) -> str:
+        """The end of what a part has printed."""
+
+    @abstractmethod
+    def stop(self, name: str) -> None:
+        """Tell a part to stop, and wait until it has. Its files stay."""
+
+    @abstractmethod
+    def remove(self, name: str) -> None:
+        """Remove everything that is left of a stopped part."""
+
+    # ------------------------------------------------------------ hosting the syncer
+
+    @property
+    def syncer_on(self) -> str:
+        """The place for the syncer of a site that is here."""
+        return self.on
+
+    def read_syncer(self) -> Part | None:
+        """The syncer as it was prepared, if the engine can read that back."""
+        return None
+
+    def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
+        """How a site reaches a syncer that is here, if the run has no store."""
+        raise EngineError(f"sites on {site.on} can't reach a syncer on {self.on}: {USE_BUCKET}")
+
+    def reach(self, port: int) -> AbstractContextManager[Address]:
+        """A context in which this machine reaches a syncer that is here."""
+        raise EngineError(f"a syncer on {self.on} has no fixed address: {USE_BUCKET}")
+
+    def close(self) -> None:  # noqa: B027  # most engines hold nothing
+        """Let go of connections."""
+
+
+def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
+    """The engine for a place. This doesn't contact it. Raises SettingsError."""
+    kind, separator, _ = on.partition("://")
+    if kind not in ENGINES or bool(separator) == (kind == "here"):
+        raise SettingsError(
+            f"{on!r} isn't a place: write here, ssh://me@box, slurm://me@login/PARTITION, "
+            "k8s://CONTEXT/NAMESPACE, ray://HEAD or sky://CLOUD/REGION"
+        )
+    module = importlib.import_module(f"{__name__}.{kind}")
+    engine: Engine = getattr(module, ENGINES[kind])(on, run, folder)
+    return engine
+
+
+def call(
+    command: Sequence[str], stdin: bytes = b"", limit_s: float | None = CALL_S
+) -> subprocess.CompletedProcess[str]:
+    """Run one of the user's tools, and return what it printed."""
+    if shutil.which(command[0]) is None:
+        raise EngineError(f"this machine has no `{command[0]}`: install it, or add it to PATH")
+    try:
+        done = subprocess.run(
+            command, input=stdin, capture_output=True, timeout=limit_s, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise EngineError(f"`{command[0]}` hasn't answered in {limit_s:g} s: try again") from None
+    out, errors = (each.decode(errors="replace") for each in (done.stdout, done.stderr))
+    return subprocess.CompletedProcess(command, done.returncode, out, errors)
+
+
+def last_line(text: str) -> str:
+    """The last line that isn't empty, without Atoll's prefix."""
+    lines = text.strip().splitlines()
+    if len(lines) > 1 and lines[-1].startswith("  fix: "):
+        lines[-2:] = [f"{lines[-2]};{lines[-1][1:]}"]
+    return lines[-1].strip().removeprefix("atoll: ") if lines else ""
+
+
+def label_of(text: str, longest: int = 63) -> str:
+    """A form of a name that any engine accepts. Different names stay different."""
+    plain = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
+    if plain == text and len(text) <= longest:
+        return text
+    return f"{plain[: longest - 9].rstrip('-')}-{zlib.crc32(text.encode()):08x}"
+
+
+def share_gpus(parts: Sequence[Part], gpus: Sequence[str]) -> list[Part]:
+    """Give each site on one machine its own GPUs. Sites that ask for none get one each, and only
+    share if there are too few.
+    """
+    sites = [each.table for each in parts if not each.is_syncer]
+    if (num_asked := sum(each.num_gpus for each in sites)) > len(gpus):
+        names = ", ".join(each.name for each in sites if each.num_gpus)
+        raise EngineError(
+            f"{num_asked} GPUs are needed for {names}, but it has {len(gpus)}: lower gpus"
+        )
+    asked, rest = iter(gpus), gpus[num_asked:] or gpus
+    found, num_given = [], 0
+    for part in parts:
+        own = [] if part.is_syncer else [next(asked) for _ in range(part.table.num_gpus)]
+        if not (own or part.is_syncer) and len(sites) > 1 and len(gpus) > 1:
+            own, num_given = [rest[num_given % len(rest)]], num_given + 1
+        env = ({"CUDA_VISIBLE_DEVICES": ",".join(own)} if own else {}) | part.table.env
+        found.append(msgspec.structs.replace(part, table=replace(part.table, env=env)))
+    return found
+
+
+LIST_GPUS = """\
+if [ -n "${CUDA_VISIBLE_DEVICES+set}" ]; then echo "$CUDA_VISIBLE_DEVICES" | tr , ' '
+else nvidia-smi --query-gpu=index --format=csv,noheader 2>/dev/null | grep -x '[0-9]*'; fi; true"""
+"""Shell code that prints the GPUs that we may use."""

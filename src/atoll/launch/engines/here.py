@@ -1,0 +1,169 @@
+"""Parts on this machine. They run in the working folder itself, and keep their files in the run's.
+
+A part holds a lock on a file for as long as it runs. A tied part stops when the process that
+started it ends, however that happens.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path
+
+from atoll.access.addresses import Address
+from atoll.access.private import replace_private
+from atoll.launch.engines import LIST_GPUS, Engine, EngineError, call, last_line, share_gpus
+from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, part_in, script_of
+from atoll.run.run_folder import LOOPBACK, RunFolder
+from atoll.run.sites import SYNCER
+
+TAIL_BYTES = 1000
+"""How much of a log to read for each line."""
+
+
+class Here(Engine):
+    """See `Engine`."""
+
+    look_s = 0.0
+    is_always_paid = True
+
+    def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        super().__init__(on, run, folder)
+        self.to_tie: set[str] = set()
+        """The names of the parts to tie to this process."""
+        self._tied: dict[str, subprocess.Popen[bytes]] = {}
+        self._parts = folder.root.absolute() / "up" / "here"
+        self._num_sites = 1
+
+    def check(self, parts: Sequence[Part]) -> list[Part]:
+        if any(each.table.nodes > 1 for each in parts):
+            raise EngineError("this machine is only one node: remove `nodes`")
+        self._num_sites = max(1, sum(not each.is_syncer for each in parts))
+        return share_gpus(parts, call(["sh", "-c", LIST_GPUS]).stdout.split())
+
+    def render(self, part: Part) -> str:
+        return script_of(part)
+
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        home = self._parts / part.name
+        home.mkdir(0o700, parents=True, exist_ok=True)
+        for name, body in part.to_files(None).items():
+            replace_private(home / name, body)
+        command = ["bash", str(home / SCRIPT), "check"]
+        done = subprocess.run(
+            command, env=self._environment(part), capture_output=True, text=True, check=False
+        )
+        if done.returncode:
+            raise EngineError(last_line(done.stderr), done.stdout + done.stderr)
+
+    def start(self, part: Part) -> None:
+        home, log, is_tied = (
+            self._parts / part.name,
+            self.folder.log(part.name),
+            part.name in self.to_tie,
+        )
+        log.parent.mkdir(parents=True, exist_ok=True)
+        self._forget(part.name)
+        with (home / "lock").open("w") as lock, log.open("ab") as out:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            (home / "ended").unlink(missing_ok=True)
+            (home / "stamp").write_text(part.stamp)
+            # In a session of its own, so that Ctrl-C doesn't end the syncer before the sites.
+            process = subprocess.Popen(
+                ["bash", str(home / SCRIPT), *(["tied"] if is_tied else [])],
+                stdin=subprocess.PIPE if is_tied else subprocess.DEVNULL,
+                stdout=out,
+                stderr=out,
+                env=self._environment(part),
+                pass_fds=[lock.fileno()],
+                start_new_session=True,
+            )
+            (home / "pid").write_text(str(process.pid))
+        if is_tied:
+            self._tied[part.name] = process
+        threading.Thread(target=process.wait, daemon=True).start()  # so that it leaves no zombie
+
+    def _environment(self, part: Part) -> dict[str, str]:
+        threads = max(1, (os.cpu_count() or 1) // self._num_sites)
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
+        shared = {} if part.is_syncer else {"OMP_NUM_THREADS": str(threads)}
+        return {**shared, **os.environ, "PATH": path, "ATOLL_IN_PLACE": "1"}
+
+    def look(self) -> dict[str, PartState]:
+        found = {}
+        for home in self._parts.glob("*"):
+            is_running, stamp = self._is_running(home.name), _text(home / "stamp")
+            ended = PartState.after(_text(home / "ended").strip(), stamp)
+            found[home.name] = PartState("running", stamp) if is_running else ended
+        return found
+
+    def _is_running(self, name: str) -> bool:
+        try:
+            with (self._parts / name / "lock").open() as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        except FileNotFoundError:
+            pass
+        return False
+
+    def logs(self, name: str, num_lines: int) -> str:
+        with suppress(FileNotFoundError), self.folder.log(name).open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES * num_lines))
+            return b"".join(file.readlines()[-num_lines:]).decode(errors="replace")
+        return ""
+
+    def stop(self, name: str) -> None:
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            if self._is_running(name):
+                with suppress(ProcessLookupError, PermissionError, ValueError):
+                    os.killpg(int(_text(self._parts / name / "pid")), number)
+            until_s = time.monotonic() + STOP_S
+            while self._is_running(name) and time.monotonic() < until_s:
+                time.sleep(0.05)
+        self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        if (process := self._tied.pop(name, None)) and process.stdin:
+            process.stdin.close()
+
+    def close(self) -> None:
+        """Stop the tied parts, the syncer last."""
+        # A later `atoll up` may have replaced a part. Then our process has ended.
+        ours = [name for name, each in self._tied.items() if each.returncode is None]
+        for name in ours:
+            if name != SYNCER:
+                self._forget(name)  # so that they all leave at once
+        for name in sorted(ours, key=SYNCER.__eq__):
+            self.stop(name)
+        for name in list(self._tied):
+            self._forget(name)
+
+    def remove(self, name: str) -> None:
+        shutil.rmtree(self._parts / name, ignore_errors=True)
+
+    def read_syncer(self) -> Part | None:
+        text = _text(self._parts / SYNCER / PART)
+        return part_in(text) if text else None
+
+    def way_in(self, port: int, site: Engine) -> Address:
+        return Address(LOOPBACK if site is self else socket.gethostname(), port)
+
+    def reach(self, port: int) -> AbstractContextManager[Address]:
+        return nullcontext(Address(LOOPBACK, port))
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text()
+    except FileNotFoundError:
+        return ""

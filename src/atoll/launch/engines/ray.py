@@ -1,0 +1,175 @@
+"""Parts on a Ray cluster, as detached actors (`ray_actors.py`).
+
+This uses Ray's client and not its Jobs, because a job's environment shows in `ps` and on the
+dashboard. Secrets travel as the arguments of a call instead. Without a store, the syncer stays on
+the head node, which has a fixed address and a disk.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from typing import Any
+
+from atoll.access.addresses import Address
+from atoll.launch.engines import CALL_S, Engine, EngineError, last_line, ray_actors
+from atoll.launch.part import PART, STOP_S, Part, PartState, part_in, script_of
+from atoll.launch.tunnel import CONNECT_S
+from atoll.run.run_folder import RunFolder
+from atoll.run.sites import SYNCER
+
+HEAD = "node:__internal_head__"
+CLIENT_PORT = 10001
+LITTLE = 0.001
+"""An amount of a resource that only says where to run."""
+
+
+class Ray(Engine):
+    """See `Engine`."""
+
+    keys = ("options",)
+
+    def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        super().__init__(on, run, folder)
+        host, _, port = self.target.partition(":")
+        self._host = "" if host == "auto" else host
+        self._port = port or str(CLIENT_PORT)
+        self._context: Any = None
+
+    @contextmanager
+    def _ray(self) -> Iterator[Any]:
+        """The module `ray`, connected to this cluster. Its errors become ours."""
+        try:
+            import ray
+        except ImportError as error:
+            raise EngineError("this machine has no Ray: run pip install 'atoll[ray]'") from error
+        try:
+            if self._context is None:
+                self._context = self._connect(ray)
+            with self._context if self._host else nullcontext():
+                yield ray
+        except EngineError:
+            raise
+        except (ray.exceptions.RayError, OSError, RuntimeError, ValueError, ImportError) as error:
+            self.close()
+            raise EngineError(
+                f"can't use the Ray cluster ({last_line(str(error))}): check its address and "
+                "token, and that it has the same versions of Python and Ray as this machine"
+            ) from error
+
+    def _connect(self, ray: Any) -> Any:
+        ray.cloudpickle.register_pickle_by_value(ray_actors)
+        quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
+        if not self._host:
+            return ray.init("auto", namespace=f"atoll-{self.run}", **quiet)
+        socket.create_connection((self._host, int(self._port)), CONNECT_S).close()  # fails sooner
+        address = f"ray://{self._host}:{self._port}"
+        return ray.init(address, namespace=f"atoll-{self.run}", allow_multiple=True, **quiet)
+
+    def close(self) -> None:
+        context, self._context = self._context, None
+        if context is not None:
+            context.disconnect()
+
+    def _ask(self, name: str, method: str, *arguments: object) -> Any:
+        """Call a part's actor. None if there is none."""
+        with self._ray() as ray:
+            if name not in ray.util.list_named_actors():
+                return None
+            answer = getattr(ray.get_actor(name), method).remote(*arguments)
+            return ray.get(answer, timeout=5 * CALL_S)  # a new actor starts first
+
+    def _bundles(self, part: Part) -> list[dict[str, float]]:
+        """The resources for each node."""
+        table, is_on_head = part.table, part.is_syncer and not part.has_store
+        bundle = {HEAD: LITTLE} if is_on_head else {"CPU": 1.0}
+        bundle |= {"GPU": table.num_gpus} if table.num_gpus else {}
+        bundle |= {f"accelerator_type:{table.gpu_kind}": LITTLE} if table.gpu_kind else {}
+        return [bundle | table.options] * table.nodes
+
+    def _nodes(self) -> list[Any]:
+        with self._ray() as ray:
+            return [each for each in ray.nodes() if each["Alive"]]
+
+    def check(self, parts: Sequence[Part]) -> list[Part]:
+        nodes = [each["Resources"] for each in self._nodes()]
+        for part in parts:
+            bundle = self._bundles(part)[0]
+            if not all(type(each) in (int, float) for each in bundle.values()):
+                raise EngineError(f"{part.name}: options are resources, as in {{ CPU = 8 }}")
+            room = sum(all(each.get(key, 0) >= n for key, n in bundle.items()) for each in nodes)
+            if room < part.table.nodes and not part.table.autoscales:
+                raise EngineError(
+                    f"{part.name} needs {part.table.nodes} x {bundle}, but {room} nodes have "
+                    "that: ask for less (see `ray status`), or set autoscales = true"
+                )
+        return list(parts)
+
+    def render(self, part: Part) -> str:
+        return f"# A placement group: {json.dumps(self._bundles(part))}\n{script_of(part)}"
+
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        with self._ray() as ray:
+            if part.name not in ray.util.list_named_actors():
+                actor = ray.remote(ray_actors.PartActor).options(
+                    name=part.name,
+                    lifetime="detached",
+                    num_cpus=0,
+                    resources={HEAD: LITTLE},
+                    max_concurrency=4,
+                )
+                actor.remote(self.run, part.name, STOP_S)
+        self._ask(part.name, "prepare", part.to_files(work))
+
+    def start(self, part: Part) -> None:
+        self._ask(part.name, "start", self._bundles(part), part.stamp)
+
+    def look(self) -> dict[str, PartState]:
+        with self._ray() as ray:
+            names = ray.util.list_named_actors()
+        states = {name: self._ask(name, "state") for name in names}
+        return {
+            name: PartState(state[0], state[1], "for free nodes" if state[0] == "waiting" else "")
+            for name, state in states.items()
+            if state
+        }
+
+    def logs(self, name: str, num_lines: int) -> str:
+        return str(self._ask(name, "logs", num_lines) or "")
+
+    def stop(self, name: str) -> None:
+        self._ask(name, "stop")
+
+    def remove(self, name: str) -> None:
+        nodes = self._nodes()
+        with self._ray() as ray:
+            from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
+
+            remove = ray.remote(ray_actors.remove_folder)
+            tasks = [
+                remove.options(
+                    num_cpus=0, scheduling_strategy=On(each["NodeID"], soft=True)
+                ).remote(self.run, name)
+                for each in nodes
+            ]
+            ray.get(tasks, timeout=5 * CALL_S)
+            with suppress(ValueError):  # it is gone already
+                ray.kill(ray.get_actor(name))
+
+    # ------------------------------------------------------------ hosting the syncer
+
+    def read_syncer(self) -> Part | None:
+        raw = self._ask(SYNCER, "read", PART)
+        return part_in(raw) if raw else None
+
+    def way_in(self, port: int, site: Engine) -> Address:
+        if self._host and site is not self:
+            return Address(self._host, port)
+        head = next(each for each in self._nodes() if HEAD in each["Resources"])
+        return Address(head["NodeManagerAddress"], port)
+
+    def reach(self, port: int) -> AbstractContextManager[Address]:
+        return nullcontext(Address(self._host, port) if self._host else self.way_in(port, self))

@@ -1,0 +1,140 @@
+"""Parts as Slurm jobs, submitted here or on a login node. Nodes have to share the part's folder.
+
+Shortly before its time limit, a job sends its remaining work and requeues itself. Slurm requeues
+it after a preemption. `scancel` ends it for good.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+
+from atoll.launch.engines import Engine, EngineError
+from atoll.launch.engines.shell import Shell
+from atoll.launch.part import STOP_S, Part, PartState, script_of
+from atoll.run.run_folder import RunFolder
+from atoll.run.sites import HERE
+
+JOB = """\
+#!/bin/bash
+{options}
+
+export MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -1)
+# With this job name, Lightning starts its own processes instead of expecting a task for each GPU.
+node='SLURM_JOB_NAME=bash NODE_RANK=$SLURM_NODEID ATOLL_CAN_MOVE=1 exec bash "$PWD/start.sh" tied'
+# When one node has ended, the others get ten minutes, for example to save a model.
+coproc step {{ exec srun --kill-on-bad-exit=0 --wait=600 bash -c "$node" >&2; }}
+pid=$step_PID
+# Closing the step's input stops it in order. `scancel` sends TERM, which must not requeue the job.
+trap "told=time; exec ${{step[1]}}>&-" USR1
+trap 'told=stop' TERM
+wait $pid
+while [ -n "$told" ] && kill -0 $pid 2>/dev/null; do wait $pid; done
+case $told,$(cat ended 2>/dev/null) in
+stop,* | *,0 | *,2) exit "$(cat ended 2>/dev/null || echo 75)" ;;
+*) rm -f ended; scontrol requeue "$SLURM_JOB_ID" ;;
+esac
+"""
+QUEUE = 'squeue --noheader --user "$(id -un)"'
+
+
+class Slurm(Engine):
+    """See `Engine`."""
+
+    keys = ("folder", "options")
+
+    def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        super().__init__(on, run, folder)
+        login, _, self._partition = self.target.partition("/")
+        self._shell = Shell(login, run)
+
+    def _job_name(self, name: str) -> str:
+        return f"atoll:{self.run}:{name}"
+
+    def _job(self, part: Part) -> str:
+        table = part.table
+        options = {
+            "job-name": self._job_name(part.name),
+            "partition": self._partition,
+            "nodes": table.nodes,
+            "ntasks-per-node": 1,
+            "gres": f"gpu:{table.gpus}" if table.num_gpus else "",
+            "requeue": True,
+            "signal": f"B:USR1@{2 * STOP_S}",
+            "output": "log",
+            "open-mode": "append",
+            **{key.replace("_", "-"): value for key, value in table.options.items()},
+        }
+        lines = [
+            f"#SBATCH --{key}" + ("" if value is True else f"={shlex.quote(str(value))}")
+            for key, value in options.items()
+            if value != "" and value is not False
+        ]
+        return JOB.format(options="\n".join(lines))
+
+    def check(self, parts: Sequence[Part]) -> list[Part]:
+        self._shell.run(
+            "sinfo >/dev/null || { echo 'there is no Slurm there: name a login node' >&2; false; }"
+        )
+        for part in parts:
+            try:
+                self._shell.run("sbatch --test-only", data=self._job(part).encode())
+            except EngineError as error:
+                said = "; ".join(error.output.strip().splitlines()) or error
+                raise EngineError(
+                    f"Slurm refuses {part.name} ({said}): correct the partition, nodes, gpus or "
+                    "options. `sinfo -o '%P %D %G'` shows what there is"
+                ) from error
+        return list(parts)
+
+    def render(self, part: Part) -> str:
+        return f"{self._job(part)}\n# ---- start.sh\n{script_of(part)}"
+
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        self._shell.prepare(part, work)
+
+    def probe(self, part: Part) -> None:
+        self._shell.probe(part.name)  # from the login node, because the job may wait for days
+
+    def start(self, part: Part) -> None:
+        # sbatch would store this machine's environment, with the secrets, in Slurm's files.
+        code = f"""[ -z "$({QUEUE} --name {self._job_name(part.name)})" ] || exit 0
+            unset -v ATOLL_PART {" ".join(part.secrets)}
+            cd "$part" && rm -f ended && echo {part.stamp} >stamp && sbatch"""
+        self._shell.run(code, part.name, self._job(part).encode())
+
+    def look(self) -> dict[str, PartState]:
+        queue = self._shell.run(f"{QUEUE} --format '%T|%r|%j'")
+        found = self._shell.folders()
+        for state, why, job in (line.split("|", 2) for line in queue.splitlines()):
+            if (name := job.removeprefix(self._job_name(""))) != job:
+                stamp = found[name].stamp if name in found else ""
+                # A new job is pending for a moment, without a reason.
+                is_waiting = state == "PENDING" and why != "None"
+                found[name] = PartState("running", stamp)
+                if is_waiting:
+                    found[name] = PartState("waiting", stamp, f"in Slurm's queue ({why})")
+        return found
+
+    def logs(self, name: str, num_lines: int) -> str:
+        return self._shell.logs(name, num_lines)
+
+    def stop(self, name: str) -> None:
+        job = f"--name {shlex.quote(self._job_name(name))}"
+        code = f"""scancel --user "$(id -un)" {job} || exit
+            while left=$({QUEUE} {job}) || exit; [ -n "$left" ]; do
+                [ $SECONDS -lt {2 * STOP_S} ] || {{ echo "its job hasn't ended yet"; exit 1; }}
+                sleep 1
+            done"""
+        self._shell.run(code)
+
+    def remove(self, name: str) -> None:
+        self._shell.remove(name)
+
+    @property
+    def syncer_on(self) -> str:
+        """The login node, because a job has a time limit and no fixed address."""
+        return f"ssh://{self._shell.login}" if self._shell.login else HERE
+
+    def read_syncer(self) -> Part | None:
+        return self._shell.read_syncer()

@@ -1,0 +1,134 @@
+"""Parts on machines that `ssh` reaches. They need Linux and Bash, but no root and no open port.
+
+A part's processes carry its folder in their environment. That is how they are found again, even if
+their parent was killed. After a reboot, `atoll up` has to be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from shlex import quote
+
+from atoll.access.addresses import Address
+from atoll.launch.engines import LIST_GPUS, Engine, EngineError, call, share_gpus
+from atoll.launch.engines.shell import Shell
+from atoll.launch.part import STOP_S, Part, PartState, SshTunnel, script_of
+from atoll.launch.tunnel import SSH, WAIT_FOR_STDIN, Forward, authorized_line, forwarding
+from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.run.sites import SYNCER
+
+MAIN = 'grep -lsz -e "^$part/start.sh$" -e "^$part/part.json$" /proc/[0-9]*/cmdline | cut -d/ -f3'
+ALL = 'grep -lsz "^ATOLL_PART=$part$" /proc/[0-9]*/environ | cut -d/ -f3'
+"""Code that lists the two main processes of a part, and all of its processes."""
+KEYS = '"$HOME/.ssh/authorized_keys"'
+
+
+class Ssh(Engine):
+    """See `Engine`."""
+
+    is_always_paid = True
+    keys = ("folder",)
+
+    def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        super().__init__(on, run, folder)
+        self._nodes = [Shell(login or "?", run) for login in self.target.split(",")]
+        self._first = self._nodes[0]
+
+    def check(self, parts: Sequence[Part]) -> list[Part]:
+        if any(each.table.nodes != len(self._nodes) for each in parts):
+            raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
+        gpus = [node.run(LIST_GPUS).split() for node in self._nodes]
+        return share_gpus(parts, min(gpus, key=len))
+
+    def render(self, part: Part) -> str:
+        return script_of(part)
+
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        for node in self._nodes:
+            node.prepare(part, work)
+        if part.public_key:
+            line = quote(authorized_line(part.public_key, part.port, self._comment))
+            self._first.run(
+                f"""umask 077; mkdir -p "$HOME/.ssh"; grep -qsxF {line} {KEYS} && exit
+                [ -z "$(tail -c1 {KEYS} 2>/dev/null)" ] || echo >>{KEYS}; echo {line} >>{KEYS}"""
+            )
+
+    @property
+    def _comment(self) -> str:
+        """Marks the run's line in `authorized_keys`."""
+        return f"atoll:{self.run}"
+
+    def probe(self, part: Part) -> None:
+        self._first.probe(part.name)
+
+    def start(self, part: Part) -> None:
+        master = self._server[0] if self._nodes[1:] else ""
+        for rank, node in enumerate(self._nodes):
+            where = f"NODE_RANK={rank} MASTER_ADDR={quote(master)}" if master else ""
+            code = f"""[ -z "$({MAIN})" ] || exit 0
+                cd "$part" && rm -f ended && echo {part.stamp} >stamp || exit
+                ATOLL_PART=$part {where} setsid bash "$part/start.sh" >>log 2>&1 </dev/null &
+                while kill -0 $! 2>/dev/null && [ -z "$({MAIN})" ]; do sleep 0.1; done"""
+            node.run(code, part.name)
+
+    def look(self) -> dict[str, PartState]:
+        found: dict[str, PartState] = {}
+        for node in self._nodes:
+            for name, state in node.folders(f'[ -n "$({MAIN})" ]').items():
+                if name not in found or found[name].is_active:  # a site needs all of its nodes
+                    found[name] = state
+        return found
+
+    def logs(self, name: str, num_lines: int) -> str:
+        return "".join(node.logs(name, num_lines) for node in reversed(self._nodes))
+
+    def stop(self, name: str) -> None:
+        tell = f"for pid in $({MAIN}); do kill -- -$pid || kill $pid; done 2>/dev/null; true"
+        wait = f"""while [ -n "$({MAIN})" ] && [ $SECONDS -lt {STOP_S} ]; do sleep 0.3; done
+            kill -KILL $({ALL}) 2>/dev/null; true"""
+        for code in (tell, wait):
+            for node in self._nodes:
+                node.run(code, name)
+
+    def remove(self, name: str) -> None:
+        if name == SYNCER:
+            ending = quote(f" {self._comment}$".replace(".", r"\."))
+            delete = f"sed -i --follow-symlinks /{ending}/d {KEYS}"
+            self._first.run(f"! grep -qs {ending} {KEYS} || {delete}")
+        for node in self._nodes:
+            node.remove(name)
+
+    # ------------------------------------------------------------ hosting the syncer
+
+    @property
+    def syncer_on(self) -> str:
+        return f"ssh://{self._first.login}"
+
+    def read_syncer(self) -> Part | None:
+        return self._first.read_syncer()
+
+    @cached_property
+    def _server(self) -> tuple[str, int]:
+        """The first machine's address and SSH port, as it sees them itself."""
+        *_, host, port = self._first.run('echo "$SSH_CONNECTION"').split()
+        return host, int(port)
+
+    @cached_property
+    def _tunnel(self) -> SshTunnel:
+        known = call(["ssh", "-T", "-G", *self._first.to]).stdout.splitlines()
+        mine = dict(line.partition(" ")[::2] for line in known)
+        # A site in the same private network may only know the machine's own address.
+        routes = dict.fromkeys([(mine["hostname"], int(mine["port"])), self._server])
+        keys = self._first.run("cat /etc/ssh/ssh_host_*_key.pub 2>/dev/null; true")
+        return SshTunnel(mine["user"], tuple(routes), keys)
+
+    def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
+        return Address(LOOPBACK, port) if site.on == self.on else self._tunnel
+
+    @contextmanager
+    def reach(self, port: int) -> Iterator[Address]:
+        local = free_port(port)
+        with Forward([[*SSH, *forwarding(local, port), *self._first.to, WAIT_FOR_STDIN]]):
+            yield Address(LOOPBACK, local)

@@ -1,0 +1,120 @@
+"""What runs on each node of a site: `atoll run`, with a way to the syncer.
+
+The invite is only completed here, because a tunnel's port isn't known earlier. The command starts
+once the syncer answers. A site whose syncer stays silent ends after `max_alone_s`: nobody may be
+left to end it, and it costs money.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import signal
+import socket
+import threading
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+from atoll.access import site
+from atoll.access.addresses import Address
+from atoll.access.invite import invite_in, text_of
+from atoll.access.private import replace_private
+from atoll.core.reasons import ENDED
+from atoll.core.settings import LEAVE_S
+from atoll.launch.part import PART, Part
+from atoll.launch.supervisor import HEALTHY_S, SiteCommand, Supervisor
+from atoll.launch.tunnel import CONNECT_S, Forward, tunnel_commands
+from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.run.sites import HERE
+from atoll.run.watcher import Look, RefusedHereError, Watcher
+from atoll.run_log import OtherRun
+
+CANT_REACH = "can't reach the syncer"
+"""`atoll up` looks for these words at the end of a new site's log."""
+PROBE_S = 5.0
+"""How long a site tries before it says so. A tunnel gets the time to try each route as well."""
+LOOK_S = 10.0
+
+log = logging.getLogger("atoll.run")
+
+
+def keep_site(part: Part, home: Path, only_probe: bool) -> tuple[int, str]:
+    """Run a site on this node, in its folder `home`. Returns the exit code and its reason."""
+    invite = invite_in(part.invite.encode(), home / PART)
+    own = home / f"node-{socket.gethostname()}"  # nodes may share the folder
+    own.mkdir(exist_ok=True)
+    with ExitStack() as stack:
+        forward, probe_s = None, PROBE_S
+        if part.tunnel is not None:
+            port = free_port()
+            commands = tunnel_commands(part.tunnel, (port, part.port), own)
+            forward = stack.enter_context(Forward(commands))
+            invite = replace(invite, addresses=(Address(LOOPBACK, port),))
+            probe_s += 2 * CONNECT_S * len(commands)
+
+        watcher, has_said = Watcher(invite), False
+        while not (look := watcher.look()).answers and look.status.get("phase") != ENDED:
+            tunnel_why = forward.why_not if forward else ""
+            if look.silent_s > (PROBE_S if tunnel_why else probe_s):
+                why = f"{CANT_REACH} ({tunnel_why or look.why}): {_fix(part)}"
+                if only_probe or _is_alone(part, look):
+                    return site.MISTAKE, why
+                if not has_said:
+                    log.warning("%s", why)
+                has_said = True
+            time.sleep(0.5)
+        if only_probe:
+            return 0, "the syncer answers"
+        if look.status["phase"] == ENDED:
+            return 0, "the run is over"
+        log.info("the syncer answers")
+
+        file = own / "run.invite"
+        replace_private(file, text_of(invite))
+        folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
+        checkpoint = folder.optimizer(part.name)
+        checkpoint.parent.mkdir(parents=True, exist_ok=True)
+        me = SiteCommand(
+            shlex.split(part.table.command),
+            invite,
+            str(file),
+            part.name,
+            checkpoint,
+            LEAVE_S,
+            start_s=0.0,  # downloading a large model takes hours
+            keeps_stdout=False,
+            healthy_s=0.0 if part.expects_kills else HEALTHY_S,
+        )
+        alone: list[str] = []
+        threading.Thread(target=_stop_if_alone, args=(part, watcher, alone), daemon=True).start()
+        verdict = Supervisor(me).run()
+        return (site.MISTAKE, alone[0]) if alone else verdict
+
+
+def _is_alone(part: Part, look: Look) -> bool:
+    return 0 < part.max_alone_s < look.silent_s
+
+
+def _stop_if_alone(part: Part, watcher: Watcher, reasons: list[str]) -> None:
+    try:
+        while not _is_alone(part, look := watcher.look()):
+            time.sleep(min(LOOK_S, part.max_alone_s / 4 or LOOK_S))
+        if look.status.get("phase") == ENDED:
+            return  # the command is saving its model
+        reasons.append(
+            f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}. If the run "
+            "isn't over, repeat `atoll up`"
+        )
+    except (RefusedHereError, OtherRun) as error:
+        reasons.append(str(error))
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _fix(part: Part) -> str:
+    if part.has_store:
+        return "mount the run's folder here, or name the bucket's keys in [launch] secrets"
+    way = "allow SSH from here to its machine" if part.tunnel else "open its port"
+    return f"{way}, or keep the run in a bucket with [launch] at"

@@ -1,0 +1,230 @@
+"""From a run file to the parts of a run: where the syncer goes, and how each site reaches it.
+
+A site reaches the syncer through the run's store, if there is one. Otherwise it uses the address in
+[syncer], or else whatever the syncer's engine offers, such as an SSH tunnel.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from atoll.access.addresses import Address, is_loopback, parse_address
+from atoll.access.invite import Invite, read_invite, text_of, write_invite
+from atoll.access.passes import Role
+from atoll.access.private import write_private
+from atoll.core.settings import SettingsError
+from atoll.launch.engines import USE_BUCKET, Engine, EngineError, engine_at
+from atoll.launch.part import SETTINGS, Part, SshTunnel
+from atoll.launch.tunnel import new_key, public_key
+from atoll.run.run_file import RunFile, dump, read_run_file, to_plain
+from atoll.run.run_folder import LOOPBACK, RunFolder
+from atoll.run.sites import HERE, SitesFile, SiteTable
+
+NUM_CALLS = 8
+"""How many engines are called at once. An SSH server turns away more than ten logins."""
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class Places:
+    """The engines of a run, by place. Each is made when it is first needed."""
+
+    def __init__(self, run: str, folder: RunFolder) -> None:
+        self._run, self._folder = run, folder
+        self._engines: dict[str, Engine] = {}
+
+    def __getitem__(self, on: str) -> Engine:
+        if on not in self._engines:
+            self._engines[on] = engine_at(on, self._run, self._folder)
+        return self._engines[on]
+
+    def close(self) -> None:
+        """Close them all."""
+        for engine in self._engines.values():
+            engine.close()
+
+
+def at_once(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Call a function for all items in threads. An error is raised once all calls are over."""
+    with ThreadPoolExecutor(NUM_CALLS) as threads:
+        calls = [threads.submit(function, each) for each in items]
+    return [each.result() for each in calls]
+
+
+@contextmanager
+def about(names: str, on: str) -> Iterator[None]:
+    """Make the errors in this context name the site."""
+    try:
+        yield
+    except EngineError as error:
+        raise EngineError(f"{names} ({on}): {error}", error.output) from error
+
+
+def syncer_table(file: SitesFile, places: Places, earlier_on: str) -> SiteTable:
+    """The syncer's table, with its place. By default it stays where it was, or goes with a site."""
+    # Every engine can reach an SSH machine. This machine comes last, as it may be switched off.
+    hosts = [each for each in file.sites if file.launch.at or not each.spot] or list(file.sites)
+    hosts.sort(key=lambda each: (each.spot, each.on == HERE, not each.on.startswith("ssh:")))
+    table = file.syncer
+    on = table.on or earlier_on or places[hosts[0].on].syncer_on
+    table = replace(table, on=on, command="")
+    if host := next((each for each in hosts if places[each.on].syncer_on == on), None):
+        # It needs Atoll installed in the same way as that site.
+        setup = host.setup if table.setup == file.launch.setup else table.setup
+        image = host.image if table.image == file.launch.image else table.image
+        table = replace(table, setup=setup, image=image, folder=table.folder or host.folder)
+        table = replace(table, spot=table.spot or (host.spot and places[on].is_always_paid))
+        if on.startswith("k8s:") and not table.options:  # such as volumes and pull secrets
+            table = replace(table, options=_without_resources(host.options))
+    if not file.launch.at:
+        if table.spot or on.startswith(("sky:", "slurm:")):
+            raise SettingsError(
+                f"the syncer ({on}) may lose its machine, and the run's log with it: {USE_BUCKET}, "
+                "or set [syncer] on to a machine that stays"
+            )
+        if earlier_on and on != earlier_on:
+            raise SettingsError(
+                f"the run's log is on {earlier_on}, so the syncer can't move: restore [syncer] on"
+            )
+    return table
+
+
+def _without_resources(options: dict[str, object]) -> dict[str, object]:
+    container = options.get("container")
+    if not isinstance(container, dict):
+        return options
+    return options | {"container": {key: container[key] for key in container if key != "resources"}}
+
+
+def prices_of(file: SitesFile, places: Places) -> dict[str, object]:
+    """The settings with which the syncer counts what the machines cost."""
+    always = [each.price_per_hour for each in file.sites if places[each.on].is_always_paid]
+    others = {
+        each.name: each.price_per_hour
+        for each in file.sites
+        if each.price_per_hour and not places[each.on].is_always_paid
+    }
+    return {"price_per_hour": file.syncer.price_per_hour + sum(always), "site_prices": others}
+
+
+def bare_parts(file: SitesFile, syncer: SiteTable, run: RunFile, places: Places) -> list[Part]:
+    """The syncer and the sites, still without invites and secrets. Raises SettingsError."""
+    parts = []
+    for table in (syncer, *file.sites):
+        engine = places[table.on]
+        for key in ("folder", "options"):
+            if getattr(table, key) and key not in engine.keys:
+                raise SettingsError(f"{table.name}: `{key}` means nothing on {table.on}: remove it")
+        is_here = table.on == HERE
+        table = replace(
+            table,
+            nodes=max(table.nodes, table.on.count(",") + 1 if table.on.startswith("ssh:") else 1),
+            image=table.image if "image" in engine.keys else "",
+            folder=str(engine.folder.root.absolute()) if is_here else table.folder,
+            price_per_hour=0.0,  # a new price shouldn't restart a site
+        )
+        part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))
+        part = _with(part, port=run.syncer.service.port)
+        if is_here:
+            part = _with(part, atoll=(sys.executable, "-m", "atoll"))
+        if not (part.is_syncer or table.command):
+            part = _with_built_in(part, run, engine.folder)
+        program, *words = shlex.split(part.table.command) or [""]
+        if table.nodes > 1 and Path(program).name.startswith("python") and "-m" not in words:
+            raise SettingsError(
+                f"{table.name} has {table.nodes} nodes, which would each train alone: start the "
+                "script with `torchrun` instead of `python`. It needs no options"
+            )
+        parts.append(part)
+    return parts
+
+
+def _with_built_in(part: Part, run: RunFile, folder: RunFolder) -> Part:
+    table = part.table
+    torchrun = [sys.executable, "-m", "torch.distributed.run"] if table.on == HERE else ["torchrun"]
+    has_ranks = table.nodes > 1 or table.num_gpus > 1
+    words = [*([*torchrun, "-m", "atoll"] if has_ranks else part.atoll), "learner"]
+    words += ["--device", "cuda"] if table.num_gpus else []
+    if run.train.data.kind != "stdlib":  # learners ignore the path in the run's settings
+        words += ["--data", run.train.data.path]
+    if part.table.on == HERE:  # for the report
+        own = RunFolder(folder.root.absolute())
+        words += ["--metrics", str(own.metrics(part.name)), "--tapes", str(own.tapes)]
+    env = {"OMP_NUM_THREADS": str(run.local.threads), **part.table.env}
+    return _with(part, table=replace(part.table, command=shlex.join(words), env=env))
+
+
+def secrets_of(file: SitesFile) -> dict[str, str]:
+    """The values of the secrets. Raises SettingsError if this machine lacks one."""
+    for name in file.launch.secrets:
+        if not os.environ.get(name):
+            raise SettingsError(
+                f"all sites need the secret {name}, but it isn't set here: export {name}=..."
+            )
+    return {name: os.environ[name] for name in file.launch.secrets}
+
+
+def ways_of(parts: list[Part], places: Places) -> dict[str, Address | SshTunnel]:
+    """How each site reaches the syncer, which is the first part. Empty if the run has a store."""
+    syncer, ways = parts[0], dict[str, Address | SshTunnel]()
+    for part in () if syncer.has_store else parts[1:]:
+        if syncer.table.address and part.table.on != syncer.table.on:
+            ways[part.name] = parse_address(syncer.table.address)
+            continue
+        with about(part.name, part.table.on):
+            ways[part.name] = places[syncer.table.on].way_in(syncer.port, places[part.table.on])
+    return ways
+
+
+def with_keys(
+    parts: list[Part], ways: dict[str, Address | SshTunnel], folder: RunFolder
+) -> list[Part]:
+    """Give each site an invite of its own, and the syncer its keys. Repeating it gives the same."""
+    syncer, invite = parts[0], read_invite(folder.invite)
+    key = ""
+    if syncer.table.on.startswith("ssh:") and not syncer.has_store:
+        if not folder.tunnel_key.exists():
+            write_private(folder.tunnel_key, new_key().encode())
+        key = folder.tunnel_key.read_text()
+    is_open = syncer.table.address or not syncer.table.on.startswith((HERE, "ssh:"))
+    is_open = is_open or any(
+        isinstance(way, Address) and not is_loopback(way.host) for way in ways.values()
+    )
+    host = "0.0.0.0" if is_open and not syncer.has_store else LOOPBACK
+    paths = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
+    files = {
+        str(each.relative_to(folder.root)): each.read_text() for each in paths if each.exists()
+    }
+    settings = read_run_file(folder.run_file).with_syncer("service", host=host)
+    files[SETTINGS] = dump(to_plain(settings))
+    lent = public_key(key) if key and not syncer.table.address else ""
+    found = [_with(syncer, host=host, public_key=lent, files=files)]
+    for part in parts[1:]:
+        own, way = replace(invite, pass_=_own_invite(folder, part.name).pass_), ways.get(part.name)
+        if isinstance(way, Address):
+            own = replace(own, addresses=(way,))
+        tunnel = msgspec.structs.replace(way, key=key) if isinstance(way, SshTunnel) else None
+        found.append(_with(part, invite=text_of(own).decode(), tunnel=tunnel))
+    return [_with(each, run_id=invite.run_id) for each in found]
+
+
+def _own_invite(folder: RunFolder, name: str) -> Invite:
+    path = folder.own_invite(name)
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        invite = read_invite(folder.invite)
+        write_invite(path, invite.with_pass(folder.own_secret(), name, Role.TRUSTED))
+    return read_invite(path)
+
+
+_with = msgspec.structs.replace

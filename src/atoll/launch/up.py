@@ -1,0 +1,521 @@
+"""`atoll up`: makes the world match a run file, and follows the run.
+
+    check     every place answers, and has room       nothing has changed yet
+    remove    sites that are no longer in the file
+    prepare   copy the working folder, run the setup  nothing runs yet
+    start     the syncer; then the sites, once they are known to reach it
+
+A part that runs with the same stamp (`Part.stamp`) is left alone, so repeating this changes
+nothing. If a new part fails before all have joined, everything that this call has started is
+stopped again. A run that has merged nothing is then removed as well.
+
+The run's folder on this machine holds its keys, and `up/places.json` with the place of each part.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+import time
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import msgspec
+
+from atoll.access.addresses import Address, parse_address
+from atoll.access.invite import read_invite
+from atoll.access.tls import make_certificate, write_credentials
+from atoll.blobs.disk import write_whole
+from atoll.blobs.places import checked_place, is_bucket
+from atoll.core.reasons import ENDED
+from atoll.core.settings import SettingsError
+from atoll.launch import parts as making
+from atoll.launch.engines import USE_BUCKET, EngineError, last_line
+from atoll.launch.engines.here import Here
+from atoll.launch.keeper import CANT_REACH
+from atoll.launch.part import Part, PartState
+from atoll.launch.parts import Places, about, at_once
+from atoll.launch.work import pack_work
+from atoll.run.progress import Incident, Progress
+from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
+from atoll.run.run_folder import LOOPBACK, RunFolder, free_port, invite_at, refuse_taken
+from atoll.run.sites import HERE, SYNCER, SitesFile
+from atoll.run.watcher import (
+    RefusedHereError,
+    Watcher,
+    ask_to_retire,
+    ask_to_revoke,
+    page_address,
+)
+from atoll.run_log.identity import delete_run
+from atoll.syncer.health import DEGRADED, HEALTHY, STOPPED
+
+POLL_S = 0.25
+CALM = 5
+"""Once all sites have joined, engines are asked this many times less often."""
+ANSWER_S = 60.0
+"""How long a syncer that has said that it listens may take to answer this machine."""
+START_S = 3600.0
+"""How long a syncer may take to get its machine, run its setup and read the run."""
+CUT_OFF_S = 10.0
+"""How long a new site may say that it can't reach the syncer. New routes take a moment."""
+LISTENS = ("is being served at", "its page is at")
+SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
+NUM_LINES = 30
+"""How much of a failed part's log is shown."""
+
+
+def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
+    """The name and the place of each part that `up` may have started."""
+    if not folder.places.exists():
+        return []
+    return [(name, on) for name, on in json.loads(folder.places.read_text(encoding="utf-8"))]
+
+
+@dataclass
+class Launch:
+    """One `atoll up`. Iterate over `run`, and close that iterator in any case."""
+
+    file: SitesFile
+    folder: RunFolder
+    text: str = ""
+    """The run file, to be kept in the folder for `atoll down` and `atoll logs`."""
+    detaches: bool = False
+    """Return once the sites have joined, and leave them running even on this machine."""
+    adapt: Callable[[Part], Part] = lambda part: part
+    """For `atoll chaos`."""
+    progress: Progress = field(default_factory=Progress)
+    began_s: float = field(default_factory=time.monotonic)
+    parts: dict[str, Part] = field(default_factory=dict)
+    states: dict[str, PartState] = field(default_factory=dict)
+    page: str = ""
+
+    def __post_init__(self) -> None:
+        self.places = Places(self.file.name, self.folder)
+        self._recorded = recorded_places(self.folder)
+        self._is_new = not self.folder.invite.exists()
+        self._prepared: list[Part] = []
+        self._started: list[Part] = []
+        self._looked_s: dict[str, float] = {}
+        self._last_event_at = math.inf
+        self._stack = ExitStack()
+        self._watcher: Watcher | None = None
+
+    def say(self, name: str, what: str) -> None:
+        """Add an incident."""
+        self.progress.incidents.append(Incident(time.monotonic() - self.began_s, name, what))
+
+    def render(self) -> str:
+        """What would be started. This contacts nothing."""
+        _, parts = self._plan()
+        return "\n".join(
+            f"# ======== {each.name} on {each.table.on}\n{self.places[each.table.on].render(each)}"
+            for each in parts
+        )
+
+    def run(self) -> Generator[Progress, None, None]:
+        """Start what is missing, and yield the progress until the run is over."""
+        with self._stack:
+            self._stack.callback(self.places.close)
+            try:
+                yield from self._start()
+                yield from self._await_sites()
+            except Exception:
+                yield from self._take_back()
+                raise
+            if not self.detaches:
+                yield from self._follow()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run is over."""
+        syncer = self.states.get(SYNCER, PartState("stopped"))
+        return self.progress.phase == ENDED or syncer.phase == "over"
+
+    @property
+    def has_remote_parts(self) -> bool:
+        """Whether anything runs on another machine."""
+        return any(each.table.on != HERE for each in self.parts.values())
+
+    # ------------------------------------------------------------ starting
+
+    def _plan(self) -> tuple[RunFile, list[Part]]:
+        """The run's settings and its parts, as far as the file decides them."""
+        file, folder = self.file, self.folder
+        if self._is_new:
+            refuse_taken(folder.root, "--dir")
+        elif (found := invite_at(folder.invite)).run != file.name:
+            raise SettingsError(f"{folder.root} belongs to run {found.run!r}: use another --dir")
+        elif found.store != self._store:
+            raise SettingsError(
+                f"the run's log is in {found.store or 'the folder of its syncer'}, and can't move: "
+                "restore [launch] at"
+            )
+        kept = read_run_file(folder.run_file) if folder.run_file.exists() else None
+        syncer = making.syncer_table(file, self.places, dict(self._recorded).get(SYNCER, ""))
+        port = parse_address(syncer.address).port if syncer.address else free_port()
+        prices = making.prices_of(file, self.places)
+        run = file.run_file(kept.syncer.protocol.M if kept else 0, **prices)
+        port = (kept or run).syncer.service.port or port
+        run = run.with_syncer("service", host=LOOPBACK, port=0 if self._store else port)
+        if run.syncer.service.ray and not self._store:
+            raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
+        if self._store and not is_bucket(self._store):
+            for each in (each for each in (syncer, *file.sites) if each.on.startswith("sky:")):
+                raise SettingsError(f"{each.name} ({each.on}) can't see a folder: {USE_BUCKET}")
+        return run, making.bare_parts(file, syncer, run, self.places)
+
+    @property
+    def _store(self) -> str:
+        at = self.file.launch.at
+        return f"{checked_place(at)}/{self.file.name}" if at else ""
+
+    def _doing(self, what: str) -> Progress:
+        self.progress.doing = what
+        return self.progress
+
+    def _start(self) -> Iterator[Progress]:
+        run, parts = self._plan()
+        secrets = making.secrets_of(self.file)
+        self.parts = {each.name: msgspec.structs.replace(each, secrets=secrets) for each in parts}
+        yield self._doing("checking the sites")
+        at_once(self._check, dict.fromkeys(each.table.on for each in parts))
+        ways = making.ways_of(parts, self.places)
+        work = pack_work(Path.cwd()) if self.has_remote_parts else None
+        if run.names_model:
+            yield self._doing("reading the training data")
+        self._write_folder(run)
+        parts = making.with_keys(list(self.parts.values()), ways, self.folder)
+        self.parts = {each.name: self.adapt(each) for each in parts}
+        yield from self._remove_old_sites()
+        self._tie()
+
+        due = [each for each in self.parts.values() if not self._is_current(each)]
+        syncer = self.parts[SYNCER]
+        if syncer not in due and self.states[SYNCER].phase == "over":
+            return
+        if due:
+            yield self._doing(f"copying and setting up: {_names(due)}")
+            self._prepared = due
+            groups: dict[str, list[Part]] = {}
+            for each in due:
+                groups.setdefault(each.table.on, []).append(each)
+            # In turn at each place, and the syncer first: two setups may install into one folder.
+            if syncer in due:
+                self._prepare([groups[syncer.table.on].pop(0)], work)
+            at_once(lambda group: self._prepare(group, work), groups.values())
+        if syncer not in due and {*syncer.places} != {on for _, on in self._recorded}:
+            self._prepare([syncer], None)
+
+        yield self._doing("starting the syncer")
+        self.began_s, self._last_event_at = time.monotonic(), time.time()
+        if syncer in due:
+            self._restart(syncer)
+        yield from self._await_syncer()
+        if self.has_ended:
+            if syncer in due:  # it would go on serving the model
+                self.places[syncer.table.on].stop(SYNCER)
+            return
+        self._forget_old_sites()
+        sites = [each for each in due if each is not syncer]
+        at_once(self._probe, sites)
+        at_once(self._restart, sites)
+        if not due:
+            self.say("run", "is already up, as the file describes it")
+
+    def _check(self, on: str) -> None:
+        """Check a place, and look at what runs there."""
+        parts = [each for each in self.parts.values() if each.table.on == on]
+        engine = self.places[on]
+        with about(_names(parts), on):
+            self.parts.update({each.name: each for each in engine.check(parts)})
+            found = engine.look()
+            run_ids = {each.stamp.partition("-")[0] for each in found.values()}
+            if run_ids - {"", self.folder.run_id}:
+                raise EngineError(
+                    f"a run named {self.file.name!r} is already up there, but its folder isn't "
+                    f"{self.folder.root}: pass that with --dir, use another name, or end that run "
+                    f"with `atoll down {self.file.name} --site {on}`"
+                )
+            has_lost_log = (SYNCER, on) in self._recorded and SYNCER not in found
+            if has_lost_log and not self._store and on != HERE and self.folder.has_run.exists():
+                raise EngineError(
+                    "the syncer's folder is gone, and the run's log with it. To start again, run "
+                    f"`atoll down {self.file.name}` first"
+                )
+        self.states.update({each.name: found[each.name] for each in parts if each.name in found})
+
+    def _write_folder(self, run: RunFile) -> None:
+        """Create the run's folder on this machine, or bring it up to date."""
+        folder, syncer = self.folder, self.parts[SYNCER]
+        address = syncer.table.address
+        addresses = [parse_address(address) if address else Address(LOOPBACK, syncer.port or 1)]
+        if self._is_new:
+            folder.admit(self.file.name, [] if self._store else addresses, False, self._store)
+        if folder.run_file.exists():
+            for sentence in ignored_changes(folder.resume(run), run):
+                self.say("run:", sentence)
+        else:
+            run, why_not = with_leases_or_why(run)
+            if why_not:
+                self.say("run:", why_not)
+            folder.begin(run)
+        if not self._store and (self.has_remote_parts or address):
+            if not folder.certificate.exists():
+                made = make_certificate(self.file.name, [addresses[0].host])
+                write_credentials(made, folder.certificate, folder.certificate_key)
+            pem = folder.certificate.read_text(encoding="utf-8")
+            invite = read_invite(folder.invite)
+            folder.replace_invite(replace(invite, addresses=tuple(addresses), ca_pem=pem))
+        folder.places.parent.mkdir(exist_ok=True)
+        if self.text:
+            write_whole(folder.sites_file, self.text)
+
+    def _remove_old_sites(self) -> Iterator[Progress]:
+        """Remove the parts that the file no longer has, and record the places of the others."""
+        wanted = [(each.name, each.table.on) for each in self.parts.values()]
+        left = []
+        for name, on in (each for each in self._recorded if each not in wanted):
+            yield self._doing(f"removing {name}")
+            try:
+                self.places[on].stop(name)
+                self.places[on].remove(name)
+                self.states.pop(name, None)
+                self.say(name, f"is removed from {on}")
+            except EngineError as error:
+                left.append((name, on))
+                self.say(name, f"can't be removed from {on}, and may still cost money: {error}")
+        places = tuple(dict.fromkeys(on for _, on in (*left, *wanted)))
+        self.parts[SYNCER] = msgspec.structs.replace(self.parts[SYNCER], places=places)
+        write_whole(self.folder.places, json.dumps([*left, *wanted]))
+
+    def _forget_old_sites(self) -> None:
+        """Cancel the invites of removed sites, and tell the run that they won't come back."""
+        assert self._watcher is not None
+        for path in self.folder.own_invite("*").parents[1].glob("*/run.invite"):
+            if (name := path.parent.name) not in self.parts:
+                with suppress(RefusedHereError):  # it may never have joined
+                    ask_to_revoke(self._watcher.invite, name, read_invite(path).pass_.issued_ms)
+                with suppress(RefusedHereError):
+                    ask_to_retire(self._watcher.invite, name)
+                path.unlink()
+
+    def _is_current(self, part: Part) -> bool:
+        state = self.states.get(part.name)
+        if state is None or state.stamp != part.stamp:
+            return False
+        return state.is_active or (part.is_syncer and state.phase == "over")
+
+    def _prepare(self, parts: list[Part], work: bytes | None) -> None:
+        for part in parts:
+            with about(part.name, part.table.on):
+                self.places[part.table.on].prepare(part, work)
+
+    def _probe(self, part: Part) -> None:
+        with about(part.name, part.table.on):
+            self.places[part.table.on].probe(part)
+
+    def _restart(self, part: Part) -> None:
+        engine = self.places[part.table.on]
+        with about(part.name, engine.on):
+            if part.name in self.states:
+                engine.stop(part.name)
+            self._started.append(part)
+            engine.start(part)
+        self.states[part.name] = PartState("running", part.stamp)
+        if engine.on != HERE:
+            self.say(part.name, f"is starting on {engine.on}")
+
+    def _await_syncer(self) -> Iterator[Progress]:
+        syncer, invite = self.parts[SYNCER], invite_at(self.folder.root)
+        engine = self.places[syncer.table.on]
+        if not (invite.store or syncer.table.address):
+            invite = replace(
+                invite, addresses=(self._stack.enter_context(engine.reach(syncer.port)),)
+            )
+        watcher = Watcher(invite, self.folder.blobs() if engine.on == HERE else None)
+        until_s = time.monotonic() + START_S
+        while not (look := watcher.look()).answers:
+            if self._look_at(engine.on):
+                if self.states[SYNCER].phase == "over":
+                    self.progress.status = look.status
+                    return
+                said = self._log_of(syncer)
+                if not self.states[SYNCER].is_active:
+                    raise self._failure(syncer, said)
+                if (
+                    any(words in last_line(said) for words in LISTENS)
+                    or syncer not in self._started
+                ):
+                    is_running = self.states[SYNCER].phase == "running"
+                    until_s = min(until_s, time.monotonic() + ANSWER_S if is_running else math.inf)
+                if time.monotonic() > until_s:
+                    raise EngineError(
+                        f"syncer ({engine.on}): it doesn't answer this machine ({look.why}): see "
+                        f"its log above. If it is running, {USE_BUCKET}",
+                        said,
+                    )
+            yield self.progress
+            time.sleep(POLL_S)
+        self._watcher, self.progress.status = watcher, look.status
+        self.folder.has_run.touch()
+        if page := page_address(invite):
+            self.page = page
+            # With TLS the address contains a pass, which mustn't end up in a log.
+            how = (
+                f"with `atoll watch {self.folder.root} --open`" if invite.has_tls else f"at {page}"
+            )
+            self.say("run", f"can be viewed {how}")
+
+    def _await_sites(self) -> Iterator[Progress]:
+        """Wait until each site that was started has joined, or waits for its machines."""
+        new = {each.name: each for each in self._started if not each.is_syncer}
+        known = self.progress.status.get("learners", {})
+        before = {name: each["process"] for name, each in known.items()}
+        cut_off_s: dict[str, float] = {}
+        while new and not self.has_ended:
+            looked = self._poll(1)
+            learners = self.progress.status.get("learners", {})
+            if not self.states[SYNCER].is_active and not self.has_ended:
+                raise self._failure(self.parts[SYNCER], self._log_of(self.parts[SYNCER]))
+            for name, part in list(new.items()):
+                has_joined = name in learners and learners[name]["process"] != before.get(name)
+                if has_joined and self.has_remote_parts:
+                    self.say(name, "has joined")
+                if has_joined or self.states[name].phase in ("waiting", "over"):
+                    del new[name]
+                elif part.table.on in looked:
+                    said = self._log_of(part)
+                    if CANT_REACH not in last_line(said):
+                        cut_off_s[name] = time.monotonic()
+                    is_cut_off = (
+                        time.monotonic() - cut_off_s.setdefault(name, time.monotonic()) > CUT_OFF_S
+                    )
+                    if is_cut_off or not self.states[name].is_active:
+                        raise self._failure(part, said)
+            yield self.progress
+            time.sleep(POLL_S)
+
+    def _log_of(self, part: Part) -> str:
+        with suppress(EngineError):
+            return self.places[part.table.on].logs(part.name, NUM_LINES)
+        return ""
+
+    def _failure(self, part: Part, said: str) -> EngineError:
+        lines = [each for each in said.splitlines() if "atoll: " in each or CANT_REACH in each]
+        why = self.states[part.name].why or last_line(lines[-1] if lines else said)
+        why = why[max(0, why.find(CANT_REACH)) :] or "it has stopped"
+        return EngineError(f"{part.name} ({part.table.on}): {why}", said)
+
+    def _take_back(self) -> Iterator[Progress]:
+        """Stop what this call has started. Remove a new run too, if it has merged nothing."""
+        if self._started:
+            yield self._doing("stopping what was started")
+
+        def attempt(verb: str, part: Part) -> bool:
+            try:
+                getattr(self.places[part.table.on], verb)(part.name)
+            except EngineError as error:
+                self.say(part.name, f"may be left on {part.table.on}: {error}")
+                return False
+            return True
+
+        sites = [each for each in self._started if not each.is_syncer]
+        done = at_once(lambda part: attempt("stop", part), sites)
+        look = self._watcher.look() if sites and self._watcher else None
+        has_merged = look is not None and (not look.answers or look.status.get("merged", 0) > 0)
+        done += [attempt("stop", each) for each in self._started if each.is_syncer]
+        if self._is_new and self.folder.invite.exists():
+            if not has_merged and all(done):
+                done = [attempt("remove", each) for each in self._prepared]
+            if has_merged or not all(done):
+                self.say(
+                    "run", f"is stopped. Repeat this command, or `atoll down {self.file.name}`"
+                )
+            else:
+                if self._store:
+                    delete_run(self.folder.blobs())
+                shutil.rmtree(self.folder.root)
+        yield self.progress
+
+    # ------------------------------------------------------------ parts on this machine
+
+    def _tie(self) -> None:
+        """Sites here end with this command. So does the syncer, unless other sites need it."""
+        here = self.places[HERE]
+        assert isinstance(here, Here)
+        if not self.detaches:
+            here.to_tie = {*self.parts} - ({SYNCER} if self.has_remote_parts else set())
+        if self.parts[SYNCER].table.on == HERE and self.has_remote_parts:
+            self.say("syncer", "runs on this machine: the run only goes on while this stays on")
+
+    # ------------------------------------------------------------ following
+
+    def _follow(self) -> Iterator[Progress]:
+        """Yield the progress until no site is left running."""
+        while self._watcher is not None:
+            before = dict(self.states)
+            self._poll(1 if self.has_ended else CALM)
+            for name, state in self.states.items():
+                if state.phase == "failed" and before[name].phase != "failed":
+                    error = self._failure(self.parts[name], self._log_of(self.parts[name]))
+                    if name == SYNCER:
+                        raise error
+                    self.say("site", f"{error}. To start it again, repeat this command")
+            if self.has_ended:
+                for name in [name for name, each in self.states.items() if each.phase == "waiting"]:
+                    self.places[self.parts[name].table.on].stop(name)  # it is no longer needed
+                    self.states[name] = PartState("stopped")
+            yield self.progress
+            if not any(each.is_active for name, each in self.states.items() if name != SYNCER):
+                self._looked_s.clear()
+                self._poll(1)
+                break
+            time.sleep(POLL_S)
+        if any(each.phase == "over" for each in self.states.values()):
+            self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
+        if not self.has_ended:
+            raise EngineError(
+                f"no site is left, but the run isn't over: see `atoll logs {self.file.name} SITE`, "
+                "and repeat this command to continue, or end the run with `atoll down`"
+            )
+
+    def _poll(self, calm: int) -> set[str]:
+        """Ask the syncer, and the engines that are due. Returns the places that have answered."""
+        assert self._watcher is not None
+        status = self._watcher.look().status
+        self.progress.status = status or self.progress.status
+        for at, kind, who, what in status.get("events", ()):
+            if at > self._last_event_at and kind in SHOWN_EVENTS:
+                self.say(who or "run", what)
+            self._last_event_at = max(self._last_event_at, at)
+        places = {each.table.on for each in self.parts.values()}
+        looked = {on for on in sorted(places) if self._look_at(on, calm)}
+        sites = (each for name, each in self.states.items() if name != SYNCER)
+        self.progress.running = sum(each.phase == "running" for each in sites)
+        return looked
+
+    def _look_at(self, on: str, calm: int = 1) -> bool:
+        """Update the states of the parts at a place, if that is due. Returns whether it worked."""
+        engine = self.places[on]
+        if time.monotonic() < self._looked_s.get(on, -math.inf) + calm * engine.look_s:
+            return False
+        try:
+            found = engine.look()
+        except EngineError:  # this machine may be offline for a while
+            return False
+        finally:
+            self._looked_s[on] = time.monotonic()
+        for name in (name for name, each in self.parts.items() if each.table.on == on):
+            state = found.get(name, PartState("stopped"))
+            if state.phase == "waiting" != self.states.get(name, PartState("stopped")).phase:
+                self.say(name, f"is waiting {state.why}")
+            self.states[name] = state
+        return True
+
+
+def _names(parts: list[Part]) -> str:
+    return ", ".join(each.name for each in parts)

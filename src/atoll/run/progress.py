@@ -1,0 +1,50 @@
+"""What the terminal shows of a run that `atoll up` has started."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True)
+class Incident:
+    """Something that happened to a process."""
+
+    at_s: float
+    name: str
+    what: str
+
+
+@dataclass(slots=True)
+class Progress:
+    """The state of a run, for display."""
+
+    doing: str = ""
+    """The current startup stage. It is shown until the syncer answers."""
+    status: dict[str, Any] = field(default_factory=dict)
+    running: int = 0
+    loss: float = math.nan
+    """The held-out loss of the merged model, when last measured."""
+    incidents: list[Incident] = field(default_factory=list)
+
+    @property
+    def phase(self) -> str:
+        """The run's phase."""
+        return str(self.status.get("phase", "starting"))
+
+    @property
+    def trained(self) -> int:
+        """How many tokens all learners have trained on."""
+        return int(self.status.get("trained", 0))
+
+    @property
+    def health(self) -> dict[str, Any]:
+        """The run's health, from the syncer's status. Empty at the beginning."""
+        health: dict[str, Any] = self.status.get("health", {})
+        return health
+
+    @property
+    def share(self) -> float:
+        """The share of the budget merged so far."""
+        return float(self.health.get("progress", 0.0))

@@ -1,0 +1,180 @@
+"""`atoll up` with real SSH servers and a real Slurm. Only port 22 is open on the boxes, and Slurm's
+nodes can only reach them through the login node.
+"""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from engines.user import HEAD, TOKEN, User, assert_clean, lab, needs, site
+from lab import ACTIVATE, Lab, ip_of, wait_until
+
+__all__ = ["lab"]  # a fixture
+pytestmark = needs()
+KILL_TRAINER = "pkill -KILL -u u -f '[p]ython3? (-u )?train.py'"
+
+
+@pytest.fixture(scope="module")
+def machines(lab: Lab) -> Lab:
+    for name in "abc":
+        lab.sshd(name)
+    lab.slurm()
+    return lab
+
+
+@pytest.fixture
+def user(machines: Lab) -> User:
+    return User(machines, "ssh, slurm")
+
+
+def assert_nothing_is_left(user: User) -> None:
+    assert_clean(*user.lab.machines.values())
+    assert not user.lab["login"].run("squeue -h")
+    assert not user.laptop.path("/home/u/reef/runs/reef").exists()
+
+
+def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: User) -> None:
+    a, b, login = (user.lab[name] for name in ("a", "b", "login"))
+    keys = a.run("cat .ssh/authorized_keys")
+    up = f"up --steps 1000000 --secret TOKEN --setup '{ACTIVATE}' --detach"
+    up += " --site ssh://u@a --site ssh://b --site slurm://u@login/gpu"
+    user.after("up", lambda: user.atoll(f"{up} -- python train.py"), "a", "b", "login")
+    assert f"token: {len(TOKEN)}" in user.atoll("logs reef login")
+    user.assert_no_leak(a, b, login, user.lab["node1"], user.laptop)
+    settings = a.run("cat .atoll/reef/syncer/run-*/run.toml")  # what learners get
+    assert "train.py" not in settings and "ssh" not in settings and "login" not in settings
+
+    before = user.status()
+    assert "is already up" in user.atoll(f"{up} -- python train.py")
+    assert user.status()["epoch"] == before["epoch"]
+    assert user.learner("b")["process"] == before["learners"]["b"]["process"]
+    said = user.atoll(f"{up} --dir other -- python train.py", 2)
+    assert "a (ssh://u@a): a run named 'reef' is already up there" in said
+
+    # The sites' key can't run a command, or reach another port.
+    ssh = "ssh -F none -oStrictHostKeyChecking=no -i .atoll/reef/b/node-b/tunnel.key u@a"
+    assert not b.run(f"{ssh} echo hello")
+    assert "prohibited" in b.attempt(f"{ssh} -W 127.0.0.1:22").stderr
+
+    user.laptop.set_online(False)
+    user.after("a trainer is killed", lambda: b.root(KILL_TRAINER), "b")
+    user.after(
+        "all Python of a site is killed", lambda: b.root("pkill -KILL -u u 'atoll|python'"), "b"
+    )
+    user.after("the syncer is killed", lambda: a.root("pkill -KILL -f '[a]toll part .*/syncer/'"))
+    user.after(
+        "a Slurm job's trainer is killed", lambda: user.lab["node1"].root(KILL_TRAINER), "login"
+    )
+    warn = "scancel --batch --signal=USR1 --user=u"
+    user.after("a Slurm job reaches its time limit", lambda: login.run(warn), "login")
+    assert "it received SIGTERM" in login.run("cat .atoll/reef/login/log")
+    said = user.atoll("down reef", 1)
+    assert "Nothing was deleted" in said and "login on slurm://u@login/gpu may still cost" in said
+    user.laptop.set_online(True)
+
+    # One site is added, and one is left out.
+    up = up.replace("ssh://b", "ssh://c")
+    user.after("a site is added", lambda: user.atoll(f"{up} -- python train.py"), "c")
+    assert_clean(b)
+    wait_until(lambda: user.status()["health"]["state"] == "healthy", "a run that doesn't miss b")
+
+    # The syncer's place is all that it takes.
+    user.laptop.run("rm -r reef/runs")
+    said = user.atoll("down reef --site ssh://a")
+    assert "the model is in reef-model, and verified" in said and "can't switch off ssh://" in said
+    assert user.has_learned()
+    assert_nothing_is_left(user)
+    assert a.run("cat .ssh/authorized_keys") == keys
+
+
+def test_sites_of_two_nodes_end_at_the_cost_limit_with_the_laptop_off(user: User) -> None:
+    b, c, login = (user.lab[name] for name in ("b", "c", "login"))
+    for one, other in ((b, "c"), (c, "b")):  # the nodes of a site talk to each other
+        one.root(f"iptables -I INPUT -s {ip_of(other)} -j ACCEPT")
+    text = HEAD.replace("python", "torchrun") + '[syncer]\non = "ssh://a"\n'
+    text += site("boxes", "ssh://b,c", 'folder = "scratch"')
+    text += site("cluster", "slurm://login/gpu", "nodes = 2", "price_per_hour = 3600")
+    user.after("up, two nodes each", lambda: user.up(text), "boxes", "cluster")
+    assert "processes: 2" in user.atoll("logs reef cluster")
+    user.after("a trainer of two is killed", lambda: c.root(KILL_TRAINER), "boxes")
+
+    login.run("scancel --user=u")
+    wait_until(lambda: not login.run("squeue -h"), "a cancelled job that stays away")
+    spent = user.status()["cost"]
+    assert spent > 1
+    user.up(f"{text}[service]\nmax_cost = {spent + 20}\n")
+    user.laptop.set_online(False)
+    for name in ("a", "b", "c", "node1", "node2"):
+        has_ended = user.lab[name].attempt
+        wait_until(lambda ask=has_ended: ask("pgrep -u u 'atoll|python'").returncode, name)
+    wait_until(lambda: not login.run("squeue -h"), "the job's end")
+    user.laptop.set_online(True)
+    assert "reached max_cost" in user.atoll("logs reef syncer")
+    assert user.atoll("logs reef").count(" over") == 3
+    assert "is over" in user.atoll("up reef.toml")
+    user.atoll("down reef --out model")
+    assert user.has_learned("model")
+    assert_nothing_is_left(user)
+    assert not b.run("ls scratch")
+
+
+def test_ctrl_c_only_detaches_and_a_site_without_its_syncer_ends(user: User) -> None:
+    text = f"{HEAD}max_alone_s = 10\n{site('a', 'ssh://a')}{site('b', 'ssh://b')}"
+    user.laptop.write("reef/reef.toml", text)
+    command = user.laptop.command(f"{ACTIVATE}; . secrets.sh; cd reef; exec atoll up reef.toml")
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr is not None
+        assert any("b has joined" in line for line in process.stderr)
+        assert "run 'reef'" in user.atoll("watch runs/reef --once")
+        user.laptop.run("pkill -INT -x atoll")
+        assert "goes on at the other sites" in process.stderr.read()
+    assert_clean(user.laptop)
+    merged = user.status()["merged"]
+    wait_until(lambda: user.status()["merged"] > merged, "more merges")
+
+    user.lab["a"].set_online(False)
+    wait_until(lambda: user.lab["b"].attempt("pgrep -u u atoll").returncode, "b's end")
+    user.lab["a"].set_online(True)
+    assert "hasn't answered for max_alone_s = 10" in user.atoll("logs reef b")
+    assert "already exists" in user.atoll("down reef --out train.py", 2)
+    assert "can't write" in user.atoll("down reef --out /etc/model", 1)
+    assert "stopped" in user.atoll("logs reef"), "nothing was deleted"
+    user.atoll("down reef --discard")
+    assert_nothing_is_left(user)
+
+
+def test_syncer_in_a_slurm_job_and_an_ssh_site_meet_in_a_bucket(user: User) -> None:
+    user.runs_in_a_bucket(f'[syncer]\non = "slurm://login/gpu"\n{site("b", "ssh://b")}', "b")
+    user.brings_it_home_from_the_bucket()
+    assert_nothing_is_left(user)
+
+
+OLD = "setup = 'atoll() { echo atoll 0.0.1; }'"
+
+
+@pytest.mark.parametrize(
+    ("second", "says"),
+    [
+        (site("x", "ssh://nowhere"), "x (ssh://nowhere): can't log in to nowhere (ssh: Could not"),
+        (site("x", "ssh://root@b"), "make `ssh root@b` work without a password"),
+        (site("x", "slurm://b/gpu"), "x (slurm://b/gpu): there is no Slurm there"),
+        (site("x", "slurm://login/cpu"), "Slurm refuses x (sbatch: error: invalid partition"),
+        (site("x", "slurm://login/gpu", "gpus = 8"), "correct the partition, nodes, gpus"),
+        (site("x", "ssh://b", "gpus = 8"), "x (ssh://b): 8 GPUs are needed for x, but it has 0"),
+        (site("x", "ssh://b", OLD), "x (ssh://b): this machine has atoll 0.0.1, but the run needs"),
+        (site("x", "ssh://b", "setup = 'true'"), "x (ssh://b): Atoll isn't installed"),
+        (site("x", "ssh://b", "setup = 'ls oops'"), "| ls: cannot access 'oops'"),
+        (site("x", "ssh://b", "command = 'trian'"), "x (ssh://b): there is no command trian"),
+        (site("x", "ssh://c"), "x (ssh://c): can't reach the syncer (ssh: connect to host"),
+    ],
+    ids=lambda each: "" if each.startswith("\n") else each[-30:],
+)
+def test_bad_input_names_the_site_and_leaves_nothing(user: User, second: str, says: str) -> None:
+    user.lab["c"].root(f"ip route replace unreachable {ip_of('a')}")
+    try:
+        assert says in user.up(HEAD + site("a", "ssh://a") + second, 2)
+    finally:
+        user.lab["c"].root(f"ip route del unreachable {ip_of('a')}")
+    assert_nothing_is_left(user)

@@ -1,0 +1,127 @@
+"""What `atoll up` decides from the file alone, before it contacts any machine."""
+
+from __future__ import annotations
+
+import io
+import json
+import subprocess
+import tarfile
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from atoll.launch.engines import EngineError, label_of, share_gpus
+from atoll.launch.part import Part
+from atoll.launch.work import pack_work
+from atoll.run.sites import SiteTable, read_setup, sites_in
+from cli.served import command
+
+HEAD = '[launch]\ncommand = "python train.py"\n'
+BOX = '[[site]]\nname = "box"\non = "ssh://me@box"\n'
+CLOUD = '[[site]]\nname = "cloud"\non = "sky://aws"\ngpus = "A100:8"\n'
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        (BOX, "site box has nothing to run"),
+        (HEAD + BOX + BOX, "the name 'box' is taken"),
+        (HEAD + BOX.replace("ssh://me@", ""), "'box' isn't a place: write here, ssh://"),
+        (HEAD + BOX.replace("me@box", "-oProxyCommand=x"), "write HOST, USER@HOST or"),
+        (HEAD + BOX + "gpu = 8", "[site box] unknown setting 'gpu': did you mean 'gpus'?"),
+        (HEAD + BOX + "options.time = 1", "box: `options` means nothing on ssh://me@box"),
+        (HEAD + BOX.replace("me@box", "a,b"), "box has 2 nodes, which would each train alone"),
+        (HEAD + 'secrets = ["NOT_SET"]\n' + BOX, "need the secret NOT_SET, but it isn't set here"),
+        (HEAD + 'secrets = ["TOKEN=hf_1"]\n' + BOX, "need names of variables, such as HF_TOKEN"),
+        (HEAD + BOX + "spot = true", "syncer (ssh://me@box) may lose its machine, and the run's"),
+        (HEAD + CLOUD, "the syncer (sky://aws) may lose its machine"),
+        (HEAD + 'at = "/shared"\n' + CLOUD, "(sky://aws) can't see a folder"),
+        (
+            HEAD + BOX + "[service]\nmax_cost = 9",
+            "max_cost needs price_per_gb, or a price_per_hour",
+        ),
+        (HEAD + BOX + '[service]\nray = "auto"', "mergers on Ray need a store"),
+        (HEAD + 'at = "s3://b"\n' + CLOUD.replace("aws", "slurm"), "use slurm:// instead"),
+    ],
+    ids=lambda each: "" if "\n" in each else each[:30],
+)
+def test_mistake_is_refused_with_its_fix(
+    text: str, says: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("reef.toml").write_text(text)
+    assert command("up", "reef.toml") == 2
+    said = " ".join(capsys.readouterr().err.split())
+    assert says in said and "hf_1" not in said
+    assert not Path("runs").exists()
+
+
+def test_print_shows_every_engine_without_secrets(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TOKEN", "hf_secret")
+    places = ["here", "slurm://me@login.example.org/gpu", "ssh://me@10.0.0.7:2222", "here"]
+    places += ["k8s://arn:aws:eks:eu:1:cluster/big/team", "ray://head", "sky://gcp"]
+    options = ["--name", "reef", "--secret", "TOKEN", "--gpus", "A100:8", "--image", "ours:1"]
+    options += [word for each in places for word in ("--site", each)]
+    assert command("up", *options, "--print", "--", "torchrun", "my train.py", "--json") == 0
+    said = capsys.readouterr().out
+    file, *parts = said.split("# ======== ")[1:]
+    names = [each.name for each in sites_in(tomllib.loads(file.partition("\n")[2])).sites]
+    assert names == ["here", "login", "10-0-0-7", "here-2", "arn", "head", "gcp"]
+    assert parts[0].startswith("syncer on ssh://me@10.0.0.7:2222")
+    assert "#SBATCH --gres=gpu:A100:8" in parts[2]
+    job = json.loads(parts[5].split("---\n")[-1])
+    assert job["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
+    assert "hf_secret" not in said and not Path("runs").exists()
+
+
+def test_plan_reads_the_same_file() -> None:
+    text = f"params = 1e9\n[run]\nbudget_tokens = 5_000_000_000\n{HEAD}[syncer]\ncores = 8\n"
+    Path("reef.toml").write_text(f"{text}{BOX}count = 2\nstep_s = 3\nprice_per_hour = 2")
+    setup = read_setup(Path("reef.toml"))
+    assert [(each.name, each.price_per_hour) for each in setup.sites] == [("box", 2), ("box-2", 2)]
+    assert (setup.tokens, setup.syncer.cores) == (5e9, 8)
+    assert command("plan", "reef.toml") == command("up", "reef.toml", "--print") == 0
+
+
+@pytest.mark.parametrize(
+    ("asked", "gpus", "given"),
+    [
+        ([0, 0], "", [None, None]),
+        ([0, 0], "0", [None, None]),
+        ([0], "0123", [None]),
+        ([0, 0, 0], "45", ["4", "5", "4"]),
+        ([0, 2, 1], "0123", ["3", "0,1", "2"]),
+    ],
+)
+def test_sites_on_one_machine_get_their_own_gpus(
+    asked: list[int], gpus: str, given: list[str | None]
+) -> None:
+    sites = [Part("reef", SiteTable(f"s{at}", gpus=each)) for at, each in enumerate(asked)]
+    parts = share_gpus([Part("reef", SiteTable()), *sites], list(gpus))
+    assert [each.table.env.get("CUDA_VISIBLE_DEVICES") for each in parts] == [None, *given]
+    with pytest.raises(EngineError, match="GPUs are needed for"):
+        share_gpus([*sites, Part("reef", SiteTable("big", gpus=5))], list(gpus))
+
+
+def test_names_stay_different_in_a_form_that_any_engine_takes() -> None:
+    names = ["site-a", "Site_A", "site_a", "x" * 70, "x" * 71]
+    labels = [label_of(each) for each in names]
+    assert labels[0] == "site-a" and len({*labels}) == 5 and max(map(len, labels)) <= 63
+
+
+def test_working_folder_travels_without_keys_environments_and_ignored_files() -> None:
+    kept = {".gitignore", "train.py", "conf/sft.yaml"}
+    left = {"data/big", "runs/a/run.invite", "runs/a/keys/secret", "b.invite", "env/pyvenv.cfg"}
+    for name in kept | left | {"env/bin/python", "a-model/atoll.json"}:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text("data/")
+    subprocess.run(["git", "init", "-q"], check=True)
+    with tarfile.open(fileobj=io.BytesIO(pack_work(Path.cwd()))) as tar:
+        assert {*tar.getnames()} == kept

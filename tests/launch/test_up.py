@@ -1,0 +1,102 @@
+"""`atoll up`, `logs` and `down` with sites on this machine. tests/engines has the other places."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from atoll.run import export
+from atoll.run.run_folder import invite_at
+from atoll.run.watcher import fetch_status
+from cli.served import command
+from docs.test_pages import blocks
+from engines.user import TRAIN
+from examples.test_examples import wait_until
+from leftovers import processes_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+FILE = """
+[run]
+budget_steps = 1_000_000
+[launch]
+command = "python train.py"
+"""
+SITE = '[[site]]\nname = "{}"\non = "here"\nprice_per_hour = 3600\n'
+RUN = Path("runs/reef")
+
+
+@pytest.fixture(autouse=True)
+def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(TRAIN.replace("sleep(0.2)", "sleep(0.01)"))
+    yield
+    is_left = RUN.exists() or processes_of(tmp_path)
+    command("down", "reef", "--discard")
+    assert not is_left
+
+
+def status() -> dict[str, Any]:
+    return fetch_status(invite_at(RUN))
+
+
+def error_of_model() -> float:
+    model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 8))
+    model.load_state_dict(load_file("reef-model/model.safetensors"))
+    rows = torch.randn(256, 8)
+    return float((model(rows) - 2 * rows).square().mean().item())
+
+
+def test_first_example_of_the_docs_trains_a_model() -> None:
+    first = next(each for each in blocks("sh") if each.page.name == "up.md")
+    up, down = (shlex.split(line)[1:] for line in first.text.splitlines())
+    assert command(*up) == 0
+    assert not processes_of(RUN.absolute())
+    assert command(*up) == 0, "it is over, and stays so"
+    assert command(*down) == 0
+    assert error_of_model() < 0.1
+
+
+def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def up(*names: str) -> dict[str, Any]:
+        Path("reef.toml").write_text(FILE + "".join(SITE.format(each) for each in names))
+        assert command("up", "reef.toml", "--detach") == 0
+        wait_until(lambda: all(status()["learners"][each]["merged_in"] for each in names))
+        return status()
+
+    first, same = up("ann", "bob"), up("ann", "bob")
+    later = up("ann", "cat")
+    assert first["epoch"] == same["epoch"] == later["epoch"]
+    assert first["learners"]["bob"]["process"] == same["learners"]["bob"]["process"]
+    assert first["learners"]["ann"]["process"] == later["learners"]["ann"]["process"]
+    assert [*later["learners"]] == ["ann", "cat"] and not later["missing"]
+    assert later["price_per_hour"] == 7200 and later["cost"] > first["cost"] > 0
+    capsys.readouterr()
+    assert command("logs", "reef", "cat", "--json") == 0
+    logs = json.loads(capsys.readouterr().out)
+    assert "cat joined run" in logs["text"] and {*logs["parts"]} == {"syncer", "ann", "cat"}
+
+    save = export.save_file
+    with monkeypatch.context() as bad_disk:
+        wrong = lambda tensors, *rest: save({k: v + 1 for k, v in tensors.items()}, *rest)  # noqa: E731
+        bad_disk.setattr(export, "save_file", wrong)
+        assert command("down", "reef", "--out", "bad") == 1
+    assert "4 tensors in bad are damaged" in capsys.readouterr().err
+    assert RUN.exists() and not processes_of(RUN.absolute())
+    assert command("down", "reef") == 0
+
+
+def test_script_that_fails_is_shown_and_leaves_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("train.py").write_text("import numpi")
+    assert command("up", "--name", "reef", "--site", "here", "--", "python", "train.py") == 2
+    said = " ".join(capsys.readouterr().err.split())
+    assert "| ModuleNotFoundError: No module named 'numpi'" in said
+    assert "atoll: here (here): the command exited with code 1, and has failed 3 times" in said
