@@ -33,7 +33,11 @@ PACKAGES = (
     "iproute2,procps,busybox-static,python3,libsqlite3-0,libffi8,libreadline8,libncursesw6"
 )
 _PACKAGES = [each for each in sys.path if each.endswith("-packages") and Path(each).is_dir()]
-SHARED = sorted({str(ROOT), str(HOME), sys.prefix, sys.base_prefix, *_PACKAGES} - {"/usr"})
+_PROGRAMS = str(Path(sys.executable).with_name("weed").resolve().parent)
+SHARED = sorted(
+    {str(ROOT), _PROGRAMS, str(HOME), sys.prefix, sys.base_prefix, *_PACKAGES}
+    - {"/usr", "/usr/bin"}
+)
 """The host's folders that every machine can read."""
 ACTIVATE = f"export PATH={Path(sys.executable).parent}:$PATH"
 NAMES = ("laptop", "a", "b", "c", "login", "node1", "node2", "node3", "head", "bucket")
@@ -275,10 +279,11 @@ class Lab:
         """Add a node to a Ray cluster. The first has to be `head`, which has no CPUs."""
         machine = self.add(name)
         for each in (machine, self.laptop()):
-            each.write(".ray/auth_token", "for-tests-only")
+            each.run("umask 077; mkdir -p .ray; echo for-tests-only >.ray/auth_token")
         head = "--head --num-cpus=0 --include-dashboard=false --ray-client-server-port=10001"
         role = head if name == "head" else f"--address={ip_of('head')}:6379 --num-cpus=1"
         slow = "RAY_raylet_start_wait_time_s=600 RAY_worker_register_timeout_seconds=600"
+        slow += " RAY_CLIENT_SERVER_CHECK_CHANNEL_TIMEOUT_S=600 TIMEOUT_FOR_SPECIFIC_SERVER_S=600"
         start = f"ray start {role} --node-ip-address={machine.ip} --object-store-memory=90000000"
         for _ in range(3):  # on busy cores, its agents may take longer than Ray waits for them
             done = machine.attempt(

@@ -127,8 +127,10 @@ def learner(
     run = training.fetch_run(invite, options)
     run = training.with_site_options(run, device, data, batch_size, threads)
     me = training.take_part(run, invite, name, options, training.Output(metrics, as_json), shard)
+    # `atoll run` would take the exit code 0 for a loop that is shorter than the run.
+    code = site.TOLD_TO_STOP if site.is_supervised() and not me.has_ended else 0
     if not is_first:
-        return
+        raise typer.Exit(code)
     if standby is not None:
         with suppress(subprocess.TimeoutExpired):  # others may still need the last versions
             standby.wait(LINGER_S if me.why_over else 0)
@@ -138,3 +140,4 @@ def learner(
         raise typer.Exit(1)
     why = f": {me.why_over}" if me.why_over else ", but the syncer hasn't confirmed it yet"
     training.say(f"this learner has left{why}", sys.stderr)
+    raise typer.Exit(code)
