@@ -69,6 +69,7 @@ nav:
       - Your loop: docs/your-loop.md
       - How it works: docs/method.md
       - Fine-tuning: docs/fine-tuning.md
+      - Sites with their own data: docs/own-data.md
       - Several GPUs per site: docs/islands.md
       - Several machines:
           - Start a whole run: docs/up.md

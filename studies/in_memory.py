@@ -48,10 +48,11 @@ class Displacement:
     scale: float = 1.0
     rounds: float = 1.0
     is_guest: bool = False
+    has_share: bool = False
 
     @property
     def claim(self) -> Claim:
-        return Claim(self.name, self.weight, self.scale, self.rounds, self.is_guest)
+        return Claim(self.name, self.weight, self.scale, self.rounds, self.is_guest, self.has_share)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +70,11 @@ class FragmentState:
 
 @dataclass(frozen=True, slots=True)
 class MergeResult:
-    """The next state, and the contributions that broke a rule."""
+    """The next state, and what `trust.Verdict` says about the contributions."""
 
     state: FragmentState
     strays: tuple[str, ...] = ()
+    cosines: tuple[tuple[str, float], ...] = ()
 
 
 class FragmentMerger:
@@ -125,7 +127,7 @@ class FragmentMerger:
         verdict = judge(self._number, self.fragment.numel, claims, sums, self._history, outer)
         guests = [each.is_guest for each in claims]
         merged = self._step(state, sent, verdict, guests, self.settings.rule)
-        return MergeResult(merged, verdict.strays)
+        return MergeResult(merged, verdict.strays, verdict.cosines)
 
     def apply(self, state: FragmentState, delta: Tensor) -> FragmentState:
         """Take the outer step with work that is already averaged."""

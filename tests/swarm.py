@@ -2,7 +2,8 @@
 
 The seed decides everything: the settings, the learners and the faults. While faults strike, the
 invariants are checked after every event. Then the faults stop, and every fragment has to be merged
-again within a limited time, with work of every learner.
+again within a limited time, with work of every learner. If the sites' data is unlike, no data may
+ever run far ahead, and the run has to advance again too.
 
 Prints the seeds that fail, and a summary. The exit code is 1 if any failed. To repeat a failed run,
 use `--first SEED --seeds 1`. Then add its seed to `tests/core/test_swarm.py`.
@@ -17,17 +18,22 @@ import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
+from itertools import permutations
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "studies"))
 
+from atoll.core.contributions import contribution_of
+from atoll.core.effects import Merge
 from atoll.core.learner_state import TRAINING
+from atoll.core.plans import SitePlan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from simulator.checkers import Violation
 from simulator.learner_node import LearnerNode
 from simulator.network import Island, Link
+from simulator.payload import Payload
 from simulator.world import Conditions, World
 
 TOKENS_PER_STEP = 100
@@ -35,6 +41,8 @@ FIRST_WITH_GUESTS = 1_000_000
 """Lower seeds have no guests, so that those in `test_swarm.py` still show what they once found."""
 FIRST_WITH_PAUSES = 2_000_000
 """The same for evaluations."""
+FIRST_WITH_SHARES = 10_000_000
+"""The same for sites with unlike data."""
 LEASE_COMES_S = 10.0
 """A learner that has just joined gets its first lease within this time."""
 
@@ -64,6 +72,7 @@ def run_seed(seed: int, faults_s: float = 240.0) -> Outcome:
         storm.over = True
         _heal(world)
         _expect_progress(world)
+        _expect_shares(world)
         assert not world.syncer.core.state.from_newer_copy, "a restart looked like an old copy"
         _expect_balance(world)
         _expect_data(world)
@@ -94,7 +103,12 @@ def _draw_world(dice: random.Random, seed: int) -> World:
     if all(each.is_guest for each in islands):  # a run needs a trusted learner
         islands[-1] = replace(islands[-1], is_guest=False)
     conditions = Conditions(seed=seed, merge_s=dice.choice([0.01, 0.3]))
-    world = World(settings, run, islands, conditions)
+    payload = None
+    if seed >= FIRST_WITH_SHARES and not run.dataset_items:
+        trusted = [each.name for each in islands if not each.is_guest]
+        payload = OwnData(random.Random(f"shares {seed}"), trusted, settings)
+        run = replace(run, **payload.run)
+    world = World(settings, run, islands, conditions, payload)
     lies = random.Random(f"lies {seed}")  # its own seed, so that the rest of the run stays the same
     if 3 <= len(names) > settings.quorum and lies.random() < 1 / 3:
         world.learners[names[0]].boast = lies.choice([50, 10_000])
@@ -153,6 +167,67 @@ def _draw_island(dice: random.Random, name: str) -> Island:
     )
     step_s = dice.choice([0.4, 0.5, 0.5, 0.6, 4.0])
     return Island(name, step_s, dice.choice([0.0, 0.1]), link, joins_at_s=dice.random() * 3)
+
+
+class OwnData(Payload):
+    """Sites with unlike data: the run file says so, or the syncer has to notice it.
+
+    This checks every merge, with a count of its own. Over any stretch of a fragment's merges, no
+    data may get more than two rounds more than its share: from a round behind to a round ahead.
+    """
+
+    def __init__(self, dice: random.Random, trusted: list[str], settings: ProtocolSettings):
+        super().__init__()
+        self.dice, self.trusted, self.settings = dice, trusted, settings
+        given = {name: dice.choice([1.0, 2.0, 5.0]) for name in trusted}
+        self.run: dict[str, Any] = dice.choice([{}, {}, {"data": "unlike"}, {"shares": given}])
+        self.sign = dice.choice(["cosine", "loss"])
+        has_plans = dice.random() < 0.5 and "shares" not in self.run
+        self.data = {name: dice.choice("xyz") if has_plans else name for name in trusted}
+        self.sizes = {"x": 100, "y": 100, "z": 300} if has_plans else self.run.get("shares", {})
+        self.has_plans = has_plans
+        self.ahead: dict[tuple[int, str, str], float] = {}
+        """How far some data has got ahead of another in a fragment, since it last was behind."""
+        self.counted = dict.fromkeys(self.data.values(), 0.0)
+
+    def plan(self, learner: str) -> SitePlan | None:
+        if learner not in self.trusted:
+            return SitePlan(rows=10**9, data="everything")
+        data = self.data[learner]
+        return SitePlan(rows=self.sizes[data], data=data) if self.has_plans else None
+
+    def figures(self, learner: str) -> dict[str, float]:
+        is_high = self.sign == "loss" and learner == self.trusted[-1]
+        return {"loss": self.dice.gauss(4.0 if is_high else 0.5, 0.1)}
+
+    def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
+        ours = [part for part in order.parts if part.cut.id.learner in self.trusted]
+        cosine = -0.3 if self.sign == "cosine" else 0.0
+        self.cosines = tuple((part.cut.id.learner, cosine) for part in ours if len(ours) > 1)
+        assert all(0 <= part.counts <= 1 for part in order.parts), "steps count more than once"
+        assert all(0 <= p.scale / len(ours) <= 1 + 1e-9 for p in ours), "work is amplified"
+        # Only the data of sites that have joined can be compared.
+        present = {key.lstrip("#") for key, _ in order.leads} & {*self.counted}
+        gained = dict.fromkeys(sorted(present), 0.0)
+        for part in ours if order.leads else ():
+            data = self.data[part.cut.id.learner]
+            steps = (
+                part.counts
+                * part.cut.steps
+                * contribution_of(part.cut, order.version - 1, self.settings).scale
+            )
+            gained[data] += steps / self.sizes.get(data, 1.0)
+            self.counted[data] += steps
+        if not order.leads:  # a trial is over
+            self.ahead = {key: n for key, n in self.ahead.items() if key[0] != order.fragment}
+        for one, other in permutations(gained, 2):
+            key = (order.fragment, one, other)
+            self.ahead[key] = max(0.0, self.ahead.get(key, 0.0) + gained[one] - gained[other])
+            largest = max(self.sizes.get(each, 1.0) for each in gained)
+            assert self.ahead[key] * largest <= 2 * self.settings.H + 1e-6, (
+                f"{one} ran ahead of {other}"
+            )
+        return super().merge(order, contributions)
 
 
 class Storm:
@@ -272,6 +347,23 @@ def _expect_progress(world: World) -> None:
                 node.revive()
 
 
+def _expect_shares(world: World) -> None:
+    """If work counts by shares and every site can keep up, all data has to advance again."""
+    payload, state = world.payload, world.syncer.core.state
+    if not isinstance(payload, OwnData) or not world.syncer.core.status()["by_shares"]:
+        return
+    assert {*state.sites} <= {*payload.trusted}, "a guest has a share"
+    nodes = [world.learners[name] for name in payload.trusted]
+    if all(node.boast == 1 and _keeps_up(node, world) for node in nodes):
+        before, spent = dict(payload.counted), state.spent
+
+        def has_advanced() -> bool:
+            return state.spent > spent and all(payload.counted[e] > before[e] for e in before)
+
+        if not world.run_until(has_advanced, 100.0 * world.settings.H):
+            raise Violation(f"the model is still held: {world.syncer.core.status()}")
+
+
 def _keeps_up(node: LearnerNode, world: World) -> bool:
     """Whether the learner's link is fast enough to send a cut before its base is too old.
 
@@ -319,7 +411,7 @@ def main() -> int:
     """Simulate the runs, and print a summary."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="number of runs")
-    parser.add_argument("--first", type=int, default=FIRST_WITH_PAUSES, help="the first seed")
+    parser.add_argument("--first", type=int, default=FIRST_WITH_SHARES, help="the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="number of processes")
     parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
     arguments = parser.parse_args()

@@ -70,7 +70,7 @@ class LearnerNode:
         self.over_code = ""
         self.leases, self.repeats = LeaseReader(), 0
         self.world.payload.start(self.name)
-        self.tell(ev.JoinAsked(f"{self.name}#{self.life}"))
+        self.tell(ev.JoinAsked(f"{self.name}#{self.life}", self.world.payload.plan(self.name)))
         self._schedule_step()
 
     def kill(self) -> None:
@@ -229,7 +229,8 @@ class LearnerNode:
         for fragment in cuts:
             self.world.payload.cut(self.name, fragment, self.cuts.pop(fragment).id.number)
         self.installs = {}
-        self.tell(ev.Boundary(self.step, self.tokens, self.pace_s, cuts, installs))
+        figures = self.world.payload.figures(self.name)
+        self.tell(ev.Boundary(self.step, self.tokens, self.pace_s, cuts, installs, figures))
         if self.leases.wants:
             self._ask_for_data()
 

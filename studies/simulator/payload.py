@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
+from atoll.core.plans import SitePlan
 
 
 class Payload:
@@ -13,6 +14,12 @@ class Payload:
         self.tokens_per_step = tokens_per_step
         self.strays: tuple[str, ...] = ()
         """The learners whose work broke a rule in the last merge."""
+        self.cosines: tuple[tuple[str, float], ...] = ()
+        """How the work in the last merge agreed."""
+
+    def plan(self, learner: str) -> SitePlan | None:
+        """What the learner's config says, if it has one."""
+        return None
 
     def start(self, learner: str) -> None:
         """A process of this learner starts, with new parameters."""
@@ -23,6 +30,10 @@ class Payload:
     def step(self, learner: str) -> int:
         """Do an optimizer step. Returns its number of tokens."""
         return self.tokens_per_step
+
+    def figures(self, learner: str) -> dict[str, float]:
+        """What the loop reports about its last step, such as the loss."""
+        return {}
 
     def cut(self, learner: str, fragment: int, number: int) -> None:
         """Copy a fragment as it is now."""

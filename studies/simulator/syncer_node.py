@@ -87,9 +87,8 @@ class SyncerNode:
             for part in order.parts:
                 self.contributions.pop(_key(part.cut), None)
             self._durable(ev.MergeRecovered(order, digest))
-            merged = ev.Merged(
-                order.fragment, order.version, digest, strays=self.world.payload.strays
-            )
+            found = (self.world.payload.strays, self.world.payload.cosines)
+            merged = ev.Merged(order.fragment, order.version, digest, *found)
             self._after(half_s, lambda: self.tell(merged))
 
         self._after(half_s, durable)

@@ -11,18 +11,19 @@ from typing import Any
 
 import pytest
 
-from atoll.core import learner_fragments, ledger, rounds, schedule
+from atoll.core import learner_fragments, ledger, rounds, schedule, shares
 from atoll.core.contributions import ADMISSIBLE
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.reasons import Reason
 from simulator import syncer_node
-from swarm import FIRST_WITH_GUESTS, run_seed
+from swarm import FIRST_WITH_GUESTS, FIRST_WITH_SHARES, run_seed
 
 FAILED_ONCE = (
     *(5, 9, 20, 57, 61, 62, 64, 80, 88, 94, 103, 140, 142, 144, 146, 152, 157, 158, 164, 210),
     *(252, 264, 1013, 6294, 8551, 2_000_885, 9_100_077, 9_100_188, 9_200_234),
 )
-OTHERS = (*range(2000, 2010), *range(FIRST_WITH_GUESTS, FIRST_WITH_GUESTS + 15))
+WITH_SHARES = range(FIRST_WITH_SHARES, FIRST_WITH_SHARES + 12)
+OTHERS = (*range(2000, 2010), *range(FIRST_WITH_GUESTS, FIRST_WITH_GUESTS + 15), *WITH_SHARES)
 
 
 @pytest.mark.parametrize("seed", FAILED_ONCE)
@@ -165,3 +166,15 @@ def test_deliberate_bug_is_found(plant: Plant, word: str, monkeypatch: pytest.Mo
     failure = first_failure()
     assert failure, "no run has found the bug"
     assert any(each in failure for each in word.split("|")), failure
+
+
+@pytest.mark.slow
+def test_data_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    counted = shares.counted
+
+    def forgetful(*arguments: Any) -> Any:
+        parts, leads = counted(*arguments)
+        return parts, tuple((data, 0.0) for data, _ in leads)
+
+    monkeypatch.setattr(shares, "counted", forgetful)
+    assert any("ran ahead" in run_seed(seed, faults_s=120.0).failure for seed in WITH_SHARES)

@@ -73,11 +73,12 @@ class Run:
     def __init__(self, home: Path, stack: ExitStack) -> None:
         self.home, self.folder, self._stack = home, RunFolder(home / "reef"), stack
 
-    def begin(self, *options: object, K: str = "1") -> Run:
+    def begin(self, *options: object, K: str = "1", data: str = "auto") -> Run:
         address = ("--address", f"127.0.0.1:{free_port()}")
         assert command("init", self.folder.root, "--preset", "own", *address, *options) == 0
         file = self.folder.root / "reef.toml"
-        file.write_text(file.read_text().replace("K = 1", f"K = {K}"))
+        text = file.read_text().replace('# data = "auto"', f'data = "{data}"')
+        file.write_text(text.replace("K = 1", f"K = {K}"))
         self._stack.enter_context(served(file, self.folder.root))
         return self
 

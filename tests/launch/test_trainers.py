@@ -54,7 +54,8 @@ def assert_one_curve(folder: Path, tag: str, length: int) -> None:
 
 def test_trl_adds_up_the_sites_epochs_and_saves_the_merged_adapter(run: Run) -> None:
     pytest.importorskip("trl")
-    base, sites = tiny_gpt2(run.begin(K="2").home), []  # so that neither can finish alone
+    # Neither can finish alone, and the run doesn't grow if one of them is slower.
+    base, sites = tiny_gpt2(run.begin(K="2", data="alike").home), []
     for name, text in TEXTS.items():
         write_rows(run.home / name / "train.json", text, 400)
         write_rows(run.home / name / "test.json", text, 4)
@@ -169,7 +170,8 @@ print("last val_loss", float(trainer.callback_metrics["val_loss"]))
 )
 def test_lightning_resumes_and_saves_the_merged_model(run: Run, package: str, bar: str) -> None:
     pytest.importorskip("lightning")
-    site = run.begin().site("ann", *run.script(LIGHTNING.format(package=package, bar=bar)))
+    script = run.begin("--learners", 1).script(LIGHTNING.format(package=package, bar=bar))
+    site = run.site("ann", *script)
     site.crash()
     said = site.exits_with(0)
     assert "the budget of 600 steps was reached" in said and re.search(r"Run\b.* 600/600", said)

@@ -109,7 +109,9 @@ def test_processes_of_a_learner_share_one_stream(islands: Islands) -> None:
     assert sorted(each["remainders"] for each in islands.ends("two")) == [[0], [1]]
 
 
-@pytest.mark.parametrize("islands", [{"run": {"budget_tokens": 2000}}], indirect=True)
+@pytest.mark.parametrize(
+    "islands", [{"run": {"budget_tokens": 2000, "data": "alike"}}], indirect=True
+)
 @pytest.mark.slow
 def test_every_process_has_the_final_parameters(islands: Islands) -> None:
     assert islands.invite is not None

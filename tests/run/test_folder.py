@@ -65,6 +65,15 @@ def test_run_is_new_until_a_syncer_has_started_it(
     assert folder.resume(run_file) == run_file and not folder.is_new, "its state is lost"
 
 
+def test_shares_can_be_set_later(prepared: tuple[RunFolder, RunFile]) -> None:
+    folder, run_file = prepared
+    plain = to_plain(run_file)
+    own = {"dataset_items": 0, "lease_items": 0}
+    folder.begin(parse(plain := {**plain, "run": plain["run"] | own}))
+    changed = parse({**plain, "run": plain["run"] | {"data": "unlike", "shares": {"site-a": 3}}})
+    assert folder.resume(changed) == changed == read_run_file(folder.run_file)
+
+
 def test_budget_can_only_be_raised_even_after_the_end(
     prepared: tuple[RunFolder, RunFile],
 ) -> None:

@@ -144,7 +144,7 @@ def test_docs_list_all_settings_with_their_defaults() -> None:
 
 def _flat(tables: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
     for key, value in tables.items():
-        if isinstance(value, Mapping):
+        if value and isinstance(value, Mapping):
             yield from _flat(value, f"{before}{key}.")
         else:
             yield before + key, list(value) if isinstance(value, tuple) else value

@@ -180,3 +180,25 @@ def test_participation_covers_the_last_minute() -> None:
 def test_ended_run_is_finished_despite_other_reasons() -> None:
     found = Health(PROTOCOL).look(0.0, status(9, 50_000, phase="ended", waiting="x", trouble="x"))
     assert (found["state"], found["why"], found["progress"]) == ("finished", "enough", 0.5)
+
+
+@pytest.mark.parametrize(
+    ("losses", "by_shares", "advice"),
+    [
+        ((1.8, 4.6), False, 'data = "unlike"'),
+        ((1.8, 4.6), True, "check its data"),
+        ((6.0, 2.0), True, ""),
+        ((1.8, 0.6), False, ""),
+    ],
+)
+def test_model_that_only_suits_one_site_is_noticed(
+    losses: tuple[float, float], by_shares: bool, advice: str
+) -> None:
+    """`losses` are b's first and later ones. It is slow, and has only reported a few."""
+    health, learner = Health(PROTOCOL), status(0, 0)["learners"]["a"]
+    for second in range(8):
+        both = {"a": 0.05 + second / 1e4, "b": losses[second > 1] + second / 1e4}
+        learners = {name: learner | {"figures": {"loss": loss}} for name, loss in both.items()}
+        found = health.look(second, status(second, 1, learners=learners, by_shares=by_shares))
+    assert found["state"] == ("degraded" if advice else "healthy")
+    assert advice in found["why"] and ("4.6 at b, but 0.05" in found["why"]) == bool(advice)

@@ -76,6 +76,16 @@ def test_sites_with_unlike_data_are_all_merged() -> None:
     assert not verdict.strays and min(verdict.parameters) > 0.3
 
 
+def test_site_with_a_share_may_oppose_the_others_and_is_not_scaled_down_twice() -> None:
+    works = honest(3) | {"other": -work(3), "fast": work(4, 4.0, 0.0)}
+    claims = [Claim(name, 1.0, 1 / 6 if name == "fast" else 1.0, has_share=True) for name in works]
+    verdict = judged(works, *claims)
+    assert verdict.parameters == pytest.approx((0.2, 0.2, 0.2, 0.2, 0.2 / 6), rel=0.05)
+    slow = judged(honest(2), Claim("site-1", 1.0, 2.0, has_share=True))
+    assert slow.parameters == pytest.approx((0.5, 1.0))
+    assert dict(verdict.cosines)["other"] < -0.2 < 0 < dict(verdict.cosines)["site-0"]
+
+
 def test_site_that_learns_nothing_does_not_slow_down_the_others() -> None:
     assert judged({"site": work(0), "idle": work(1, 0.001)}) == mean_of(1, num_left_out=1)
     assert judged({"a": torch.zeros(NUMEL), "b": torch.zeros(NUMEL)}) == mean_of(2)

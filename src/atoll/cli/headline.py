@@ -14,6 +14,8 @@ from atoll.blobs.places import address_of, is_bucket
 from atoll.cli.quantities import mega, short_count, short_duration
 
 COLOURS = {"healthy": "green", "finished": "green", "degraded": "yellow", "stopped": "bold red"}
+MAX_SITES = 16
+"""`--json` has the others."""
 
 
 def headline(status: dict[str, Any]) -> str:
@@ -55,6 +57,19 @@ def share_merged(status: dict[str, Any]) -> str:
     return f"{min(1.0, status['merged'] / max(1, status['trained'])):.0%}"
 
 
+def data_seen(status: dict[str, Any]) -> list[str]:
+    """How much of each site's own data is in the model, a line for each of the first sites."""
+    seen, lines = status.get("seen", {}), []
+    whole = sum(each["counted"] for each in seen.values())
+    for name, each in [*seen.items()][:MAX_SITES] if whole and len(seen) > 1 else ():
+        passes = f" ({each['passes']:.1f} passes)" if each["passes"] else ""
+        part = f", {each['counted'] / whole:.0%} of its training" * bool(status["by_shares"])
+        lines.append(
+            f"the model has seen {each['steps']:,.0f} steps{passes} of {name}'s data{part}"
+        )
+    return lines
+
+
 def figures(status: dict[str, Any]) -> list[str]:
     """Learners and merges, then tokens and traffic, in lines of up to 80 columns."""
     if "tally" not in status:
@@ -62,7 +77,7 @@ def figures(status: dict[str, Any]) -> list[str]:
     health, counts, merges = status["health"], status["counts"], status["tally"]["merges"]
     if status["phase"] == "ended":
         merged = f"{short_count(status['merged'])} tokens in {merges} merges"
-        return [f"{merged}, {share_merged(status)} of those trained"]
+        return [f"{merged}, {share_merged(status)} of those trained", *data_seen(status)]
     expected = max(status["registered"], status.get("expected", 0))
     who = f"{status['live']} of {expected} learners live, {merges} merges"
     if merges:

@@ -12,7 +12,7 @@ import typer
 
 from atoll.access.addresses import parse_address, refuse_plain_listener
 from atoll.blobs import StoreError
-from atoll.cli.headline import headline, next_step
+from atoll.cli.headline import data_seen, headline, next_step
 from atoll.cli.output import log_to_stderr
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
@@ -93,6 +93,8 @@ def syncer(
     with suppress(StoreError):  # the exit code matters more than the last line
         kept = load_status(folder.blobs())
     if kept.get("phase") == "ended" and not as_json:
+        for line in data_seen(kept):
+            print(line, file=sys.stderr)
         print(f"run {run.name!r} {headline(kept)}; {next_step(folder.root)}", file=sys.stderr)
     elif code == STOPPED and not (as_json or standby):
         print(f"run {run.name!r} isn't over: use the same command to resume it", file=sys.stderr)

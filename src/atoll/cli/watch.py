@@ -154,6 +154,8 @@ def summary(look: Look, run: str) -> dict[str, Any]:
         "expected": int(status.get("expected", 0)),
         "missing": status.get("missing", []),
         "merging": str(status.get("merging", "")),
+        "counting": str(status.get("counting", "")),
+        "seen": status.get("seen", {}),
         **{key: int(status.get(key, 0)) for key in ("trained", "merged", "budget")},
         **{key: int(status.get(key, 0)) for key in ("registered", "live", "busy", "away")},
         "merges": int(tally.get("merges", 0)),

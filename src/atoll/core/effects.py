@@ -46,12 +46,15 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """A cut as part of a merge: its weight, and the factor its displacement is scaled by."""
+    """A cut as part of a merge: its weight, and the factor its displacement is scaled by. `counts`
+    is the part of its steps that counts (see `shares.py`), which `scale` already includes.
+    """
 
     cut: Cut
     weight: float
     scale: float
     is_guest: bool = False
+    counts: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +64,7 @@ class Merge:
     The record on disk contains these fields. A restart needs only the record and the bytes of the
     new version. `parts` are sorted by learner. `merged_tokens` and `spent` (budget used, in the
     budget's unit) are running totals over all merges of this fragment. Version 0 has no parts.
+    There are `leads` if work counts by shares (see `shares.counted`).
     """
 
     fragment: int
@@ -71,6 +75,7 @@ class Merge:
     thin: bool = False
     reason: Reason = VERSION_0
     spent: int = 0
+    leads: tuple[tuple[str, float], ...] = ()
 
     @property
     def is_rollback(self) -> bool:
@@ -140,7 +145,7 @@ class InstallOrder:
     `published`, so it is subtracted from the learner's own work. `scale` comes from `scale_of` (0
     if there is nothing to subtract). It ignores any scaling by `with_room_left`, which leaves room
     for late learners: their work fills that room when it arrives, so under "carry" the whole cut is
-    subtracted.
+    subtracted. Nor does it depend on shares (see `shares.py`).
     """
 
     fragment: int

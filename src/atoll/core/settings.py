@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from typing import Any, Literal, get_args, get_type_hints
 
 from atoll.core.arithmetic import total
+from atoll.core.ids import is_name
 
 
 class SettingsError(ValueError):
@@ -31,6 +32,7 @@ def names_for_users(kind: Any) -> tuple[str, ...]:
 
 
 Receipt = Literal["overwrite", "keep"]
+Likeness = Literal["auto", "alike", "unlike"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """A run file sets one of them, or neither."""
 LARGEST_BUDGET = 10**15
@@ -172,6 +174,12 @@ class RunSettings:
     """Items that a learner gets at a time."""
     num_streams: int = 0
     """Number of data streams that the learners share; 0: none."""
+    data: Likeness = "auto"
+    """Whether the sites' own data is alike. If not, work counts by shares, see `shares.py`."""
+    shares: dict[str, float] = field(default_factory=dict, hash=False)
+    """The share of each site's data, by the site's name; 1 for the others. Implies "unlike"."""
+    max_held_s: float = 3600.0
+    """With unlike data, the run ends if the model has had to wait this long for a site."""
     initial: Literal["learner", "file"] = field(default="learner", metadata=INTERNAL)
     """Where version 0 comes from: the first learner, or a file on the syncer."""
     initialise_s: float = field(default=120.0, metadata=INTERNAL)
@@ -193,6 +201,13 @@ class RunSettings:
     def unit(self) -> str:
         """What the budget counts."""
         return "tokens" if self.budget_tokens else "steps"
+
+    @property
+    def likeness(self) -> Likeness:
+        """`data`, unless other settings answer the question."""
+        if self.dataset_items or self.num_streams:
+            return "alike"
+        return "unlike" if self.shares else self.data
 
     @property
     def fragment_s(self) -> float:
@@ -305,8 +320,20 @@ def _check_run(s: RunSettings) -> None:
             f"a budget of {s.budget:,} {s.unit} is too large: set it to at most "
             f"{LARGEST_BUDGET:,}, and end the run with `atoll stop`"
         )
-    if not 0 < s.max_away_s < math.inf:
-        raise SettingsError(f"max_away_s = {s.max_away_s!r} must be a number of seconds above 0")
+    for name, seconds in (("max_away_s", s.max_away_s), ("max_held_s", s.max_held_s)):
+        if not 0 < seconds < math.inf:
+            raise SettingsError(f"{name} = {seconds!r} must be a number of seconds above 0")
+    _one_of("data", s.data, get_args(Likeness))
+    for name, share in s.shares.items():
+        if not is_name(name) or not 1e-6 <= share <= 1e12:
+            raise SettingsError(
+                f"shares has {name!r} = {share!r}: use a site's name and a number above 0, as in "
+                "shares = { a = 3, b = 1 }"
+            )
+    if (s.shares or s.data == "unlike") and (s.data == "alike" or s.likeness == "alike"):
+        other = 'data = "alike"' if s.data == "alike" else "dataset_items or num_streams"
+        own = "shares" if s.shares else 'data = "unlike"'
+        raise SettingsError(f"{own} is for sites with data of their own: remove it, or {other}")
     if s.dataset_items and s.num_streams:
         raise SettingsError("dataset_items and num_streams are both set: use only one of them")
     if s.dataset_items and not s.lease_items:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
+from atoll.core import shares
 from atoll.core.causes import enumerated
 from atoll.core.events import NEVER
 from atoll.core.guests import has_trusted, limited, trusted_live
@@ -26,7 +28,11 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     away = (
         f"waiting for {enumerated(roster.names(AWAY))} to reconnect" if roster.count(AWAY) else ""
     )
-    waiting = "" if pause else _why_stalled(state, settings, run) or _why_delayed(state, settings)
+    if state.spent >= state.length(run) // 2 > 0 and shares.keeps_half(state, settings, run):
+        left_s = state.new_site_s + run.max_away_s - state.now_s
+        too_few = shares.HALF_KEPT.format(math.ceil(left_s))
+    waiting = _why_stalled(state, settings, run) or _why_held(state, run)
+    waiting = "" if pause else waiting or _why_delayed(state, settings)
     return {
         "run": run.run,
         "epoch": state.epoch,
@@ -54,6 +60,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "merged_steps": 0 if run.budget_tokens else state.spent,
         "budget_steps": 0 if run.budget_tokens else state.length(run),
         "receipt": state.receipt,
+        "counting": shares.choice(state, run),
+        "by_shares": shares.are_in_force(state, run),
+        "seen": shares.seen(state, settings, run),
         "leases_held": len(book.leases()),
         "repeated_items": book.repeats,
         "repeated_streams": book.stream_repeats,
@@ -113,6 +122,23 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
         return f"{live} of {settings.quorum} required learners are live"
     return ""
+
+
+def _why_held(state: SyncerState, run: RunSettings) -> str:
+    """Whose data the model is waiting for, unless that is just a slow site's next contribution."""
+    if state.held_since_s == NEVER:
+        return ""
+    newest = max(state.fragments, key=lambda each: each.published_s)
+    names, held_s = shares.behind(state, run, newest), state.now_s - state.held_since_s
+    here = (*state.roster.names(LIVE), *state.roster.names(BUSY))
+    gone = [name for name in names if name not in here]
+    if not gone and held_s < run.max_away_s:
+        return ""
+    fix = f"; to go on without it: atoll retire RUN {gone[0]}" if {*gone} & {*state.sites} else ""
+    return (
+        f"the model is held, because the data of {enumerated(gone or names)} is missing. In "
+        f"{max(0.0, run.max_held_s - held_s):.0f} s the run ends with the model that it has{fix}"
+    )
 
 
 def _why_delayed(state: SyncerState, settings: ProtocolSettings) -> str:

@@ -126,6 +126,8 @@ class AtollCallback(Callback):
         if self._has_stepped:
             tokens, self._tokens, self._has_stepped = self._tokens, 0, False
             loss = (outputs or {}).get("loss")  # manual optimization may return no loss
+            if loss is not None and pl_module.automatic_optimization:
+                loss = loss * trainer.accumulate_grad_batches  # Lightning has divided by that
             if not self.learner.step(tokens=tokens, loss=loss):
                 leave_if_told(self.learner)
                 trainer.should_stop = True

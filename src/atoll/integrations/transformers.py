@@ -67,17 +67,26 @@ class AtollCallback(TrainerCallback):
         """The Trainer, if it has made its scheduler itself, and so can make another."""
         self._own_steps = self._scheduled_steps = 0
         """The length in the config, and the one that the scheduler was made for."""
+        self._loss: Any = None
         _introduce_trainers()
 
     def meet(self, trainer: Trainer) -> None:
         """Called before training: let the Trainer's loggers and progress bar see the run's step."""
         makes_scheduler = trainer.lr_scheduler is None or trainer is self._trainer
         self._trainer = trainer if makes_scheduler else None
+        if getattr(trainer.training_step, "func", None) != self._training_step:
+            trainer.training_step = partial(self._training_step, trainer.training_step)
         handler = trainer.callback_handler
         handler.on_log = partial(self._on_axis_of_run, type(handler).on_log, handler)
         for each in handler.callbacks:
             if type(each).__name__ == "ProgressCallback":
                 each.on_step_end = partial(self._on_axis_of_run, type(each).on_step_end, each)
+
+    def _training_step(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        """Add up the step's loss. The Trainer logs it too rarely to compare the sites' data."""
+        loss = own(*args, **more)
+        self._loss = loss if self._loss is None else self._loss + loss
+        return loss
 
     def _on_axis_of_run(
         self, method: Callable[..., Any], owner: Any, args: Any, state: Any, *rest: Any, **more: Any
@@ -141,7 +150,8 @@ class AtollCallback(TrainerCallback):
         """Report the step to the learner, and stop training if the run is over."""
         applied = not getattr(optimizer, "step_was_skipped", False)
         tokens, self._forwards.tokens = self._forwards.tokens, 0
-        if not self.learner.step(tokens=tokens, applied=applied):
+        loss, self._loss = self._loss, None
+        if not self.learner.step(tokens=tokens, loss=loss, applied=applied):
             leave_if_told(self.learner)
             control.should_training_stop = True
             if self.learner.why_over:  # as the Trainer does after its own last step

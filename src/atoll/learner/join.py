@@ -49,6 +49,7 @@ from atoll.learner.learner import Learner, Membership
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
 from atoll.learner.model_files import files_of
+from atoll.learner.optimizer_watch import OptimizerWatch
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
 from atoll.learner.spot_checks import SpotChecks
@@ -181,6 +182,7 @@ def join(
             learner.hooks.append(each.register_step_pre_hook(access.before_writing))
             learner.hooks.append(each.register_step_post_hook(checks.optimizer_stepped))
         access.overlaps = bool(local.optimizers)
+    learner.optimizer_watch = OptimizerWatch(local.optimizers)
     _joined[learner] = claims
     learner.frozen = local.frozen()
     own_norms = _trained_norms(access.layout, access.tensors)

@@ -60,6 +60,8 @@ if TYPE_CHECKING:
 
 MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
 """The keys of [protocol] that may change when a run is resumed."""
+RUN_MAY_CHANGE = ("data", "shares", "max_held_s")
+"""The same for [run]."""
 LOOPBACK = "127.0.0.1"
 
 
@@ -249,8 +251,8 @@ class RunFolder:
         """Continue the run in this folder. Raises SettingsError if the settings have changed.
 
         Some changes are allowed. The budget may be raised, even after the run has ended. `K`,
-        `on_quorum_loss`, `guest_share` and [service] may change too, but the syncer keeps its
-        addresses because they are in the invites.
+        `on_quorum_loss`, `guest_share`, `RUN_MAY_CHANGE` and [service] may change too, but the
+        syncer keeps its addresses because they are in the invites.
         """
         if self.invite.exists():
             invite_at(self.invite)  # raises if another version of Atoll created this run
@@ -263,6 +265,7 @@ class RunFolder:
             change
             for change in differences(kept, asked, fixed)
             if change.key.removeprefix("protocol.") not in MAY_CHANGE
+            and change.key.removeprefix("run.").partition(".")[0] not in RUN_MAY_CHANGE
             and not (change.key.removeprefix("run.") in BUDGET_KEYS and is_longer)
         ]
         if changes:
@@ -277,15 +280,16 @@ class RunFolder:
         """Apply the changes that are allowed, and save the result."""
         old, wanted = kept.syncer.service, asked.syncer.run
         service = replace(asked.syncer.service, host=old.host, port=old.port, standby=old.standby)
-        run = replace(
-            kept.syncer.run, budget_tokens=wanted.budget_tokens, budget_steps=wanted.budget_steps
-        )
+        budget = {key: getattr(wanted, key) for key in BUDGET_KEYS}
+        run = replace(kept.syncer.run, **budget)
+        is_longer = run != kept.syncer.run
+        run = replace(run, **{key: getattr(wanted, key) for key in RUN_MAY_CHANGE})
         needs = {key: getattr(asked.syncer.protocol, key) for key in MAY_CHANGE}
         protocol = replace(kept.syncer.protocol, **needs)
         syncer = replace(kept.syncer, service=service, run=run, protocol=protocol)
         train = replace(kept.train, budget_tokens=tokens_of(run, kept.train))
         changed = replace(kept, syncer=syncer, train=train)
-        if run != kept.syncer.run:
+        if is_longer:
             self.report.unlink(missing_ok=True)  # the run continues, so the report is outdated
         if changed != kept:
             self.begin(changed)

@@ -73,8 +73,8 @@ TEXT = """\
 # the rest, and run.toml lists them all once the run has started. Don't edit run.toml.
 #
 # The syncer reads this file and passes it on to the learners. Once the run has started, you can
-# still raise the budget and change K, on_quorum_loss, guest_share and [service] (except host, port
-# and standby), but nothing else. Changes take effect when you restart the syncer.
+# still raise the budget and change data, shares, max_held_s, K, on_quorum_loss, guest_share and
+# [service] (except host, port and standby). Changes take effect when you restart the syncer.
 
 # How learners encode what they send: int4 (smallest), int8, bf16 or fp32.
 {uplink}
@@ -87,6 +87,9 @@ run = "{run}"
 # The run's length, as budget_tokens or budget_steps. It counts the merged work of all learners.
 # With 0, the length comes from the config of a Trainer, Lightning or torchtitan.
 {budget}
+# If sites have different kinds of data, each counts by its share, whatever the site's speed. Atoll
+# notices that by itself, but "alike" or "unlike" is safer if you know.
+# data = "auto"
 
 [protocol]
 # How many learners you expect. More or fewer may join.

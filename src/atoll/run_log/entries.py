@@ -76,7 +76,9 @@ class Folded(msgspec.Struct, frozen=True, tag="folded"):
 
 
 class Chosen(msgspec.Struct, frozen=True, tag="chosen"):
-    """How the run merges. This depends on version 0, and is saved with its last fragment."""
+    """How the run merges. This depends on version 0, and is saved with its last fragment. If it
+    changes, the newest one holds.
+    """
 
     merging: Merging
 

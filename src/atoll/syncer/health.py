@@ -51,6 +51,9 @@ EXPLOSION = 100
 first loss, or this many times 1 if that is more."""
 LOSSES = 20
 """Compare the median of this many consecutive losses, because a single one is mostly noise."""
+GAP, MIN_GAP, GAP_LOSSES = 4, 1.0, 5
+"""Warn if each of one learner's last `GAP_LOSSES` losses exceeds each of another's by both this
+factor and this amount."""
 
 
 @dataclass(slots=True)
@@ -165,6 +168,26 @@ class Health:
             "`atoll rollback` restores an earlier model"
         )
 
+    def _loss_gap(self, status: dict[str, Any]) -> str:
+        """A warning with advice, if the model suits one site's data and not another's."""
+        recent = {
+            name: [*self._losses[name]][-GAP_LOSSES:]
+            for name, each in status["learners"].items()
+            if each["state"] == LIVE and len(self._losses[name]) >= GAP_LOSSES
+        }
+        if not recent:
+            return ""
+        high, worst = max((min(losses), name) for name, losses in recent.items())
+        low, best = min((max(losses), name) for name, losses in recent.items())
+        # With shares, some data may simply be harder. It is enough if its loss has fallen.
+        is_learned = status.get("by_shares") and high < self._first[worst]
+        if high < max(GAP * low, low + MIN_GAP) or is_learned:
+            return ""
+        fix = "check its data and learning rate"
+        if not status.get("by_shares"):
+            fix = 'if its data is different, set [run] data = "unlike" and restart the syncer'
+        return f"the training loss is {high:.3g} at {worst}, but {low:.3g} at {best}: {fix}"
+
     def _participation(self) -> float:
         """The share of live learners whose work was merged; 1 if there was no round."""
         (_, merged, live), (_, merged_now, live_now) = self._rounds[0], self._rounds[-1]
@@ -187,7 +210,7 @@ class Health:
                 refused and f": {refused}"
             )
             return STOPPED, "\n".join(filter(None, [waiting or late, status["degraded"]]))
-        risen = self._risen_loss(status)
+        risen = self._risen_loss(status) or self._loss_gap(status)
         why = self._left_behind(now_s, status) or status["degraded"] or status["trouble"] or risen
         return (DEGRADED, why) if why else (HEALTHY, status["remark"])
 

@@ -75,7 +75,7 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     if found is None:
         return None
     parameters = GlobalParameters(found.layout, s)
-    chosen = (fact.merging for fact in facts if isinstance(fact, Chosen))
+    chosen = (fact.merging for fact in reversed(facts) if isinstance(fact, Chosen))
     if merging := next(chosen, snapshot.merging if snapshot else None):
         parameters.merging = merging
     parameters.chains = found.chains

@@ -179,15 +179,10 @@ class SyncerSettings:
             "unknown": "can't tell whether the model is new or pretrained; if it is new, "
             f'[merge] rule = "{rule}" suits it better',
         }[start]
-        given = {
-            name: value
-            for name, value in asdict(self.merge.outer).items()
-            if name not in self.left_open
-        }
         suiting = (rule, *SUITING[rule]) if start == "new" else FINE_TUNING
         if receipt == "auto":
             receipt = "overwrite" if start == "new" else "keep"
-        merge = _suited(self.merge, suiting, given, self.protocol)
+        merge = _suited(self.merge, suiting, self._given_outer, self.protocol)
         why = f"{what} ({evidence})"
         if merge.rule == "rda":
             why += (
@@ -195,6 +190,21 @@ class SyncerSettings:
                 '"isotropic" would be slow'
             )
         return Merging(merge, why, receipt)
+
+    def milder(self, merging: Merging, why: str) -> Merging:
+        """How to merge once a learner has reported that large outer steps may not suit it."""
+        if not self.left_open or merging.settings.rule == FINE_TUNING[0]:
+            return merging
+        merge = _suited(self.merge, FINE_TUNING, self._given_outer, self.protocol)
+        bold = f'[merge] rule = "{merging.settings.rule}"'
+        why = f"the model is new, but {why}, so the larger steps of {bold} may not be safe"
+        return Merging(merge, why, merging.receipt)
+
+    @property
+    def _given_outer(self) -> dict[str, Any]:
+        """The values that the run file sets in [outer]."""
+        values = asdict(self.merge.outer)
+        return {name: value for name, value in values.items() if name not in self.left_open}
 
     def for_learners(self, epoch: int, layout: str) -> dict[str, Any]:
         """The response to `GET settings`."""

@@ -66,7 +66,7 @@ random weights, momentum does harm at first.
 """
 FINE_TUNING: tuple[Rule, OuterSettings, int] = ("mean", OuterSettings(1.0, 0.3), 0)
 """The defaults for every model that isn't new, unless the run file sets the rule
-(docs/decisions/0026)."""
+(docs/decisions/0026). A new model gets them if larger steps may not be safe (0047)."""
 MAX_ISOTROPIC_NUMEL = 250_000_000
 """Larger new models get `rda`. The cost of `isotropic` per value grows with a model's width: at
 this size a round takes about 6 processor seconds, and at 12 billion over 1,000
@@ -107,7 +107,7 @@ class MergeSettings:
 
 @dataclass(frozen=True, slots=True)
 class Merging:
-    """How a run merges. Chosen once, when version 0 is complete."""
+    """How a run merges. Chosen when version 0 is complete. It can only become milder later."""
 
     settings: MergeSettings
     why: str

@@ -23,6 +23,9 @@ It applies these rules in order:
 
 So a trusted learner that sends nonsense only changes the model by about its share.
 
+If the sites' data is unlike (`core/shares.py`), honest work does oppose that of the others. Rule 3
+is then off, and rule 5 only applies to work that is still too strong after the core has scaled it.
+
 These rules handle accidents, and only trusted learners take part in them. **Guests**
 (`core/guests.py`) may lie on purpose, and in any number. So each is compared with the trusted work
 in its merge, and with nothing else:
@@ -41,7 +44,7 @@ the core has already capped the guests' weights.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import fsum, sqrt
 from operator import mul
 from statistics import median_high, median_low
@@ -93,6 +96,8 @@ class Claim:
     rounds: float = 1.0
     """How many rounds' worth of steps it contains."""
     is_guest: bool = False
+    has_share: bool = False
+    """Whether the run counts work by the shares of its sites' data."""
 
     @property
     def learner(self) -> str:
@@ -131,6 +136,8 @@ class Verdict:
     """The new buffers are old + sum(coefficient * (sent - old))."""
     strays: tuple[str, ...] = ()
     """The contributions that broke a rule, and were left out or given less influence."""
+    cosines: tuple[tuple[str, float], ...] = field(default=(), compare=False)
+    """For the other trusted learners, the cosine between their work and that of the rest."""
 
 
 class WorkHistory:
@@ -185,6 +192,7 @@ def judge(
     # Buffers may change by any factor, so they can't be judged. Guests have no say in them.
     buffers = tuple(ours.get(row, 0.0) for row in range(len(claims)))
     parameters, whole, given = list(buffers), fsum(each.weight for each in claims), 0.0
+    buffers = tuple(each / max(1.0, fsum(parameters)) for each in parameters)  # they are a mean
     guests = [each for each in claims if each.is_guest]
     # If the trusted learners changed nothing, there is nothing to compare with.
     ours = {row: share for row, share in ours.items() if share * sums.squares[row]}
@@ -204,7 +212,21 @@ def judge(
                 given += parameters[row] * strength
     for row in ours:
         parameters[row] *= 1 - given
-    return Verdict(tuple(parameters), buffers, strays)
+    cosines = _cosines([each for each in kept if each.name not in strays], rows, sums)
+    return Verdict(tuple(parameters), buffers, strays, cosines)
+
+
+def _cosines(
+    claims: Sequence[Claim], rows: dict[str, int], sums: Sums
+) -> tuple[tuple[str, float], ...]:
+    """For `Verdict.cosines`. Everybody's work counts the same here, whatever its strength."""
+    found = {each.learner: rows[each.name] for each in claims}
+    found = {name: row for name, row in found.items() if 0 < sums.products[row][row] < ABSURD**2}
+    if len(found) < 2:
+        return ()
+    products = [[sums.products[a][b] for b in found.values()] for a in found.values()]
+    strengths = [sqrt(sums.products[row][row]) for row in found.values()]
+    return tuple(zip(found, _agreements(products, strengths, min(strengths)), strict=True))
 
 
 class _Standard:
@@ -275,7 +297,8 @@ def _judge_trusted(
         agreements = _agreements(products, strengths, usual)
     usual_agreement, found = median_low(agreements), []
     for each, size, agreement in zip(kept, strengths, agreements, strict=True):
-        if usual_agreement > NOISE and agreement < -AGAINST * usual_agreement:  # rule 3
+        is_against = usual_agreement > NOISE and agreement < -AGAINST * usual_agreement
+        if is_against and not each.has_share:  # rule 3
             strays += (each.name,)
             continue
         is_bold = each.weight > BOLD * usual_weight
@@ -286,7 +309,9 @@ def _judge_trusted(
         spared = history.spared(each.learner, fragment)
         limit = max((max(usual, typical) ** 2 + spared) ** 0.5, earned)
         sizes[each.learner] = min(size, limit)
-        found.append(replace(each, scale=each.scale * limit / size) if size > limit else each)
+        strength = size * min(1.0, each.scale) if each.has_share else size
+        scale = each.scale * limit / strength if strength > limit else each.scale
+        found.append(replace(each, scale=scale))
     history.keep(fragment, numel, usual, sizes)
     return found, strays
 
