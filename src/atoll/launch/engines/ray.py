@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import socket
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
@@ -38,6 +39,7 @@ class Ray(Engine):
         self._host = "" if host == "auto" else host
         self._port = port or str(CLIENT_PORT)
         self._context: Any = None
+        self._lock = threading.Lock()
 
     @contextmanager
     def _ray(self) -> Iterator[Any]:
@@ -47,10 +49,11 @@ class Ray(Engine):
         except ImportError as error:
             raise EngineError("this machine has no Ray: run pip install 'atoll[ray]'") from error
         try:
-            if self._context is None:
-                self._context = self._connect(ray)
-            with self._context if self._host else nullcontext():
-                yield ray
+            with self._lock:  # two threads that enter a client's context get each other's
+                if self._context is None:
+                    self._context = self._connect(ray)
+                with self._context if self._host else nullcontext():
+                    yield ray
         except EngineError:
             raise
         except (ray.exceptions.RayError, OSError, RuntimeError, ValueError, ImportError) as error:
