@@ -20,12 +20,12 @@ from atoll.chaos.faults import Struck
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
-from atoll.core.learner_state import LearnerState
-from atoll.core.roster import LIVE
-from atoll.core.syncer import SyncerCore
+from atoll.core.learner.state import LearnerState
+from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.roster import LIVE
+from atoll.observe.tape.read import Tape, Tapes, read_tapes
+from atoll.observe.tape.verify import played
 from atoll.run.report import KILL, Report
-from atoll.tape.read import Tape, Tapes, read_tapes
-from atoll.tape.verify import played
 
 Life = tuple[str, int]
 """Learner and incarnation."""

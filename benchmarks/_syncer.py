@@ -18,13 +18,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from atoll.access.addresses import Address
-from atoll.access.invite import Invite, invite_to
-from atoll.access.passes import Role, new_secret
-from atoll.access.private import write_private
-from atoll.access.tls import make_certificate, write_credentials
 from atoll.chaos.network import Links
 from atoll.chaos.proxy import Shape
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import Invite, invite_to
+from atoll.control.access.passes import Role, new_secret
+from atoll.control.access.private import write_private
+from atoll.control.access.tls import make_certificate, write_credentials
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
 

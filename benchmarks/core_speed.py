@@ -17,22 +17,18 @@ import argparse
 import cProfile
 import gc
 import pstats
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "studies"))
 
 from _common import Spread, machine, spread, write_results
 
-from atoll.core.learner import LearnerCore
+from atoll.core.learner.core import LearnerCore
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import SyncerCore
-from simulator.network import Island, Link
-from simulator.world import Conditions, World
+from atoll.core.syncer.core import SyncerCore
+from atoll.simulator.network import Island, Link
+from atoll.simulator.world import Conditions, World
 
 WARM_S = 32.0
 AIM_PER_S = 50_000

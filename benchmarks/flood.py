@@ -36,20 +36,20 @@ from websockets.exceptions import WebSocketException
 from websockets.sync.client import ClientConnection, connect
 
 import atoll
-from atoll.access.invite import Invite
-from atoll.access.passes import Role
+from atoll.control.access.invite import Invite
+from atoll.control.access.passes import Role
+from atoll.control.wire.frames import encode
+from atoll.control.wire.protocol import CONTROL, LANE
 from atoll.core.messages import Standing
 from atoll.links import LinkError
 from atoll.links.bulk_connection import Request
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
-from atoll.run_log.chain import folded_name
+from atoll.store.log.chain import folded_name
 from atoll.train.data import load_batch, load_sources
 from atoll.train.model import build_model
 from atoll.train.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
 from atoll.train.step import build_optimizer, evaluate, set_learning_rate, train_step
-from atoll.wire.frames import encode
-from atoll.wire.protocol import CONTROL, LANE
 
 MODEL = ModelSettings.preset("tiny", context=64)
 BATCH, STEP_S, RATE = 4, 0.3, 3e-3

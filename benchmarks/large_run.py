@@ -36,7 +36,7 @@ from safetensors import safe_open
 from torch import Tensor, nn
 
 import atoll
-from atoll.access.addresses import Address
+from atoll.control.access.addresses import Address
 from atoll.run.run_folder import RunFolder, free_port, invite_at
 from atoll.run.watcher import fetch_status
 from atoll.tensors.raw_bytes import byte_view

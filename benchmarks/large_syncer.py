@@ -41,8 +41,8 @@ from _common import instructions, machine, write_results
 from _scripted import Displacement, Scripted
 from _syncer import RUN, ScriptedSyncer, family_of, peak_bytes, process_cpu_s
 
-from atoll.access.passes import Role
-from atoll.access.tls import client_context, server_context
+from atoll.control.access.passes import Role
+from atoll.control.access.tls import client_context, server_context
 from atoll.core.ids import Cut
 from atoll.links.transport import NUM_CONNECTIONS
 from atoll.tensors import Layout, TensorSpec

@@ -36,10 +36,10 @@ from _scripted import STEP_TOKENS, Displacement, Scripted
 from _syncer import ScriptedSyncer
 
 import atoll
-from atoll.access.addresses import Address
-from atoll.access.invite import Invite
 from atoll.chaos.network import Links
 from atoll.chaos.proxy import Shape
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import Invite
 from atoll.links import RefusedError
 from atoll.tensors import Layout, TensorSpec
 

@@ -19,7 +19,7 @@ from statistics import median
 import torch
 from _common import instructions, processor, write_results
 
-from atoll.run_log.chain import tile_digest
+from atoll.store.log.chain import tile_digest
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.kernels import Kernels, kernels
 from atoll.tensors.merge import MergedWork, Work, measured, products

@@ -25,16 +25,16 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_to
-from atoll.access.passes import new_secret
-from atoll.blobs.bucket import BucketBlobs
-from atoll.blobs.interface import ANY, Body
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_to
+from atoll.control.access.passes import new_secret
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.run.watcher import fetch_status
+from atoll.simulator.blobs import MemoryBlobs
+from atoll.store.bucket import BucketBlobs
+from atoll.store.interface import ANY, Body
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, SyncerSettings
-from simulator.blobs import MemoryBlobs
 
 NUM_LEARNERS = 3
 WRITE_USD, READ_USD = 5e-6, 4e-7
@@ -92,7 +92,7 @@ def measure(delay_ms: int | None, step_s: float, seconds: float) -> str:
         stores.append(FarBlobs(inner, (delay_ms or 0) / 1000))
         return stores[-1]
 
-    places = ("atoll.links.conversation.store_at", "atoll.run_log.reader.store_at")
+    places = ("atoll.links.conversation.store_at", "atoll.store.log.reader.store_at")
     patched = [mock.patch(each, open_store) for each in places if delay_ms is not None]
     for patch in patched:
         patch.start()

@@ -36,7 +36,7 @@ from _syncer import ScriptedSyncer
 from torch import nn
 
 import atoll
-from atoll.access.invite import write_invite
+from atoll.control.access.invite import write_invite
 from atoll.learner import Learner
 from atoll.learner.island.jobs import CarriedOut, Jobs
 from atoll.run.run_folder import free_port

@@ -37,7 +37,7 @@ from _common import Spread, machine, spread, write_results
 from _scripted import Displacement, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
-from atoll.access.invite import Invite
+from atoll.control.access.invite import Invite
 from atoll.links.transport import NUM_CONNECTIONS
 
 SEED = 0

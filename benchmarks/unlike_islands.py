@@ -9,15 +9,11 @@ same results.
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Sequence
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "studies"))
 
 from atoll.core.settings import ProtocolSettings, RunSettings
-from simulator.network import Island, Link
-from simulator.world import Conditions, World
+from atoll.simulator.network import Island, Link
+from atoll.simulator.world import Conditions, World
 
 Kind = tuple[float, float]
 """Seconds for a step, and for uploading a fragment."""

@@ -24,8 +24,8 @@ from typing import Any
 
 from _common import machine, write_results
 
-from atoll.access.addresses import Address
-from atoll.access.invite import read_invite
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import read_invite
 from atoll.run.watcher import fetch_status
 
 sys.path.insert(0, str(Path(__file__).parents[1]))

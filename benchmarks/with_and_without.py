@@ -33,7 +33,7 @@ from _common import machine, write_results
 from _syncer import ScriptedSyncer, busy_cores_s, process_cpu_s
 
 import atoll
-from atoll.access.invite import write_invite
+from atoll.control.access.invite import write_invite
 from atoll.learner import Learner
 from atoll.train.data import load_batch, load_sources
 from atoll.train.model import build_model

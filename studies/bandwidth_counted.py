@@ -10,12 +10,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.simulator.network import Island, Link
+from atoll.simulator.payload import Payload
+from atoll.simulator.wire import Lane, body_sizes
+from atoll.simulator.world import Conditions, World
 from atoll.tensors.sizes import encoded_bytes
 from bandwidth_formulas import BACKWARD_SHARE, Job, System
-from simulator.network import Island, Link
-from simulator.payload import Payload
-from simulator.wire import Lane, body_sizes
-from simulator.world import Conditions, World
 
 TOKENS_PER_STEP = 1000
 WARM_UP_ROUNDS = 2

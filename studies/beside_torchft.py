@@ -37,9 +37,9 @@ from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck
 from atoll.core.effects import Merge
 from atoll.core.events import Boundary, Merged
+from atoll.observe.tape.read import Tapes, read_tapes
 from atoll.run.run_file import read_run_file, write_resolved
 from atoll.run.run_folder import free_port
-from atoll.tape.read import Tapes, read_tapes
 from common import write_results
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -12,7 +12,8 @@ from math import fsum
 import torch
 from torch import Tensor
 
-from atoll.run_log.chain import tile_digest, version_digest
+from atoll.control.wire.protocol import KEPT_INCREMENTS
+from atoll.store.log.chain import tile_digest, version_digest
 from atoll.tensors.codecs import Payload, decode
 from atoll.tensors.kernels import kernels
 from atoll.tensors.merge import (
@@ -32,7 +33,6 @@ from atoll.tensors.settings import Codec, MergeSettings, Rule
 from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import tiles_of
 from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, judge
-from atoll.wire.protocol import KEPT_INCREMENTS
 
 USE = kernels(fast=False)
 

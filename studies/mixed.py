@@ -16,6 +16,8 @@ from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from atoll.core.settings import RunSettings
+from atoll.simulator.network import Island, Link
+from atoll.simulator.world import Conditions
 from chips.fleet import (
     ENDLESS_TOKENS,
     PROTOCOL,
@@ -27,8 +29,6 @@ from chips.fleet import (
 )
 from chips.island import CHIPS, ChipIsland, Site, elastic_island
 from common import OURS, PALE, parser_of, picture, write_results
-from simulator.network import Island, Link
-from simulator.world import Conditions
 
 LEARNERS: Final = 8
 SLOWER: Final = 0.18

@@ -29,9 +29,9 @@ from typing import Any, Literal
 
 from atoll.core import effects as fx
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.simulator.network import Island, Link
+from atoll.simulator.world import Conditions, World
 from common import parser_of, write_results
-from simulator.network import Island, Link
-from simulator.world import Conditions, World
 
 Tau = int | Literal["auto"]
 M, P, H = 8, 24, 24

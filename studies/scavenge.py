@@ -22,12 +22,12 @@ from typing import Final
 from atoll.core import events as ev
 from atoll.core.reasons import ENDED
 from atoll.core.settings import RunSettings
+from atoll.simulator.network import Island, Link
+from atoll.simulator.payload import Payload
+from atoll.simulator.world import Conditions, World
 from chips.fleet import ENDLESS_TOKENS, PROTOCOL, method_of
 from chips.island import CHIPS
 from common import OTHERS, OURS, PALE, parser_of, picture, write_results
-from simulator.network import Island, Link
-from simulator.payload import Payload
-from simulator.world import Conditions, World
 
 PUBLISHED: Final = {0.0: 1.0, 0.25: 0.90, 0.5: 0.83, 1.0: 0.75, 3.0: 0.62}
 """Training time of Decoupled DiLoCo by extra compute."""

@@ -23,18 +23,17 @@ from pathlib import Path
 from typing import Any, Literal
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "studies"))
 
-from atoll.core.contributions import contribution_of
 from atoll.core.effects import Merge
-from atoll.core.learner_state import TRAINING
+from atoll.core.learner.state import TRAINING
 from atoll.core.plans import SitePlan
 from atoll.core.settings import ProtocolSettings, RunSettings
-from simulator.checkers import Violation
-from simulator.learner_node import LearnerNode
-from simulator.network import Island, Link
-from simulator.payload import Payload
-from simulator.world import Conditions, World
+from atoll.core.syncer.contributions import contribution_of
+from atoll.simulator.checkers import Violation
+from atoll.simulator.learner_node import LearnerNode
+from atoll.simulator.network import Island, Link
+from atoll.simulator.payload import Payload
+from atoll.simulator.world import Conditions, World
 
 TOKENS_PER_STEP = 100
 FIRST_WITH_GUESTS = 1_000_000

@@ -90,7 +90,7 @@ def test_core_never_iterates_over_a_set() -> None:
 
 
 def test_wire_has_no_sockets() -> None:
-    assert_none(listed(sources("wire"), lambda tree, _: rules.wire_imports(tree)))
+    assert_none(listed(sources("control/wire"), lambda tree, _: rules.wire_imports(tree)))
 
 
 def test_tests_of_the_core_do_not_sleep_or_import_torch() -> None:
@@ -228,7 +228,7 @@ def complaints_about(rule: Callable[[ast.Module], Iterable[Complaint]], snippet:
 
 
 def test_ranks_are_parsed_in_order() -> None:
-    assert RANKS["cli"] > RANKS["learner"] == RANKS["syncer"] > RANKS["wire"] > RANKS["core"]
+    assert RANKS["cli"] > RANKS["learner"] == RANKS["syncer"] > RANKS["control"] > RANKS["core"]
 
 
 @pytest.mark.parametrize(
@@ -241,7 +241,7 @@ def test_ranks_are_parsed_in_order() -> None:
         "from ..syncer import service",
         "from .. import syncer",
         "def late():\n    from atoll.cli import main",
-        "from atoll.access.tls import server_context",  # a neighbour of the same rank
+        "from atoll.control.access.tls import server_context",  # a neighbour of the same rank
         "from atoll.unheard_of import thing",
     ],
 )
@@ -285,7 +285,7 @@ def test_package_without_a_rank_is_found() -> None:
         "from time import monotonic",
         "import os.path",
         "import msgspec",
-        "from atoll.wire import messages",
+        "from atoll.control.wire import messages",
         "from atoll import tensors",
         "from ..wire import messages",
     ],

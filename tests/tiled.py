@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from atoll.blobs.interface import Body
-from atoll.run_log.chain import ALL, STEP, Chain, extended, folded_name, version_name
-from atoll.run_log.values import Download, Get, TileReader, TileWriter, write_full
+from atoll.store.interface import Body
+from atoll.store.log.chain import ALL, STEP, Chain, extended, folded_name, version_name
+from atoll.store.log.values import Download, Get, TileReader, TileWriter, write_full
 from atoll.tensors.kernels import kernels
 from atoll.tensors.merge import Measured
 from atoll.tensors.published import Published

@@ -17,7 +17,7 @@ from atoll.core import messages as msg
 from atoll.core.ids import Cut, CutId, Mark
 from atoll.core.messages import Granted, News, Standing
 from atoll.core.reasons import ENDED, LIFE_OVER, REPLACED
-from atoll.core.syncer_state import FINISHING, INITIAL, TRAINING
+from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 
 __all__ = ["Granted"]
 

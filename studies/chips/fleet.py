@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from atoll.core import effects as fx
-from atoll.core.learner_state import TRAINING
+from atoll.core.learner.state import TRAINING
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.simulator.learner_node import LearnerNode
+from atoll.simulator.network import Island
+from atoll.simulator.world import Conditions, World
 from chips.island import ChipIsland
-from simulator.learner_node import LearnerNode
-from simulator.network import Island
-from simulator.world import Conditions, World
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from atoll.core.settings import RunSettings
+from atoll.simulator.network import Island, Link
+from atoll.simulator.world import Conditions
 from chips.fleet import (
     ENDLESS_TOKENS,
     PROTOCOL,
@@ -26,8 +28,6 @@ from chips.fleet import (
     method_of,
 )
 from chips.island import CHIPS, ChipConstants, ChipIsland, Job, Site, elastic_island, rigid_island
-from simulator.network import Island, Link
-from simulator.world import Conditions
 
 NUM_BATCHES = 10
 DAY_S = 86_400.0

@@ -17,11 +17,11 @@ from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
 from atoll.core.reasons import ENDED
 from atoll.core.settings import RunSettings
+from atoll.simulator.network import Island, Link
+from atoll.simulator.payload import Payload
+from atoll.simulator.wire import body_sizes
+from atoll.simulator.world import Conditions, World
 from atoll.syncer.settings import SyncerSettings
-from simulator.network import Island, Link
-from simulator.payload import Payload
-from simulator.wire import body_sizes
-from simulator.world import Conditions, World
 
 STEP_S = 1.0
 STEP_JITTER = 0.05

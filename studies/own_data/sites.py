@@ -12,11 +12,14 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from atoll.core.causes import HINTS
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
 from atoll.core.reasons import ENDED
+from atoll.core.syncer.causes import HINTS
 from atoll.learner.optimizer_watch import OptimizerWatch
+from atoll.simulator.network import Island, Link
+from atoll.simulator.payload import Payload
+from atoll.simulator.world import Conditions, World
 from atoll.syncer.settings import settings_from
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
@@ -24,9 +27,6 @@ from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
 from in_memory import Displacement, FragmentState, mergers_of
 from own_data.tasks import NUM_PARTS, Task
-from simulator.network import Island, Link
-from simulator.payload import Payload
-from simulator.world import Conditions, World
 
 Case = Literal["equal", "slow", "batch", "late", "away"]
 SLOWER, LARGER = 6, 8

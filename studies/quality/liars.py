@@ -26,14 +26,14 @@ from torch import Tensor
 
 from atoll.core.reasons import ENDED
 from atoll.core.settings import RunSettings
+from atoll.simulator.network import Island, Link
+from atoll.simulator.world import Conditions, World
 from atoll.tensors import FragmentLayout
 from atoll.tensors.flat import gather
 from atoll.train.data import Sources, load_batch, load_sources
 from atoll.train.settings import DataSettings, ModelSettings, StepSettings
 from configuration import decoupled
 from judging import judge
-from simulator.network import Island, Link
-from simulator.world import Conditions, World
 from tensors import GONE, Lane, TensorPayload, TensorSettings, scheduled_step
 
 WINDOWS, CONTEXT = 8, 32

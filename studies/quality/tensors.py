@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
 from atoll.core.order import EpochOrder
+from atoll.simulator.payload import Payload
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
@@ -37,7 +38,6 @@ from atoll.train.settings import TrainSettings
 from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
 from in_memory import Displacement, FragmentState, mergers_of, receive_
 from judging import Diverged
-from simulator.payload import Payload
 
 VERSIONS_KEPT = 9
 

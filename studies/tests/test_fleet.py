@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from atoll.core import effects as fx
+from atoll.simulator.world import Conditions
 from chips.fleet import PROTOCOL, SYSTEMS, ChipRun, ChipWorld
 from chips.island import CHIPS
 from chips.measure import chip_world, measure
-from simulator.world import Conditions
 
 pytestmark = pytest.mark.heavy
 

@@ -12,10 +12,10 @@ import pytest
 
 from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck
+from atoll.observe.tape.read import read_tapes
 from atoll.run.report import Fault, heal
-from atoll.tape.read import read_tapes
-from simulator.world import World
-from tape.recorded import stormy_run
+from atoll.simulator.world import World
+from observe.tape.recorded import stormy_run
 
 KILLED_S, CUT_S, SYNCER_KILLED_S, BACK_S, STARTED_S, END_S = 50.0, 65.0, 73.0, 78.0, 93.0, 153.0
 WHOLE = (0.0, END_S)

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from atoll.blobs import DiskFull
-from atoll.blobs.folder import TEMPORARY, FolderBlobs
 from atoll.chaos.faults import tear_log, tear_snapshot
 from atoll.chaos.orders import DISK_FULL, DiskOnOrders, clock_order
-from atoll.run_log.entries import Decided
-from atoll.run_log.reader import read_run
-from atoll.run_log.writer import begin_run
-from run_log.test_disk import snapshot_of
-from run_log.test_owners import facts_of
+from atoll.store import DiskFull
+from atoll.store.folder import TEMPORARY, FolderBlobs
+from atoll.store.log.entries import Decided
+from atoll.store.log.reader import read_run
+from atoll.store.log.writer import begin_run
+from store.log.test_disk import snapshot_of
+from store.log.test_owners import facts_of
 
 
 def test_ordered_full_disk_loses_nothing(tmp_path: Path) -> None:

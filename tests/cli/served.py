@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import forked
-from atoll.access.addresses import Address, parse_address
 from atoll.cli import main
+from atoll.control.access.addresses import Address, parse_address
 from atoll.run.run_file import RunFile, read_run_file
 from atoll.run.run_folder import RunFolder
 

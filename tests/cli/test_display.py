@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from atoll.cli.display import show_report, view
-from atoll.core.causes import MISSING, sentence
+from atoll.core.syncer.causes import MISSING, sentence
 from atoll.run.progress import Progress
 from atoll.run.report import Fault, Report
 

@@ -15,9 +15,10 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_to, write_invite
-from atoll.access.passes import new_secret
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_to, write_invite
+from atoll.control.access.passes import new_secret
+from atoll.control.wire.model_files import ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.run.export import Exported, write_model
 from atoll.run.parameters import Parameters
@@ -27,7 +28,6 @@ from atoll.tensors.describe import tensors_of
 from atoll.train.data import load_sources
 from atoll.train.model import Decoder, build_model, to_hf_config
 from atoll.train.step import evaluate
-from atoll.wire.model_files import ModelFiles
 from cli.served import atoll, command, served
 from full_disk import no_room
 from syncer import client

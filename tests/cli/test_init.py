@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from atoll.access.addresses import Address
-from atoll.access.invite import read_invite, read_secret
-from atoll.access.passes import presented
-from atoll.access.tls import client_context, server_context
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import read_invite, read_secret
+from atoll.control.access.passes import presented
+from atoll.control.access.tls import client_context, server_context
 from atoll.run.run_file import parse, read_run_file
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.template import BUDGETS, run_file_text

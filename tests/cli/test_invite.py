@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.access.invite import read_invite, write_invite
-from atoll.access.private import write_private
+from atoll.control.access.invite import read_invite, write_invite
+from atoll.control.access.private import write_private
 from atoll.run.run_folder import free_port
 from atoll.run.watcher import history_of, watcher_at
 from cli.served import command

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.access.invite import write_invite
+from atoll.control.access.invite import write_invite
 from cli.served import command
 from syncer.client import Client, Merger, begun, operators_invite, serving, settings_of, until
 
@@ -15,7 +15,7 @@ from syncer.client import Client, Merger, begun, operators_invite, serving, sett
 def test_lost_site_is_missing_until_it_is_retired(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("atoll.core.causes.RECONNECTS_S", 0.1)
+    monkeypatch.setattr("atoll.core.syncer.causes.RECONNECTS_S", 0.1)
     with serving(tmp_path, settings_of(), new=True) as service:
         invite = tmp_path / "run.invite"
         write_invite(invite, operators_invite(service.address.port))

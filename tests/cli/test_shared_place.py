@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from atoll.blobs import BucketFailed
-from atoll.blobs.folder import FolderBlobs
 from atoll.cli.watch import first_line
-from atoll.dashboard.history import load_history
+from atoll.observe.page.history import load_history
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.watcher import watcher_at
-from atoll.run_log import OtherRun
-from atoll.run_log.identity import RUN_ID
-from atoll.run_log.reader import read_run
-from atoll.run_log.writer import begin_run
+from atoll.store import BucketFailed
+from atoll.store.folder import FolderBlobs
+from atoll.store.log import OtherRun
+from atoll.store.log.identity import RUN_ID
+from atoll.store.log.reader import read_run
+from atoll.store.log.writer import begin_run
 from atoll.syncer import threads
 from atoll.syncer.service import SyncerOptions, SyncerService
 from cli.served import atoll, command, served

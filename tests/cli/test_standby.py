@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from atoll.access.addresses import Address
-from atoll.access.invite import read_invite
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import read_invite
 from atoll.run.run_file import read_run_file
 from atoll.run.run_folder import RunFolder, free_port
 from cli.served import command, served

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_to, write_invite
-from atoll.access.private import write_private
 from atoll.cli.quantities import short_count, short_duration
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_to, write_invite
+from atoll.control.access.private import write_private
 from atoll.run.run_folder import RunFolder
 from cli.served import command
 from syncer.client import RUN, SECRET, Merger, begun, serving, settings_of

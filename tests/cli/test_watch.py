@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_to, read_invite, write_invite
-from atoll.access.passes import new_secret
 from atoll.cli.watch import is_over, summary, view
-from atoll.dashboard.history import Past
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_to, read_invite, write_invite
+from atoll.control.access.passes import new_secret
+from atoll.observe.page.history import Past
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.template import run_file_text
 from atoll.run.watcher import Look, Watcher
-from atoll.run_log import documents
+from atoll.store.log import documents
 from atoll.syncer.status import save_status
 from cli.served import command, served
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from atoll.core.contributions import refusal
 from atoll.core.ids import Cut, CutId, Mark
-from atoll.core.roster import Member, new_member
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer_state import Fragment
+from atoll.core.syncer.contributions import refusal
+from atoll.core.syncer.roster import Member, new_member
+from atoll.core.syncer.state import Fragment
 
 SETTINGS = ProtocolSettings(M=2, P=1, H=8)
 GOOD = Cut(CutId("a", 3, 7), 0, base=5, first_token=400, end_token=800, steps=4, call=9, at_step=20)

@@ -7,12 +7,20 @@ from typing import Any
 
 import pytest
 
-from atoll.core.causes import ANOTHER_MODEL, CAUSES, DISK, LOSSY, UNSENT, causes_of, merged_in
 from atoll.core.ids import Mark
 from atoll.core.reasons import Reason
-from atoll.core.roster import AWAY, LIVE, new_member
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer_state import Fragment, Missing, Rival, SyncerState, new_state
+from atoll.core.syncer.causes import (
+    ANOTHER_MODEL,
+    CAUSES,
+    DISK,
+    LOSSY,
+    UNSENT,
+    causes_of,
+    merged_in,
+)
+from atoll.core.syncer.roster import AWAY, LIVE, new_member
+from atoll.core.syncer.state import Fragment, Missing, Rival, SyncerState, new_state
 
 H = 8
 

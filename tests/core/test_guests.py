@@ -13,13 +13,13 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.causes import causes_of
 from atoll.core.messages import Position
-from atoll.core.roster import LEFT
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
-from simulator import learner_node
-from simulator.network import Island, Link
-from simulator.world import World
+from atoll.core.syncer.causes import causes_of
+from atoll.core.syncer.roster import LEFT
+from atoll.simulator import learner_node
+from atoll.simulator.network import Island, Link
+from atoll.simulator.world import World
 
 LINK = Link(bulk_s=0.2)
 X = Island("x", link=LINK, joins_at_s=20.0, is_guest=True)

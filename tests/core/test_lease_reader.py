@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from atoll.core.events import DataTaken
-from atoll.core.lease_reader import LeaseReader, Span
+from atoll.core.learner.lease_reader import LeaseReader, Span
 from atoll.core.messages import Granted
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.core.leases import MAX_UNMERGED, NO_STREAM, DataPiece, Lease, LeaseBook
+from atoll.core.syncer.leases import MAX_UNMERGED, NO_STREAM, DataPiece, Lease, LeaseBook
 
 
 def book(items: int = 10, size: int = 4) -> LeaseBook:

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from atoll.core.leases import LeaseBook
+from atoll.core.syncer.leases import LeaseBook
+from atoll.simulator.learner_node import ITEMS_PER_STEP
 from pair import FAST, ROUGH, Run, sail
-from simulator.learner_node import ITEMS_PER_STEP
 
 ITEMS = 300
 DATA: dict[str, Any] = {"dataset_items": ITEMS, "lease_items": 20, "max_away_s": 20.0}

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.core.ids import Cut, CutId
-from atoll.core.ledger import FragmentLedger
+from atoll.core.learner.ledger import FragmentLedger
 
 
 def take(ledger: FragmentLedger, number: int, step: int) -> Cut:

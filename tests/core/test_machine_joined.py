@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from atoll.core import events as ev
-from atoll.core.learner_state import OVER, TRAINING
+from atoll.core.learner.state import OVER, TRAINING
 from atoll.core.settings import ProtocolSettings, RunSettings
 from core.joined import Joined
 

@@ -19,11 +19,11 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import Position, Standing
-from atoll.core.roster import LEFT
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
-from atoll.core.syncer import SyncerCore
+from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.roster import LEFT
+from atoll.simulator.invariants import check_syncer
 from pair import LAYOUT, STEP_TOKENS, HandSyncer, codes, of, said, sends
-from simulator.invariants import check_syncer
 
 NEVER = float("inf")
 PROTOCOL = ProtocolSettings(M=3, P=4, H=8)

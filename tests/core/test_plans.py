@@ -9,7 +9,7 @@ from atoll.core import events as ev
 from atoll.core.messages import News, Standing
 from atoll.core.plans import SitePlan
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import SyncerCore
+from atoll.core.syncer.core import SyncerCore
 
 REEFS = SitePlan(steps=300, epochs=3.0, rows=800, data="reefs", learning_rate=1e-4, clipping=1.0)
 DESERTS = replace(REEFS, steps=150, rows=400, data="deserts")

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import swarm
-from simulator.world import World
+from atoll.simulator.world import World
 
 SOURCE = Path(__file__).resolve().parents[2] / "src"
 SEEDS = (3, 8, 21)

@@ -6,7 +6,7 @@ import pytest
 
 from atoll.core.events import NEVER
 from atoll.core.ids import Cut, CutId
-from atoll.core.quorum import Round
+from atoll.core.syncer.quorum import Round
 
 
 def opened(*expected: tuple[str, int]) -> Round:

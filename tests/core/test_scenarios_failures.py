@@ -13,7 +13,7 @@ import pytest
 import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.causes import causes_of
+from atoll.core.syncer.causes import causes_of
 from pair import FAST, ROUGH, HandSyncer, Run, event_of, of, sail
 
 NOTHING_LOST = {"merged", "in_flight", "open"}

@@ -11,8 +11,8 @@ import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import CutId
-from atoll.core.learner import LearnerCore
-from atoll.core.syncer import SyncerCore
+from atoll.core.learner.core import LearnerCore
+from atoll.core.syncer.core import SyncerCore
 from pair import LAYOUT, HandLearner, HandSyncer, Run, codes, event_of, of, refused, said, sail
 
 # ---------------------------------------------------------------- version 0

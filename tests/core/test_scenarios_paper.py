@@ -10,8 +10,8 @@ import functools
 
 import pytest
 
+from atoll.simulator.network import Link
 from pair import Run, sail
-from simulator.network import Link
 
 WIDE = Link(0.05, bulk_s=0.45)
 """Half a second for an upload and for a download."""

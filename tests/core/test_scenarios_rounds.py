@@ -13,9 +13,9 @@ import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import CutId
-from atoll.core.status import doing
+from atoll.core.syncer.status import doing
+from atoll.simulator.network import Link
 from pair import HandLearner, HandSyncer, Run, codes, of, said, sail, sends
-from simulator.network import Link
 
 # ---------------------------------------------------------------- calls
 

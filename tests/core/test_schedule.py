@@ -8,8 +8,8 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.core.schedule import Schedule
 from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.schedule import Schedule
 
 
 def schedule(*names: str, **settings: Any) -> tuple[Schedule, ProtocolSettings]:

@@ -12,11 +12,11 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.likeness import Signs
 from atoll.core.plans import SitePlan
 from atoll.core.settings import RunSettings, SettingsError
+from atoll.core.syncer.likeness import Signs
+from atoll.simulator.payload import Payload
 from pair import Run, sail
-from simulator.payload import Payload
 
 UNLIKE = {"data": "unlike"}
 STEPS = {"budget_tokens": 0, "budget_steps": 600}

@@ -14,11 +14,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from atoll.core.learner import LearnerCore
+from atoll.core.learner.core import LearnerCore
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import SyncerCore
-from simulator.network import Island, Link
-from simulator.world import Conditions, World
+from atoll.core.syncer.core import SyncerCore
+from atoll.simulator.network import Island, Link
+from atoll.simulator.world import Conditions, World
 
 PROTOCOL = ProtocolSettings(M=3, P=4, H=4, beat_s=1.0, silence_s=4.0)
 RUN = RunSettings("run", "layout", 30_000, dataset_items=500, lease_items=20)

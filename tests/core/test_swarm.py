@@ -11,11 +11,13 @@ from typing import Any
 
 import pytest
 
-from atoll.core import learner_fragments, ledger, rounds, schedule, shares
-from atoll.core.contributions import ADMISSIBLE
 from atoll.core.effects import InstallOrder, Merge
+from atoll.core.learner import fragments as learner_fragments
+from atoll.core.learner import ledger
 from atoll.core.reasons import Reason
-from simulator import syncer_node
+from atoll.core.syncer import rounds, schedule, shares
+from atoll.core.syncer.contributions import ADMISSIBLE
+from atoll.simulator import syncer_node
 from swarm import FIRST_WITH_GUESTS, FIRST_WITH_SHARES, run_seed
 
 FAILED_ONCE = (

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from atoll.core.arithmetic import median, smooth
-from atoll.core.contributions import contribution_of, with_room_left
 from atoll.core.effects import Contribution
 from atoll.core.ids import Cut, CutId
-from atoll.core.quorum import fewest_steps, grace_s
 from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.contributions import contribution_of, with_room_left
+from atoll.core.syncer.quorum import fewest_steps, grace_s
 
 
 def part(tokens: int, steps: int, **settings: Any) -> Contribution:

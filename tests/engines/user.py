@@ -16,8 +16,8 @@ import torch
 from safetensors.torch import load_file
 
 import lab as labs
-from atoll.access.addresses import Address
-from atoll.access.invite import read_invite
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import read_invite
 from atoll.run.watcher import fetch_status
 from lab import ACTIVATE, Lab, Machine, wait_until
 

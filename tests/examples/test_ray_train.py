@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.access.invite import read_invite
+from atoll.control.access.invite import read_invite
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.template import run_file_text
 from atoll.run.watcher import fetch_status

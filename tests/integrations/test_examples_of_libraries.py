@@ -16,8 +16,8 @@ from safetensors.torch import load_file
 from torch import nn
 
 import atoll
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_to
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_to
 from atoll.integrations.trainers import shuffle_per_learner
 from atoll.learner import JoinError
 from atoll.learner.model_files import files_of

@@ -11,13 +11,13 @@ import pytest
 import torch
 from torch import nn
 
+from atoll.control.wire.model_files import model_files_in
 from atoll.core.settings import SettingsError
 from atoll.learner.model_files import files_of
 from atoll.run.export import write_model
 from atoll.run.parameters import Parameters
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
-from atoll.wire.model_files import model_files_in
 from cli.test_export import OWN
 
 pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore")]

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from atoll.dashboard.history import load_history
+from atoll.observe.page.history import load_history
 from atoll.run.run_folder import RunFolder, free_port, invite_at
 from atoll.run.watcher import fetch_status
 from cli.served import command, environment, served

@@ -22,16 +22,16 @@ from websockets.frames import Frame, Opcode
 from websockets.http11 import Request
 from websockets.server import ServerProtocol
 
-from atoll.access.addresses import Address
-from atoll.access.invite import Invite, invite_to
-from atoll.access.passes import new_secret, presented
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import Invite, invite_to
+from atoll.control.access.passes import new_secret, presented
+from atoll.control.wire.frames import decode, encode
 from atoll.core.messages import News, Standing
 from atoll.core.settings import ProtocolSettings
-from atoll.run_log.chain import place_of, tile_digest
+from atoll.store.log.chain import place_of, tile_digest
 from atoll.tensors import Layout
 from atoll.tensors.flat import gather
 from atoll.tensors.settings import Codec
-from atoll.wire.frames import decode, encode
 from tiled import Versions, values_in
 from words import Hello, Published, Teller, Welcome, overheard
 

@@ -19,10 +19,10 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import atoll
 import words
-from atoll.core.lease_reader import LeaseReader
+from atoll.core.learner.lease_reader import LeaseReader
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import DataError, Learner, batches
-from atoll.learner.batches import Batches, DataGroup, Loop
+from atoll.learner.data.batches import Batches, DataGroup, Loop
 from atoll.learner.driver import Mailbox
 from atoll.learner.join import IslandOptions
 from atoll.learner.run_terms import DataTerms

@@ -17,11 +17,11 @@ from torch import nn
 import atoll
 import forked
 import words
-from atoll.access.addresses import Address
-from atoll.access.invite import Invite, invite_to, write_invite
-from atoll.access.passes import new_secret
-from atoll.access.tls import make_certificate, write_credentials
-from atoll.core.causes import STRAY, sentence
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import Invite, invite_to, write_invite
+from atoll.control.access.passes import new_secret
+from atoll.control.access.tls import make_certificate, write_credentials
+from atoll.core.syncer.causes import STRAY, sentence
 from atoll.learner import IslandOptions
 from atoll.learner.follower import follow_run
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request

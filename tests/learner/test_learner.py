@@ -21,7 +21,8 @@ from torch.utils.data import DataLoader
 
 import atoll
 import words
-from atoll.access.invite import write_invite
+from atoll.control.access.invite import write_invite
+from atoll.control.wire.limits import MAX_FIGURES
 from atoll.core.ids import Mark
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import DriverDiedError, JoinError, Learner, LearnerOverError
@@ -35,7 +36,6 @@ from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
 from atoll.tensors.published import Update
-from atoll.wire.limits import MAX_FIGURES
 from learner.scripted_syncer import Rule, ScriptedSyncer, greet
 from tiled import Versions
 

@@ -17,7 +17,7 @@ import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.learner import JoinError, Learner
-from atoll.tape.read import read_tapes
+from atoll.observe.tape.read import read_tapes
 from learner.scripted_syncer import ScriptedSyncer, greet
 from learner.test_learner import LIMIT_S, SETTINGS, SOON, begin_with, tiny, train
 

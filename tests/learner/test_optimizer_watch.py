@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.optim import SGD, AdamW, RMSprop
 
-from atoll.core.causes import CONSTANT_RATE, OTHER_OPTIMIZER
+from atoll.core.syncer.causes import CONSTANT_RATE, OTHER_OPTIMIZER
 from atoll.learner.optimizer_watch import OptimizerWatch
 from atoll.train.model import build_model
 from atoll.train.settings import ModelSettings, OptimizerSettings

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import torch
 
-from atoll.blobs.folder import FolderBlobs
 from atoll.run.parameters import from_store
+from atoll.store.folder import FolderBlobs
 from learner.gpu_process import WAITS, loss_of, new_model
 from learner.test_together import Islands, islands
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from atoll.blobs.folder import FolderBlobs
 from atoll.run.parameters import from_store
+from atoll.store.folder import FolderBlobs
 from learner.test_together import Islands, islands
 
 SITE = Path(__file__).with_name("sharded_process.py")

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.access.addresses import Address
+from atoll.control.access.addresses import Address
 from atoll.core import events as ev
 from atoll.learner.run_terms import FirstContact
 from atoll.links import LinkBrokenError

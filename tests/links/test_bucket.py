@@ -20,8 +20,8 @@ from urllib.parse import quote
 
 import pytest
 
-from atoll.blobs import BucketFailed, listing
-from atoll.blobs.places import check_store, store_at
+from atoll.store import BucketFailed, listing
+from atoll.store.places import check_store, store_at
 from cli.served import atoll, environment
 from s3_server import KEYS, WEED, s3_server
 

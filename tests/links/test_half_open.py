@@ -8,9 +8,9 @@ from contextlib import closing
 from dataclasses import replace
 from queue import SimpleQueue
 
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_to
-from atoll.access.passes import new_secret
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_to
+from atoll.control.access.passes import new_secret
 from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink

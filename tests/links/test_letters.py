@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.access.passes import Role, issue, new_secret
+from atoll.control.access.passes import Role, issue, new_secret
 from atoll.links.letters import (
     Asked,
     Letter,

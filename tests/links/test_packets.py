@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from atoll.core.causes import LOSSY, UNSENT
+from atoll.core.syncer.causes import LOSSY, UNSENT
 from atoll.links.packets import Counted, Packets, counted
 
 

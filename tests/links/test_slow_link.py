@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from atoll.access.addresses import Address
-from atoll.access.passes import issue, new_secret
-from atoll.access.tls import (
+from atoll.control.access.addresses import Address
+from atoll.control.access.passes import issue, new_secret
+from atoll.control.access.tls import (
     client_context,
     make_certificate,
     server_context,

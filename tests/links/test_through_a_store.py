@@ -18,11 +18,10 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.access.invite import INVITE, Invite, invite_to, text_of
-from atoll.access.passes import Pass, Role, issue
-from atoll.blobs import StoreError, listing
-from atoll.blobs.folder import FolderBlobs
-from atoll.blobs.interface import ANY, Blobs
+from atoll.control.access.invite import INVITE, Invite, invite_to, text_of
+from atoll.control.access.passes import Pass, Role, issue
+from atoll.control.wire.model_files import ModelFiles
+from atoll.control.wire.protocol import HISTORY, PROTOCOL, STATUS
 from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
 from atoll.learner.follower import follow_run
 from atoll.learner.run_terms import FirstContact
@@ -41,13 +40,14 @@ from atoll.links.letters import (
     seal,
 )
 from atoll.run.watcher import UnreachableError, ask_to_revoke, fetch_status
-from atoll.run_log.entries import Revoked
-from atoll.run_log.identity import reserve
-from atoll.run_log.reader import read_run
+from atoll.store import StoreError, listing
+from atoll.store.folder import FolderBlobs
+from atoll.store.interface import ANY, Blobs
+from atoll.store.log.entries import Revoked
+from atoll.store.log.identity import reserve
+from atoll.store.log.reader import read_run
 from atoll.syncer import allowance, mailbox, pages
 from atoll.tensors.describe import tensors_of
-from atoll.wire.model_files import ModelFiles
-from atoll.wire.protocol import HISTORY, PROTOCOL, STATUS
 from syncer.client import ROOT, RUN, SECRET, serving, settings_of, until
 
 

@@ -19,7 +19,7 @@ from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkConnection, NetworkTransport
 from atoll.links.transport import Parcel
-from atoll.run_log.chain import Chain
+from atoll.store.log.chain import Chain
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
 from atoll.tensors.settings import Codec

@@ -14,11 +14,11 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.access.invite import Invite
-from atoll.blobs.interface import Blobs
-from atoll.core import contributions
+from atoll.control.access.invite import Invite
+from atoll.core.syncer import contributions
 from atoll.merger.pool import MergerPool
 from atoll.run.parameters import from_store
+from atoll.store.interface import Blobs
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from syncer.client import settings_of, until

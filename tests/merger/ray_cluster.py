@@ -18,10 +18,10 @@ from typing import Any
 import ray
 from ray.cluster_utils import Cluster
 
-from atoll.access.invite import invite_to
+from atoll.control.access.invite import invite_to
 from atoll.merger.pool import MergerPool
-from atoll.run_log.reader import blobs_of, read_run
-from atoll.run_log.versions import stored_model
+from atoll.store.log.reader import blobs_of, read_run
+from atoll.store.log.versions import stored_model
 from atoll.syncer.main import STOPPED, ProcessOptions, serve_run
 from atoll.syncer.service import SyncerOptions
 from merger import counting

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 import forked
-from atoll.blobs.folder import FolderBlobs
 from atoll.merger.on_ray import _Actor
 from atoll.merger.orders import Assignment
 from atoll.run.run_folder import free_port
+from atoll.store.folder import FolderBlobs
 from atoll.syncer import SyncerError
 from atoll.syncer.service import SyncerOptions, SyncerService
 from syncer.client import SECRET, layout_of, settings_of

@@ -17,13 +17,13 @@ from torch import nn
 
 import atoll
 import forked
-from atoll.access.invite import invite_to, read_invite
-from atoll.access.tls import make_certificate, server_context, write_credentials
+from atoll.control.access.invite import invite_to, read_invite
+from atoll.control.access.tls import make_certificate, server_context, write_credentials
 from atoll.merger import machine
 from atoll.run.parameters import from_syncer
 from atoll.run.run_folder import free_port
 from atoll.run.watcher import fetch_status
-from atoll.run_log.reader import blobs_of, read_run
+from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer.settings import settings_from
 from cli.served import command
 from merger import counting

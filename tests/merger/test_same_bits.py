@@ -10,11 +10,11 @@ from typing import get_args
 import pytest
 import torch
 
-from atoll.blobs.folder import FolderBlobs
 from atoll.merger import pool
 from atoll.merger.orders import Ingredient, MergeOrder, UploadId
 from atoll.merger.pool import MergerPool, PoolOptions
-from atoll.run_log.chain import ALL, STEP, Chain, Saved, extended, tile_digest, version_name
+from atoll.store.folder import FolderBlobs
+from atoll.store.log.chain import ALL, STEP, Chain, Saved, extended, tile_digest, version_name
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.codecs import as_uint8
 from atoll.tensors.settings import MergeSettings, Rule

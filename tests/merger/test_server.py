@@ -15,8 +15,13 @@ from select import select
 import pytest
 import torch
 
-from atoll.access.passes import Role, issue
-from atoll.access.tls import client_context, make_certificate, server_context, write_credentials
+from atoll.control.access.passes import Role, issue
+from atoll.control.access.tls import (
+    client_context,
+    make_certificate,
+    server_context,
+    write_credentials,
+)
 from atoll.merger import machine, server
 from atoll.syncer import accept, allowance
 from atoll.syncer.service import SyncerService

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import forked
-from atoll.access.invite import Invite, read_invite
+from atoll.control.access.invite import Invite, read_invite
+from atoll.observe.tape.verify import VerifyReport, verify
 from atoll.run.run_file import read_run_file, with_leases, write_resolved
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.watcher import fetch_status
-from atoll.tape.verify import VerifyReport, verify
 from cli.served import prepare
 from starter import Process
 

@@ -24,12 +24,12 @@ from atoll.launch.up import Launch
 from atoll.run.run_file import RunFile, parse, to_plain
 from atoll.run.run_folder import RunFolder
 from atoll.run.sites import sites_in
+from atoll.simulator.network import Island, Link
+from atoll.simulator.payload import Payload
+from atoll.simulator.wire import body_sizes
+from atoll.simulator.world import Conditions, World
 from atoll.tensors.layout import Layout
 from atoll.train.model import build_model
-from simulator.network import Island, Link
-from simulator.payload import Payload
-from simulator.wire import body_sizes
-from simulator.world import Conditions, World
 
 LIMIT_S = 240.0
 STEPS = 110

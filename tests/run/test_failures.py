@@ -23,16 +23,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.access.addresses import Address
-from atoll.access.invite import read_invite, text_of
 from atoll.chaos.orders import DISK_FULL, obeying, pid_of
 from atoll.cli.up import read_sites
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import read_invite, text_of
 from atoll.launch.part import Part
 from atoll.launch.up import Launch
+from atoll.observe.tape.verify import verify
 from atoll.run.progress import Progress
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.watcher import fetch_status
-from atoll.tape.verify import verify
 from leftovers import processes_of
 from run.real_run import RUN, SRC
 
@@ -241,7 +241,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "cli/export.py": "shown",
         "learner/run_terms.py": "shown",
         "chaos/orders.py": "for faults on purpose",
-        "dashboard/history.py": "shown: when something happened",
+        "observe/page/history.py": "shown: when something happened",
         "run/watcher.py": "shown: whether a syncer still writes; by its changes, too",
         "launch/up.py": "shown: the same in the terminal",
         "syncer/bill.py": "what the machines cost while no syncer ran",

@@ -15,8 +15,8 @@ from atoll.launch.up import Launch
 from atoll.run.run_file import RunFile, parse, read_run_file, to_plain, with_leases
 from atoll.run.run_folder import RunFolder
 from atoll.run.sites import sites_in
-from atoll.run_log.reader import blobs_of
-from atoll.run_log.writer import begin_run
+from atoll.store.log.reader import blobs_of
+from atoll.store.log.writer import begin_run
 from cli.served import begun
 from full_disk import no_room
 from run.real_run import RUN

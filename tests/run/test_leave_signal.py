@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from atoll.core.effects import Merge
-from atoll.tape.read import read_tapes
+from atoll.observe.tape.read import read_tapes
 from run.real_run import RealRun
 
 LEAVE_S = 60.0

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from atoll.core.settings import SettingsError
+from atoll.observe.tape.record import KEPT_BYTES
 from atoll.run import costs
 from atoll.run.plan import (
     MIN_SNAPSHOT_ROUNDS,
@@ -22,7 +23,6 @@ from atoll.run.plan import (
 )
 from atoll.run.sites import read_setup
 from atoll.syncer.snapshots import MIN_FOLDED
-from atoll.tape.record import KEPT_BYTES
 from atoll.tensors.sizes import encoded_bytes
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"

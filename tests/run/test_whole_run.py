@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import forked
-from atoll.dashboard.history import load_history
+from atoll.observe.page.history import load_history
 from atoll.run.run_folder import RunFolder
-from atoll.run_log.reader import read_run
-from atoll.run_log.snapshots import Kept
+from atoll.store.log.reader import read_run
+from atoll.store.log.snapshots import Kept
 from leftovers import processes_of
 
 SRC = Path(__file__).resolve().parents[2] / "src"

@@ -29,7 +29,7 @@ def test_change_in_a_package_needs_its_tests_and_the_system_tests(monkeypatch, c
 
 
 def test_change_in_the_core_needs_all_tests(monkeypatch, capsys):
-    verdicts = lines(monkeypatch, capsys, ["src/atoll/core/syncer.py"])
+    verdicts = lines(monkeypatch, capsys, ["src/atoll/core/syncer/core.py"])
     assert set(verdicts.values()) == {"run"}
 
 

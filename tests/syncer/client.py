@@ -22,21 +22,21 @@ import torch
 from torch import Tensor
 from websockets.sync.client import ClientConnection, connect
 
-from atoll.access.addresses import Address
-from atoll.access.invite import Invite, invite_to
-from atoll.access.passes import Pass, Role, Secret, issue
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import Invite, invite_to
+from atoll.control.access.passes import Pass, Role, Secret, issue
+from atoll.control.wire.frames import decode
+from atoll.control.wire.frames import encode as frame_of
+from atoll.control.wire.protocol import PROTOCOL, PROTOCOL_HEADER
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.run_log.chain import Chain, tile_digest
+from atoll.store.log.chain import Chain, tile_digest
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSettings
 from atoll.tensors import Layout, TensorSpec, published
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.tensors.tiles import TILE_NUMEL
-from atoll.wire.frames import decode
-from atoll.wire.frames import encode as frame_of
-from atoll.wire.protocol import PROTOCOL, PROTOCOL_HEADER
 from tiled import copy_of, files_of
 from words import (
     Announce,

@@ -11,8 +11,8 @@ import signal
 import sys
 from pathlib import Path
 
-from atoll.blobs import folder
-from atoll.blobs.disk import Disk
+from atoll.store import folder
+from atoll.store.disk import Disk
 from syncer.serve import main
 
 

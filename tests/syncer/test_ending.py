@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import words
-from atoll.access.passes import Role
-from atoll.blobs.disk import Disk
-from atoll.run_log.entries import Stopped
-from atoll.run_log.reader import blobs_of, read_run
+from atoll.control.access.passes import Role
+from atoll.store.disk import Disk
+from atoll.store.log.entries import Stopped
+from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer.status import load_status
 from syncer.client import ROOT, RUN, Client, Http, Merger, begun, serving, settings_of, until
 from syncer.processes import running, syncer

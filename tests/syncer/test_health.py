@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from atoll.core.settings import ProtocolSettings
-from atoll.syncer.health import LOSSES, Health
+from atoll.observe.health import LOSSES, Health
 
 PROTOCOL = ProtocolSettings(M=2, P=2, H=8, K=1)
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.syncer import health
-from atoll.syncer.health import MergeLoad
+from atoll.observe import health
+from atoll.observe.health import MergeLoad
 from atoll.tensors.settings import MergeSettings
 from syncer.client import Merger, begun, serving, settings_of
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.access.invite import Invite
+from atoll.control.access.invite import Invite
 from atoll.learner import Learner
 from atoll.run.run_folder import free_port
 from atoll.run.watcher import fetch_status

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from atoll.cli.headline import data_seen
-from atoll.core.causes import CONSTANT_RATE
+from atoll.core.syncer.causes import CONSTANT_RATE
 from atoll.syncer.settings import settings_from
 from syncer.client import Client, Merger, begun, layout_of, serving, settings_of, tables_of, thetas
 from words import Call, Published

@@ -11,12 +11,12 @@ import torch
 from safetensors.torch import save_file
 from websockets.exceptions import ConnectionClosed
 
-from atoll.blobs.folder import FolderBlobs
 from atoll.chaos.orders import DISK_FULL
-from atoll.run_log import Fenced
-from atoll.run_log.entries import Begun, LaidOut, Stopped
-from atoll.run_log.reader import blobs_of, read_run
-from atoll.run_log.writer import begin_run, take_over
+from atoll.store.folder import FolderBlobs
+from atoll.store.log import Fenced
+from atoll.store.log.entries import Begun, LaidOut, Stopped
+from atoll.store.log.reader import blobs_of, read_run
+from atoll.store.log.writer import begin_run, take_over
 from syncer.client import RUN, Client, Http, Merger, begun, serving, settings_of, until
 from syncer.processes import running, syncer
 

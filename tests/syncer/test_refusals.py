@@ -16,17 +16,17 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection
 
 import words
-from atoll.access import AccessError
-from atoll.access.passes import Role
+from atoll.control.access import AccessError
+from atoll.control.access.passes import Role
+from atoll.control.wire import WireError
+from atoll.control.wire.frames import encode as frame_of
+from atoll.control.wire.model_files import BASE, ModelFiles, model_files_in
+from atoll.control.wire.protocol import LEARNER_HEADER, PROTOCOL
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
-from atoll.run_log.chain import tile_digest
+from atoll.store.log.chain import tile_digest
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.tensors import Layout, TensorSpec
-from atoll.wire import WireError
-from atoll.wire.frames import encode as frame_of
-from atoll.wire.model_files import BASE, ModelFiles, model_files_in
-from atoll.wire.protocol import LEARNER_HEADER, PROTOCOL
 from syncer.client import (
     LANE,
     ROOT,

@@ -13,12 +13,12 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 
 import words
-from atoll.blobs import DiskFull
-from atoll.run_log import RunExists, RunNotFound, documents
+from atoll.observe.tape.verify import verify
+from atoll.store import DiskFull
+from atoll.store.log import RunExists, RunNotFound, documents
 from atoll.syncer import SyncerError
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings, settings_from
-from atoll.tape.verify import verify
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from syncer.client import (

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import words
-from atoll.access.passes import Role, issue
+from atoll.control.access.passes import Role, issue
 from atoll.run.watcher import ask_to_revoke
-from atoll.run_log.reader import blobs_of, read_run
+from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer.revocations import revocations_in
 from faulty_disk import Faults, FaultyDisk
 from syncer.client import (

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import torch
 
-from atoll.blobs import StoreError
-from atoll.run_log import Fenced, RunNotFound, rollback
-from atoll.run_log.entries import Revoked
-from atoll.run_log.reader import blobs_of, read_run
-from atoll.run_log.rollback import roll_back
-from atoll.run_log.snapshots import read_snapshot, snapshot_name
-from atoll.run_log.versions import stored_model
+from atoll.store import StoreError
+from atoll.store.log import Fenced, RunNotFound, rollback
+from atoll.store.log.entries import Revoked
+from atoll.store.log.reader import blobs_of, read_run
+from atoll.store.log.rollback import roll_back
+from atoll.store.log.snapshots import read_snapshot, snapshot_name
+from atoll.store.log.versions import stored_model
 from atoll.syncer.service import SyncerOptions, SyncerService
 from syncer.client import (
     RUN,

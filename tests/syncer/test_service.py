@@ -20,30 +20,30 @@ from safetensors.torch import save_file
 from websockets.exceptions import ConnectionClosed
 
 import words
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_to
-from atoll.access.passes import Role
-from atoll.access.tls import (
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_to
+from atoll.control.access.passes import Role
+from atoll.control.access.tls import (
     client_context,
     make_certificate,
     server_context,
     write_credentials,
 )
-from atoll.blobs.disk import Disk
-from atoll.blobs.folder import FolderBlobs
+from atoll.control.wire.model_files import model_files_in
 from atoll.core import effects as fx
 from atoll.learner.run_terms import FirstContact
 from atoll.links import OtherServerError
 from atoll.links.endpoint import endpoint_of
-from atoll.run_log.entries import LaidOut, NewVersion
-from atoll.run_log.reader import blobs_of, read_run
+from atoll.observe.tape.verify import verify
+from atoll.store.disk import Disk
+from atoll.store.folder import FolderBlobs
+from atoll.store.log.entries import LaidOut, NewVersion
+from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer import threads
 from atoll.syncer.model_files import SavedFiles, load_model_files
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import settings_from
-from atoll.tape.verify import verify
-from atoll.wire.model_files import model_files_in
 from faulty_disk import Faults, FaultyDisk
 from syncer.client import (
     LANE,

@@ -14,22 +14,22 @@ from pathlib import Path
 import pytest
 import torch
 
-from atoll.blobs import DiskFull
-from atoll.blobs.disk import Disk
-from atoll.blobs.interface import Blobs
 from atoll.learner.follower import follow_run
 from atoll.run.parameters import NotPublishedError, from_store, from_syncer
-from atoll.run_log import Fenced, RunNotFound, rollback
-from atoll.run_log.chain import Chain
-from atoll.run_log.moving import move_run
-from atoll.run_log.reader import blobs_of, read_run
-from atoll.run_log.rollback import roll_back
-from atoll.run_log.snapshots import read_snapshot
-from atoll.run_log.versions import stored_model
+from atoll.simulator.blobs import MemoryBlobs
+from atoll.store import DiskFull
+from atoll.store.disk import Disk
+from atoll.store.interface import Blobs
+from atoll.store.log import Fenced, RunNotFound, rollback
+from atoll.store.log.chain import Chain
+from atoll.store.log.moving import move_run
+from atoll.store.log.reader import blobs_of, read_run
+from atoll.store.log.rollback import roll_back
+from atoll.store.log.snapshots import read_snapshot
+from atoll.store.log.versions import stored_model
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.flat import gather
-from simulator.blobs import MemoryBlobs
 from syncer.client import (
     RUN,
     SECRET,

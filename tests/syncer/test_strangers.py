@@ -17,12 +17,12 @@ from aiohttp import web
 
 import forked
 import words
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_to
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_to
+from atoll.control.wire.protocol import PROTOCOL, PROTOCOL_HEADER
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
 from atoll.syncer import accept
-from atoll.wire.protocol import PROTOCOL, PROTOCOL_HEADER
 from syncer.client import (
     ROOT,
     RUN,

@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from atoll.run_log import TileDamaged
-from atoll.run_log.chain import ALL, Chain, tile_name, version_name
-from atoll.run_log.values import CopyDiffers, Download, Kept, TileReader, write_full
+from atoll.store.log import TileDamaged
+from atoll.store.log.chain import ALL, Chain, tile_name, version_name
+from atoll.store.log.values import CopyDiffers, Download, Kept, TileReader, write_full
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
 from atoll.tensors.settings import CODECS, Codec

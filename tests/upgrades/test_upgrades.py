@@ -21,14 +21,14 @@ import msgspec
 import pytest
 import torch
 
+from atoll.control.wire.protocol import FORMAT, PROTOCOL, Formatted
 from atoll.core.messages import News, Standing
 from atoll.run.run_file import parse, read_run_file, write_resolved
 from atoll.run.template import run_file_text
-from atoll.run_log import OtherVersion
-from atoll.run_log.entries import seal
-from atoll.run_log.reader import blobs_of, read_run
-from atoll.run_log.versions import stored_model
-from atoll.wire.protocol import FORMAT, PROTOCOL, Formatted
+from atoll.store.log import OtherVersion
+from atoll.store.log.entries import seal
+from atoll.store.log.reader import blobs_of, read_run
+from atoll.store.log.versions import stored_model
 from syncer.client import RUN, Client, Merger, begun, serving, settings_of
 from tiled import copy_of
 

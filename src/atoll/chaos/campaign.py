@@ -16,15 +16,15 @@ from typing import Any
 
 import msgspec
 
-from atoll.access.addresses import Address
-from atoll.access.invite import read_invite, text_of
-from atoll.access.passes import Role
 from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Targets
 from atoll.chaos.injector import Injector, versions_in
 from atoll.chaos.kinds import KINDS
 from atoll.chaos.network import Links
 from atoll.chaos.orders import obeying
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import read_invite, text_of
+from atoll.control.access.passes import Role
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import EngineError
 from atoll.launch.part import Part

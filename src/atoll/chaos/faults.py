@@ -14,15 +14,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from atoll.blobs.folder import TEMPORARY, FolderBlobs
 from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.kinds import KINDS, SYNCER
 from atoll.chaos.network import WHOLE, Links
 from atoll.chaos.orders import DISK_FULL, clock_order, lie_order, pid_of
 from atoll.chaos.proxy import Shape
-from atoll.run_log import LogDamaged
-from atoll.run_log.reader import LOG
-from atoll.run_log.snapshots import SNAPSHOTS, read_snapshot
+from atoll.store.folder import TEMPORARY, FolderBlobs
+from atoll.store.log import LogDamaged
+from atoll.store.log.reader import LOG
+from atoll.store.log.snapshots import SNAPSHOTS, read_snapshot
 
 CUT = Shape(cut=True)
 SLOW = Shape(mbit_s=1.0, delay_s=0.1)

@@ -17,7 +17,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from atoll.blobs.disk import Buffer, Disk
+from atoll.store.disk import Buffer, Disk
 
 DISK_FULL = "disk-full"
 _true_time_s = time.time

@@ -71,5 +71,5 @@ if __name__ == "__main__":
     announce(folder, who)
     jump_on_orders(folder, who)
     lie_on_orders(folder, who)
-    with mock.patch("atoll.blobs.folder.Disk", partial(DiskOnOrders, folder)):
+    with mock.patch("atoll.store.folder.Disk", partial(DiskOnOrders, folder)):
         runpy.run_module("atoll", run_name="__main__")

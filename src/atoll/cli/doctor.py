@@ -26,12 +26,12 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from atoll.blobs import StoreError
-from atoll.blobs.places import check_store, checked_place, store_at
 from atoll.cli.output import AsJson, page, print_json
 from atoll.core.settings import ProtocolSettings
 from atoll.merger.machine import free_memory_bytes
 from atoll.run.costs import site_memory
+from atoll.store import StoreError
+from atoll.store.places import check_store, checked_place, store_at
 from atoll.tensors.settings import LARGE_NUMEL
 
 if TYPE_CHECKING:

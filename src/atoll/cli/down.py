@@ -10,7 +10,6 @@ from typing import Annotated
 
 import typer
 
-from atoll.blobs.places import checked_place
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
 from atoll.cli.up import RUNS, file_of_run, read_sites
 from atoll.core.settings import SettingsError
@@ -18,7 +17,8 @@ from atoll.launch.down import FETCH_ERRORS, Teardown, found_run
 from atoll.launch.engines import engine_at
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.sites import HERE
-from atoll.run_log.entries import checked_name
+from atoll.store.log.entries import checked_name
+from atoll.store.places import checked_place
 
 
 def down(

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from atoll.blobs.places import address_of, copy_folder, is_bucket
 from atoll.cli.output import AsJson, Watched, page, print_json
 from atoll.cli.quantities import mega
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import parse, read_run_file
 from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
 from atoll.run.watcher import store_of
-from atoll.run_log import documents
+from atoll.store.log import documents
+from atoll.store.places import address_of, copy_folder, is_bucket
 
 if TYPE_CHECKING:
     from atoll.run.parameters import KeptSnapshot

@@ -10,8 +10,8 @@ from typing import Any
 
 from rich.text import Text
 
-from atoll.blobs.places import address_of, is_bucket
 from atoll.cli.quantities import mega, short_count, short_duration
+from atoll.store.places import address_of, is_bucket
 
 COLOURS = {"healthy": "green", "finished": "green", "degraded": "yellow", "stopped": "bold red"}
 MAX_SITES = 16

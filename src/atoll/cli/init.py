@@ -9,15 +9,15 @@ from typing import Annotated
 
 import typer
 
-from atoll.access import AccessError
-from atoll.access.addresses import Address, as_ip_or_name, is_loopback, parse_address
-from atoll.blobs.places import checked_place
 from atoll.cli.output import AsJson, print_json
+from atoll.control.access import AccessError
+from atoll.control.access.addresses import Address, as_ip_or_name, is_loopback, parse_address
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import parse
 from atoll.run.run_folder import RunFolder, whole_folder
 from atoll.run.template import OWN, PORT, run_file_text
-from atoll.run_log.entries import checked_name
+from atoll.store.log.entries import checked_name
+from atoll.store.places import checked_place
 
 OWN_LOOP = """
   atoll run --invite {invite} --name site-a -- YOUR TRAINING COMMAND

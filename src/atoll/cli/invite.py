@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
-from atoll.access.invite import INVITE, read_invite, write_invite
-from atoll.access.passes import ANYBODY, Role
 from atoll.cli.output import AsJson, OwnFolder, print_json
+from atoll.control.access.invite import INVITE, read_invite, write_invite
+from atoll.control.access.passes import ANYBODY, Role
 from atoll.core.settings import SettingsError
 from atoll.run.run_folder import RunFolder
 

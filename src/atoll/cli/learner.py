@@ -13,14 +13,14 @@ from typing import Annotated
 
 import typer
 
-from atoll.access import site
-from atoll.access.invite import INVITE
-from atoll.blobs.places import is_bucket
 from atoll.cli.output import log_to_stderr
+from atoll.control.access import site
+from atoll.control.access.invite import INVITE
 from atoll.core.settings import LEAVE_S
 from atoll.run.begin import start_syncer
 from atoll.run.run_folder import RunFolder
-from atoll.run_log.reader import LOG
+from atoll.store.log.reader import LOG
+from atoll.store.places import is_bucket
 
 LINGER_S = 60.0
 """With --may-sync, this learner runs a standby syncer. After the run ends, that syncer gets this

@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
-from atoll.access.invite import INVITE, invite_to, text_of
-from atoll.blobs.places import checked_place, store_at
 from atoll.cli.output import AsJson, OwnFolder, print_json
+from atoll.control.access.invite import INVITE, invite_to, text_of
 from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run_log.identity import reserve
-from atoll.run_log.moving import move_run
+from atoll.store.log.identity import reserve
+from atoll.store.log.moving import move_run
+from atoll.store.places import checked_place, store_at
 
 
 def move(

@@ -13,16 +13,16 @@ from typing import Annotated
 
 import typer
 
-from atoll.access.private import read_private, replace_private
-from atoll.access.site import MISTAKE, TOLD_TO_STOP
-from atoll.blobs import StoreError
 from atoll.cli.output import log_to_stderr
 from atoll.cli.syncer import syncer
+from atoll.control.access.private import read_private, replace_private
+from atoll.control.access.site import MISTAKE, TOLD_TO_STOP
 from atoll.core.reasons import ENDED
 from atoll.launch.keeper import LOOK_S, keep_site
 from atoll.launch.part import SETTINGS, Part, part_in
 from atoll.run.run_folder import RunFolder
 from atoll.run.sites import HERE
+from atoll.store import StoreError
 from atoll.syncer.status import load_status
 
 

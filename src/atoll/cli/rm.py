@@ -13,8 +13,8 @@ from atoll.launch.up import recorded_places
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.sites import HERE
 from atoll.run.watcher import ENTRY_S, fetch_status
-from atoll.run_log.identity import delete_run
-from atoll.run_log.reader import is_being_written
+from atoll.store.log.identity import delete_run
+from atoll.store.log.reader import is_being_written
 
 
 def rm(

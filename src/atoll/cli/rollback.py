@@ -23,7 +23,7 @@ def rollback(
     Use this if the model is damaged. The syncer and learners can keep running: they all continue
     from the snapshot. Work merged since then no longer counts towards the budget.
     """
-    from atoll.run_log.rollback import roll_back  # deferred: importing torch takes seconds
+    from atoll.store.log.rollback import roll_back  # deferred: importing torch takes seconds
 
     folder = RunFolder(run)
     folder.own_secret()  # only the run's owner may do this

@@ -9,13 +9,13 @@ from typing import Annotated
 
 import typer
 
-from atoll.access import site
-from atoll.blobs.places import address_of, is_bucket
 from atoll.cli.output import AsJson, log_to_stderr, print_json
+from atoll.control.access import site
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.settings import LEAVE_S, SettingsError
 from atoll.launch.supervisor import SiteCommand, Supervisor
 from atoll.links.endpoint import find_invite
+from atoll.store.places import address_of, is_bucket
 
 WAIT_S = 300.0
 """How long to wait for a run to start in a bucket."""

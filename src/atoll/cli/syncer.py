@@ -10,14 +10,14 @@ from typing import Annotated
 
 import typer
 
-from atoll.access.addresses import parse_address, refuse_plain_listener
-from atoll.blobs import StoreError
 from atoll.cli.headline import data_seen, headline, next_step
 from atoll.cli.output import log_to_stderr
+from atoll.control.access.addresses import parse_address, refuse_plain_listener
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status
+from atoll.store import StoreError
 from atoll.syncer.standby import SILENCE_S
 from atoll.syncer.status import load_status
 

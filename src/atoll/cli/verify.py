@@ -10,7 +10,7 @@ import typer
 from rich.table import Table
 
 from atoll.cli.output import AsJson, page, print_json
-from atoll.tape import verify as verifier
+from atoll.observe.tape import verify as verifier
 
 
 def verify(

@@ -18,16 +18,16 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from atoll.blobs import StoreError
 from atoll.cli.headline import COLOURS, figures, headline, next_step, truncated
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
 from atoll.core.settings import SettingsError
-from atoll.dashboard import saved
+from atoll.observe.page import saved
 from atoll.run.run_file import parse, read_run_file
 from atoll.run.run_folder import RunFolder
 from atoll.run.watcher import Look, Watcher, history_of, page_address, watcher_at
-from atoll.run_log import documents
+from atoll.store import StoreError
+from atoll.store.log import documents
 
 STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
 FILE_COLUMNS = 200

@@ -1,12 +1,12 @@
 """The decisions of Atoll: two state machines that never touch a socket, a clock or a tensor.
 
-    SyncerCore  (syncer.py)    who takes part, when a fragment is called and merged, what each
+    SyncerCore  (syncer/)      who takes part, when a fragment is called and merged, what each
                                learner's work weighs, who trains on which data, when the run ends
-    LearnerCore (learner.py)   what to copy and install between two steps, and what became of
+    LearnerCore (learner/)     what to copy and install between two steps, and what became of
                                every trained token
 
-Read `syncer.py` first: it follows one round from the call to the new version, and names the file
-for each subject. `learner.py` shows the same round from the other side.
+Read `syncer/core.py` first: it follows one round from the call to the new version, and names the
+file for each subject. `learner/core.py` shows the same round from the other side.
 
 A driver does the rest. It turns whatever happens into an event (`events.py`; messages are events
 too), calls `handle(now_s, event)`, carries out the effects that this returns (`effects.py`), and

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import torch
 from torch import Tensor
 
-from atoll.access.invite import Invite
+from atoll.control.access.invite import Invite
 from atoll.learner import IslandOptions, JoinError, Learner
 from atoll.learner import join as join_tensors
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
-from atoll.access.invite import Invite
+from atoll.control.access.invite import Invite
 from atoll.core.plans import SitePlan
 from atoll.integrations.trainers import (
     check_invite,

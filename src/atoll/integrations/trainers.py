@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from atoll.access import site
-from atoll.access.invite import Invite, read_invite
+from atoll.control.access import site
+from atoll.control.access.invite import Invite, read_invite
 from atoll.learner.join import IslandOptions, host_name
 from atoll.learner.learner import Learner
 

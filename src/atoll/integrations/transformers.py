@@ -25,7 +25,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from atoll.access.invite import Invite
+from atoll.control.access.invite import Invite
 from atoll.core.plans import SitePlan
 from atoll.integrations.trainers import (
     check_invite,

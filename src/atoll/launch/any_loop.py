@@ -24,7 +24,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, RandomSampler
 
-from atoll.access import site
+from atoll.control.access import site
 from atoll.integrations.trainers import leave_if_told, shuffle_per_learner
 from atoll.learner import JoinError, Learner, join
 from atoll.learner.attach import Forwards

@@ -18,15 +18,12 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.access import AccessError
-from atoll.access.invite import INVITE, Invite, invite_in
-from atoll.access.passes import ANYBODY, Role, Secret
-from atoll.blobs import StoreError
-from atoll.blobs.interface import Blobs
-from atoll.blobs.places import store_at
+from atoll.control.access import AccessError
+from atoll.control.access.invite import INVITE, Invite, invite_in
+from atoll.control.access.passes import ANYBODY, Role, Secret
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
-from atoll.core.syncer_state import FINISHING, INITIAL
+from atoll.core.syncer.state import FINISHING, INITIAL
 from atoll.launch.engines import EngineError, last_line
 from atoll.launch.part import SETTINGS, Part, PartState
 from atoll.launch.parts import Places, about, at_once
@@ -37,10 +34,13 @@ from atoll.run.run_file import parse
 from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
 from atoll.run.sites import HERE, SYNCER
 from atoll.run.watcher import RefusedHereError, UnreachableError, Watcher, ask_to_stop
-from atoll.run_log import documents
-from atoll.run_log.identity import RUN_ID, check_run, delete_run
-from atoll.run_log.reader import has_begun, read_run
-from atoll.run_log.versions import stored_model
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log import documents
+from atoll.store.log.identity import RUN_ID, check_run, delete_run
+from atoll.store.log.reader import has_begun, read_run
+from atoll.store.log.versions import stored_model
+from atoll.store.places import store_at
 
 END_S = 600.0
 """How long the last merges may take. After that, the sites are stopped anyway."""

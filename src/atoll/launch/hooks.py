@@ -16,7 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from atoll.access import site
+from atoll.control.access import site
 
 SECOND_TRAINING = (
     "the command started a second training after the run was over. A run trains one model once: "

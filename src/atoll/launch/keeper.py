@@ -18,10 +18,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from atoll.access import site
-from atoll.access.addresses import Address
-from atoll.access.invite import invite_in, text_of
-from atoll.access.private import replace_private
+from atoll.control.access import site
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import invite_in, text_of
+from atoll.control.access.private import replace_private
 from atoll.core.reasons import ENDED
 from atoll.core.settings import LEAVE_S
 from atoll.launch.part import PART, Part
@@ -30,7 +30,7 @@ from atoll.launch.tunnel import CONNECT_S, Forward, tunnel_commands
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.run.sites import HERE
 from atoll.run.watcher import Look, RefusedHereError, Watcher
-from atoll.run_log import OtherRun
+from atoll.store.log import OtherRun
 
 CANT_REACH = "can't reach the syncer"
 """`atoll up` looks for these words at the end of a new site's log."""

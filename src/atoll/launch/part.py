@@ -22,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from atoll import __version__
-from atoll.access.site import MISTAKE
+from atoll.control.access.site import MISTAKE
 from atoll.run.sites import SYNCER, SiteTable
 
 SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"

@@ -18,10 +18,10 @@ from typing import TypeVar
 
 import msgspec
 
-from atoll.access.addresses import Address, is_loopback, parse_address
-from atoll.access.invite import Invite, read_invite, text_of, write_invite
-from atoll.access.passes import Role
-from atoll.access.private import write_private
+from atoll.control.access.addresses import Address, is_loopback, parse_address
+from atoll.control.access.invite import Invite, read_invite, text_of, write_invite
+from atoll.control.access.passes import Role
+from atoll.control.access.private import write_private
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, EngineError, engine_at
 from atoll.launch.part import SETTINGS, Part, SshTunnel

@@ -16,15 +16,15 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from atoll.access.invite import read_invite
+from atoll.control.access.invite import read_invite
 from atoll.launch.up import Launch
 from atoll.links import LinkError
+from atoll.observe.tape.read import read_tapes
 from atoll.run.progress import Progress
 from atoll.run.report import KILL, Fault, Report, build_report, heal
 from atoll.run.run_file import RunFile, read_run_file
 from atoll.run.run_folder import RunFolder
 from atoll.run.watcher import tell_evaluation
-from atoll.tape.read import read_tapes
 
 if TYPE_CHECKING:
     from atoll.run.held_out_loss import PublishedLoss

@@ -7,7 +7,7 @@
     1           it keeps failing, but may work later       start it again, perhaps elsewhere
 
 The command's own exit code says little: torchrun turns every code into 1, and a script that never
-joined exits with 0. So the decision rests on what its processes report (`access/site.py`).
+joined exits with 0. So the decision rests on what its processes report (`control/access/site.py`).
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from atoll.access import site
-from atoll.access.invite import Invite
-from atoll.blobs import StoreError
-from atoll.blobs.places import store_at
+from atoll.control.access import site
+from atoll.control.access.invite import Invite
 from atoll.core.reasons import ENDED
-from atoll.core.syncer_state import FINISHING
-from atoll.dashboard.history import HELD_OUT
+from atoll.core.syncer.state import FINISHING
+from atoll.observe.page.history import HELD_OUT
 from atoll.run.watcher import announce_final_loss, fetch_status, tell_final_loss
+from atoll.store import StoreError
+from atoll.store.places import store_at
 from atoll.syncer.status import load_status
 
 HEALTHY_S = 60.0

@@ -21,7 +21,7 @@ from typing import Self
 from cryptography.hazmat.primitives import serialization as formats
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from atoll.access.private import replace_private
+from atoll.control.access.private import replace_private
 from atoll.launch.part import SshTunnel
 from atoll.run.run_folder import LOOPBACK
 

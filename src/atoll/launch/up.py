@@ -25,11 +25,9 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.access.addresses import Address, parse_address
-from atoll.access.invite import read_invite
-from atoll.access.tls import make_certificate, write_credentials
-from atoll.blobs.disk import write_whole
-from atoll.blobs.places import checked_place, is_bucket
+from atoll.control.access.addresses import Address, parse_address
+from atoll.control.access.invite import read_invite
+from atoll.control.access.tls import make_certificate, write_credentials
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.launch import parts as making
@@ -39,6 +37,7 @@ from atoll.launch.keeper import CANT_REACH
 from atoll.launch.part import Part, PartState
 from atoll.launch.parts import Places, about, at_once
 from atoll.launch.work import pack_work
+from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
 from atoll.run.progress import Incident, Progress
 from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port, invite_at, refuse_taken
@@ -50,8 +49,9 @@ from atoll.run.watcher import (
     ask_to_revoke,
     page_address,
 )
-from atoll.run_log.identity import delete_run
-from atoll.syncer.health import DEGRADED, HEALTHY, STOPPED
+from atoll.store.disk import write_whole
+from atoll.store.log.identity import delete_run
+from atoll.store.places import checked_place, is_bucket
 
 POLL_S = 0.25
 CALM = 5

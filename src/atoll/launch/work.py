@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from atoll.access.invite import INVITE
+from atoll.control.access.invite import INVITE
 from atoll.core.settings import SettingsError
 
 MAX_BYTES = 500 * 10**6

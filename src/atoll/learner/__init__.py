@@ -7,6 +7,7 @@ wait, up to a deadline.
 
 from atoll.learner.attach import attach
 from atoll.learner.checkpoint import Restored
+from atoll.learner.data.shards import Shard
 from atoll.learner.errors import (
     DataError,
     DriverDiedError,
@@ -17,7 +18,6 @@ from atoll.learner.errors import (
 from atoll.learner.join import IslandOptions, join
 from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import lr_by_progress, lr_lambda
-from atoll.learner.shards import Shard
 
 __all__ = [
     "DataError",

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from atoll.access.invite import Invite
+from atoll.control.access.invite import Invite
 from atoll.learner.errors import LearnerOverError, TrainingOver, short_traceback
 from atoll.learner.join import IslandOptions, join
 from atoll.learner.learner import Learner

@@ -34,7 +34,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from atoll.core import events as ev
-from atoll.core.causes import DISK
+from atoll.core.syncer.causes import DISK
 from atoll.learner.island.devices import has_streams, on_stream, side_stream
 from atoll.tensors.describe import is_sharded, local_part
 from atoll.tensors.raw_bytes import byte_view

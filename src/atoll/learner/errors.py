@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import ParamSpec, TypeVar
 
-from atoll.access import site
+from atoll.control.access import site
 from atoll.links import LinkError
 
 P = ParamSpec("P")

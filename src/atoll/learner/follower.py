@@ -14,9 +14,7 @@ from typing import TypeVar
 
 from torch import Tensor
 
-from atoll.access.invite import Invite
-from atoll.blobs import StoreError
-from atoll.blobs.interface import Blobs
+from atoll.control.access.invite import Invite
 from atoll.learner.run_terms import FirstContact
 from atoll.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import endpoint_of
@@ -24,9 +22,11 @@ from atoll.links.over_network import NetworkTransport
 from atoll.links.over_store import StoreTransport
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import NEWEST, Transport
-from atoll.run_log import OtherRun
-from atoll.run_log.chain import Chain
-from atoll.run_log.identity import check_run
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log import OtherRun
+from atoll.store.log.chain import Chain
+from atoll.store.log.identity import check_run
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
 from atoll.tensors.published import Published

@@ -30,13 +30,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from atoll.access import AccessError, site
-from atoll.access.invite import Invite
+from atoll.control.access import AccessError, site
+from atoll.control.access.invite import Invite
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import SitePlan
 from atoll.core.settings import LEAVE_S
-from atoll.learner.batches import DataGroup
 from atoll.learner.checkpoint import Checkpoint, restore
+from atoll.learner.data.batches import DataGroup
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
 from atoll.learner.errors import JoinError, short_traceback
 from atoll.learner.island.one_process import OneProcess

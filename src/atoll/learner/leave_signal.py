@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from types import FrameType
 
-from atoll.access import site
+from atoll.control.access import site
 from atoll.learner.errors import JoinError
 
 RESERVE_S = 5.0

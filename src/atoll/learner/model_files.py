@@ -15,8 +15,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from atoll.control.wire.model_files import ModelFiles, is_hub_name, is_sentence_layer
 from atoll.tensors.describe import describe, place_of
-from atoll.wire.model_files import ModelFiles, is_hub_name, is_sentence_layer
 
 _IN_HUB_CACHE = re.compile(r"/models--([^/]+)/snapshots/\w+/?\Z")
 

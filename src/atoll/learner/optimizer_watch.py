@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
-from atoll.core.causes import CONSTANT_RATE, OTHER_OPTIMIZER
+from atoll.core.syncer.causes import CONSTANT_RATE, OTHER_OPTIMIZER
 
 CONSTANT_SHARE = 0.25
 """A learning rate is constant if it doesn't change for this share of the run."""

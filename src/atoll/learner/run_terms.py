@@ -15,6 +15,9 @@ from typing import Annotated, Any
 
 import msgspec
 
+from atoll.control.wire import WireError
+from atoll.control.wire.model_files import ModelFiles, model_files_in
+from atoll.control.wire.protocol import LAYOUT, MODEL_FILES, RUN_FILE, SETTINGS
 from atoll.core.settings import ProtocolSettings, SettingsError, from_mapping
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Request
@@ -23,9 +26,6 @@ from atoll.links.endpoint import Endpoint
 from atoll.tensors import Layout, Strategy, first_difference
 from atoll.tensors.settings import Codec
 from atoll.tensors.tiles import TILE_NUMEL
-from atoll.wire import WireError
-from atoll.wire.model_files import ModelFiles, model_files_in
-from atoll.wire.protocol import LAYOUT, MODEL_FILES, RUN_FILE, SETTINGS
 
 FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 5.0

@@ -17,7 +17,7 @@ from itertools import count
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import Cut
-from atoll.core.learner_state import NON_FINITE
+from atoll.core.learner.state import NON_FINITE
 from atoll.learner.island.jobs import CutJob, Jobs
 from atoll.learner.island.share import NotFiniteError
 from atoll.learner.run_terms import RunTerms
@@ -25,7 +25,7 @@ from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_
 from atoll.links.bulk_connection import Uplink
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Parcel, Transport
-from atoll.run_log.values import Kept
+from atoll.store.log.values import Kept
 from atoll.tensors.published import Update, Version
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import bytes_of

@@ -6,7 +6,7 @@ There are two subclasses of `Transport` (`transport.py`), and `choice.py` picks 
     the `Transport`       over_network.py        over_store.py
     requests              bulk_connection.py     conversation.py
     control messages      control_link.py        conversation.py
-    format                atoll.wire             letters.py
+    format                atoll.control.wire             letters.py
     the syncer's end      atoll.syncer           atoll.syncer.mailbox
     helpers               packets.py, forks.py
 

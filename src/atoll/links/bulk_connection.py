@@ -20,7 +20,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from atoll.access.addresses import Address
+from atoll.control.access.addresses import Address
+from atoll.control.wire.protocol import LAYOUT_BYTES
 from atoll.links import (
     GivenUpError,
     LinkBrokenError,
@@ -30,7 +31,6 @@ from atoll.links import (
 )
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
-from atoll.wire.protocol import LAYOUT_BYTES
 
 SLICE_BYTES = 1 << 20
 SEND_BYTES = 1 << 16

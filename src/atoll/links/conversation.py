@@ -18,9 +18,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from atoll.blobs import StoreError
-from atoll.blobs.interface import Blobs
-from atoll.blobs.places import store_at
+from atoll.control.wire.protocol import is_order
 from atoll.core import events as ev
 from atoll.links import GivenUpError, LinkBrokenError, LinkError
 from atoll.links.bulk_connection import Answer, Request, refusal_in
@@ -37,9 +35,11 @@ from atoll.links.letters import (
     open_letter,
     seal,
 )
-from atoll.run_log import OtherRun
-from atoll.run_log.identity import check_run
-from atoll.wire.protocol import is_order
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log import OtherRun
+from atoll.store.log.identity import check_run
+from atoll.store.places import store_at
 
 GAP_S = 1.0
 """How long to delay a letter that only carries a new frame. Buckets charge for every write."""

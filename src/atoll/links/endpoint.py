@@ -15,14 +15,14 @@ from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
-from atoll.access.addresses import Address
-from atoll.access.invite import INVITE, Invite, invite_in, read_invite
-from atoll.access.passes import Pass
-from atoll.access.tls import client_context
-from atoll.blobs import StoreError
-from atoll.blobs.places import address_of, is_bucket, store_at
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import INVITE, Invite, invite_in, read_invite
+from atoll.control.access.passes import Pass
+from atoll.control.access.tls import client_context
+from atoll.control.wire.protocol import LANE, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
 from atoll.links import LinkBrokenError, LinkError
-from atoll.wire.protocol import LANE, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
+from atoll.store import StoreError
+from atoll.store.places import address_of, is_bucket, store_at
 
 log = logging.getLogger("atoll.learner")
 

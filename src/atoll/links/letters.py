@@ -28,8 +28,8 @@ from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 
-from atoll.access.passes import ANYBODY, Pass, Role
-from atoll.wire.protocol import PROTOCOL
+from atoll.control.access.passes import ANYBODY, Pass, Role
+from atoll.control.wire.protocol import PROTOCOL
 
 IN, TO = "in", "to"
 OPERATORS, WILDCARD = ".operators", ".any"

@@ -12,17 +12,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from atoll.blobs import DiskFailed, StoreError
-from atoll.blobs.interface import Blobs, Body
+from atoll.control.wire.protocol import upload_name
 from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import Answer, Request
 from atoll.links.conversation import Conversation
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Transport
-from atoll.run_log.chain import Chain
-from atoll.run_log.versions import Following
+from atoll.store import DiskFailed, StoreError
+from atoll.store.interface import Blobs, Body
+from atoll.store.log.chain import Chain
+from atoll.store.log.versions import Following
 from atoll.tensors import Layout
-from atoll.wire.protocol import upload_name
 
 
 class StoreConnection:

@@ -16,19 +16,19 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 import msgspec
 
-from atoll.blobs.interface import Body
+from atoll.control.wire.protocol import COMMIT, CONTRIBUTION, INITIAL, Commit, Committed
 from atoll.core.ids import Cut
 from atoll.links import BadCopyError, GivenUpError, LinkBrokenError
 from atoll.links.bulk_connection import RateLimit, Request
 from atoll.links.endpoint import Endpoint
 from atoll.links.transfer_threads import Connection, TransferThreads
-from atoll.run_log import TileDamaged
-from atoll.run_log.chain import Chain, tile_digest
-from atoll.run_log.values import CopyDiffers, Download, Kept, TileReader
+from atoll.store.interface import Body
+from atoll.store.log import TileDamaged
+from atoll.store.log.chain import Chain, tile_digest
+from atoll.store.log.values import CopyDiffers, Download, Kept, TileReader
 from atoll.tensors import Layout
 from atoll.tensors.published import Published, Update, Version
 from atoll.tensors.tile_files import TileFile
-from atoll.wire.protocol import COMMIT, CONTRIBUTION, INITIAL, Commit, Committed
 
 T = TypeVar("T")
 JSON = "application/json"

@@ -9,9 +9,9 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from atoll.blobs.interface import Blobs
-from atoll.run_log.chain import Stored
-from atoll.run_log.values import write_full
+from atoll.store.interface import Blobs
+from atoll.store.log.chain import Stored
+from atoll.store.log.values import write_full
 from atoll.tensors import Layout
 from atoll.tensors.canonical_names import canonical_names
 from atoll.tensors.tiles import Tile

@@ -21,8 +21,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from atoll.blobs import DiskFull, StoreError
-from atoll.blobs.interface import Blobs, Body
+from atoll.control.wire.protocol import KEPT_INCREMENTS
 from atoll.merger import MergerFailed
 from atoll.merger.orders import (
     FULL,
@@ -36,9 +35,11 @@ from atoll.merger.orders import (
     UploadId,
 )
 from atoll.merger.owed import OwedTiles
-from atoll.run_log import TileDamaged
-from atoll.run_log.chain import Chain, Saved, tile_digest
-from atoll.run_log.values import TileReader, TileWriter
+from atoll.store import DiskFull, StoreError
+from atoll.store.interface import Blobs, Body
+from atoll.store.log import TileDamaged
+from atoll.store.log.chain import Chain, Saved, tile_digest
+from atoll.store.log.values import TileReader, TileWriter
 from atoll.tensors import Layout
 from atoll.tensors.codecs import as_uint8
 from atoll.tensors.kernels import kernels
@@ -57,7 +58,6 @@ from atoll.tensors.raw_bytes import fresh_bytes
 from atoll.tensors.settings import LARGE_NUMEL
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
-from atoll.wire.protocol import KEPT_INCREMENTS
 
 READERS = 16
 """How many files to read from a bucket at once."""

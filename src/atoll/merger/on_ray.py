@@ -19,12 +19,12 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from atoll.blobs.interface import Blobs
-from atoll.blobs.places import store_at
 from atoll.merger import MergerFailed, MergerLost, machine
 from atoll.merger.orders import STORE, Assignment, Failure
 from atoll.merger.process import MAX_CALLS
-from atoll.run_log.reader import LOG
+from atoll.store.interface import Blobs
+from atoll.store.log.reader import LOG
+from atoll.store.places import store_at
 
 CONNECT_S = 10.0
 BUCKET_KEYS = ("AWS_", "GOOGLE_", "AZURE_")

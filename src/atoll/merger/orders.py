@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from atoll.run_log.chain import Chain, Saved, Stored
+from atoll.store.log.chain import Chain, Saved, Stored
 from atoll.tensors.settings import Codec, MergeSettings
 
 STORE, FULL, NOT_FINITE = "disk", "disk_full", "not_finite"

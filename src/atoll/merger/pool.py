@@ -22,9 +22,7 @@ from math import fsum
 from pathlib import Path
 from typing import Any
 
-from atoll.access.tls import ServerContext
-from atoll.blobs import StoreError
-from atoll.blobs.interface import Blobs
+from atoll.control.access.tls import ServerContext
 from atoll.merger import MergerFailed, MergerLost, machine
 from atoll.merger.orders import (
     Assignment,
@@ -38,7 +36,9 @@ from atoll.merger.orders import (
 )
 from atoll.merger.pipe import StartCall
 from atoll.merger.process import MergerProcess
-from atoll.run_log.chain import Chain, Saved, Stored, files_of, place_of
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log.chain import Chain, Saved, Stored, files_of, place_of
 from atoll.tensors import Layout
 from atoll.tensors.settings import LARGE_NUMEL, Codec
 from atoll.tensors.trust import Sums

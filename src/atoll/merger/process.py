@@ -106,10 +106,10 @@ def main(calls: socket.socket, connections: socket.socket) -> None:
     """Run a merger until the syncer is gone."""
     # systemd and Slurm send this to all processes at once, but the syncer still needs us to stop.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    from atoll.access.tls import server_context
-    from atoll.blobs.places import store_at
+    from atoll.control.access.tls import server_context
     from atoll.merger.merger import Merger
     from atoll.merger.server import TileServer
+    from atoll.store.places import store_at
 
     if not (body := read_first(calls)):
         return

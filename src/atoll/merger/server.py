@@ -18,8 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 
-from atoll.blobs import DiskFailed, StoreError
-from atoll.blobs.interface import Body
+from atoll.control.wire.protocol import LEARNER_HEADER
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.merger import Merger
 from atoll.merger.orders import (
@@ -32,8 +31,9 @@ from atoll.merger.orders import (
     SendFolded,
     TileRequest,
 )
+from atoll.store import DiskFailed, StoreError
+from atoll.store.interface import Body
 from atoll.tensors.raw_bytes import byte_view
-from atoll.wire.protocol import LEARNER_HEADER
 
 HEAD_S = 10.0
 STALL_S = 30.0

@@ -28,6 +28,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
+from atoll.control.wire.model_files import BASE, ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.run.base_model import frozen_tensors
 from atoll.run.parameters import Parameters
@@ -35,7 +36,6 @@ from atoll.run.run_file import RunFile
 from atoll.run.run_folder import whole_folder
 from atoll.train.model import to_hf_config, to_hf_name
 from atoll.train.settings import ModelSettings
-from atoll.wire.model_files import BASE, ModelFiles
 
 SHARD_BYTES = 2 * 10**9
 """The most that one file of weights holds, unless a single tensor is larger."""

@@ -17,7 +17,7 @@ from threading import Event
 
 from torch import nn
 
-from atoll.access.invite import Invite
+from atoll.control.access.invite import Invite
 from atoll.learner.follower import Follower, follow_run
 from atoll.links import LinkBrokenError, LinkError
 from atoll.run.run_folder import invite_at

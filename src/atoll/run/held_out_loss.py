@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import torch
 
-from atoll.access.invite import read_invite
+from atoll.control.access.invite import read_invite
 from atoll.learner.follower import Follower, follow_run
 from atoll.links import LinkError
 from atoll.run.lines import Lines

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping
 from pathlib import Path
 
-from atoll.blobs.disk import append_line
+from atoll.store.disk import append_line
 
 log = logging.getLogger("atoll.run")
 

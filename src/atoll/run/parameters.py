@@ -18,11 +18,10 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from atoll.access.invite import Invite
-from atoll.blobs import StoreError
-from atoll.blobs.interface import Blobs
+from atoll.control.access.invite import Invite
+from atoll.control.wire.model_files import ModelFiles
 from atoll.core.reasons import ENDED
-from atoll.core.syncer_state import FINISHING, INITIAL
+from atoll.core.syncer.state import FINISHING, INITIAL
 from atoll.learner.follower import Follower, follow_run
 from atoll.learner.run_terms import OTHER_INVITE, FirstContact
 from atoll.links import LinkError, RefusedError
@@ -30,16 +29,17 @@ from atoll.links.endpoint import endpoint_of
 from atoll.run.run_file import read_run_file
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status, store_of
-from atoll.run_log import TileDamaged
-from atoll.run_log.chain import Chain
-from atoll.run_log.reader import read_run, read_run_in
-from atoll.run_log.snapshots import SNAPSHOTS, read_snapshot, snapshot_name
-from atoll.run_log.versions import stored_model
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log import TileDamaged
+from atoll.store.log.chain import Chain
+from atoll.store.log.reader import read_run, read_run_in
+from atoll.store.log.snapshots import SNAPSHOTS, read_snapshot, snapshot_name
+from atoll.store.log.versions import stored_model
 from atoll.syncer.model_files import load_model_files
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.tiles import Tile, TileSpan
-from atoll.wire.model_files import ModelFiles
 
 FOLLOW_S = 60.0
 Source = Literal["syncer", "store", "snapshot"]

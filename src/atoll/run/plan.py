@@ -21,17 +21,17 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
+from atoll.control.wire.protocol import KEPT_INCREMENTS
 from atoll.core.settings import ProtocolSettings, SettingsError, usual_H
 from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
 from atoll.merger.pool import num_processes
+from atoll.observe.tape.record import KEPT_BYTES
 from atoll.run import costs
 from atoll.syncer.settings import ServiceSettings, from_table
-from atoll.tape.record import KEPT_BYTES
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import FINE_TUNING, Codec, Rule, rule_for_new
 from atoll.tensors.sizes import encoded_bytes
 from atoll.tensors.tiles import TILE_NUMEL
-from atoll.wire.protocol import KEPT_INCREMENTS
 
 TOKENS_PER_PARAM = 20
 """Sets the run's length if there is no budget. This is roughly the compute-optimal ratio."""

@@ -20,7 +20,6 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from atoll.blobs.disk import write_whole
 from atoll.core.settings import (
     BUDGET_KEYS,
     ProtocolSettings,
@@ -30,6 +29,7 @@ from atoll.core.settings import (
     refuse_unknown,
     unknown_key,
 )
+from atoll.store.disk import write_whole
 from atoll.syncer.settings import ServiceSettings, SyncerSettings, from_table, settings_from
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.train.settings import Count, ModelSettings, Positive, TrainSettings

@@ -23,9 +23,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from atoll.access import AccessError
-from atoll.access.addresses import Address
-from atoll.access.invite import (
+from atoll.control.access import AccessError
+from atoll.control.access.addresses import Address
+from atoll.control.access.invite import (
     INVITE,
     Invite,
     invite_to,
@@ -34,12 +34,9 @@ from atoll.access.invite import (
     text_of,
     write_invite,
 )
-from atoll.access.passes import ANYBODY, Role, Secret, new_secret, presented
-from atoll.access.private import replace_private, write_private
-from atoll.access.tls import make_certificate, server_context, write_credentials
-from atoll.blobs.disk import Disk
-from atoll.blobs.interface import Blobs
-from atoll.blobs.places import address_of, store_at
+from atoll.control.access.passes import ANYBODY, Role, Secret, new_secret, presented
+from atoll.control.access.private import replace_private, write_private
+from atoll.control.access.tls import make_certificate, server_context, write_credentials
 from atoll.core.settings import BUDGET_KEYS, SettingsError
 from atoll.links import LinkError
 from atoll.links.endpoint import find_invite
@@ -51,8 +48,11 @@ from atoll.run.run_file import (
     tokens_of,
     write_resolved,
 )
-from atoll.run_log.identity import check_run, reserve
-from atoll.run_log.reader import blobs_of, has_begun
+from atoll.store.disk import Disk
+from atoll.store.interface import Blobs
+from atoll.store.log.identity import check_run, reserve
+from atoll.store.log.reader import blobs_of, has_begun
+from atoll.store.places import address_of, store_at
 from atoll.tensors import Layout
 
 if TYPE_CHECKING:

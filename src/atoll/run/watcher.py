@@ -18,22 +18,31 @@ from urllib.parse import quote
 
 import msgspec
 
-from atoll.access.invite import Invite
-from atoll.blobs import StoreError
-from atoll.blobs.interface import Blobs
-from atoll.blobs.places import store_at
-from atoll.dashboard.history import SAVE_EVERY_S, Past, load_history
+from atoll.control.access.invite import Invite
+from atoll.control.wire.protocol import (
+    EVALUATION,
+    FINAL_LOSS,
+    HISTORY,
+    RETIRE,
+    REVOKE,
+    ROOT,
+    STATUS,
+    STOP,
+)
 from atoll.links import LinkError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.links.letters import OLD_TICKET
+from atoll.observe.page.history import SAVE_EVERY_S, Past, load_history
 from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run_log import OtherRun
-from atoll.run_log.identity import check_run
-from atoll.run_log.reader import is_being_written
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log import OtherRun
+from atoll.store.log.identity import check_run
+from atoll.store.log.reader import is_being_written
+from atoll.store.places import store_at
 from atoll.syncer.status import load_status
-from atoll.wire.protocol import EVALUATION, FINAL_LOSS, HISTORY, RETIRE, REVOKE, ROOT, STATUS, STOP
 
 STATUS_S = 2.0
 LETTER_S = 5.0

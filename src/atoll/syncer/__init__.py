@@ -1,6 +1,6 @@
 """The syncer: a service on one port that carries out what its core decides.
 
-This package does the I/O and the merges. All protocol decisions are made in `core/syncer.py`.
+This package does the I/O and the merges. All protocol decisions are made in `core/syncer/core.py`.
 Learners only hear of a version or a decision after it is on disk.
 
 Start with `driver.py`, which connects the core to everything else, and `threads.py`, which explains

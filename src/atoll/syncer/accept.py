@@ -25,7 +25,7 @@ from weakref import WeakSet
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from atoll.wire.protocol import LANE
+from atoll.control.wire.protocol import LANE
 
 log = logging.getLogger("atoll.syncer")
 

@@ -14,16 +14,16 @@ from typing import cast
 
 from aiohttp import web
 
-from atoll.access import AccessError
-from atoll.access.addresses import is_loopback, parse_address
-from atoll.access.passes import ANYBODY, Pass, Role, Secret, issue, presented
-from atoll.blobs import StoreError
+from atoll.control.access import AccessError
+from atoll.control.access.addresses import is_loopback, parse_address
+from atoll.control.access.passes import ANYBODY, Pass, Role, Secret, issue, presented
+from atoll.control.wire.protocol import HISTORY, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER
+from atoll.store import StoreError
 from atoll.syncer import Refusal
 from atoll.syncer.accept import HEAD_BYTES, Connections, MeteredHandler
 from atoll.syncer.allowance import Allowance
 from atoll.syncer.commands import Call, Command, PassChecks, Result, price_of
 from atoll.syncer.context import Context
-from atoll.wire.protocol import HISTORY, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER
 
 HEALTH = "/healthz"
 PAGE = "/"

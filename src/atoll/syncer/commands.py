@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from atoll.access.passes import Pass, Role
+from atoll.control.access.passes import Pass, Role
+from atoll.control.wire import WireError
+from atoll.control.wire.protocol import CONTROL, PROTOCOL, ROOT, check_protocol, is_order
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S, Allowance, Caller
 from atoll.syncer.context import Context
-from atoll.wire import WireError
-from atoll.wire.protocol import CONTROL, PROTOCOL, ROOT, check_protocol, is_order
 
 
 @dataclass(frozen=True)

@@ -10,11 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from atoll.access.passes import Pass
+from atoll.control.access.passes import Pass
+from atoll.control.wire.frames import decode
 from atoll.core.messages import Standing
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import BYTE_S, CHEAP_S, COSTLY_S, Budget
-from atoll.wire.frames import decode
 
 if TYPE_CHECKING:  # it imports this module
     from atoll.syncer.driver import SyncerDriver

@@ -26,10 +26,10 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl
 
-from atoll.access.passes import Pass, Secret, claimed
-from atoll.blobs import StoreError
-from atoll.blobs.listing import PAGE, by_folder
-from atoll.core.syncer_state import LOST_LINK
+from atoll.control.access.passes import Pass, Secret, claimed
+from atoll.control.wire import WireError
+from atoll.control.wire.protocol import CONTROL, ROOT, is_order
+from atoll.core.syncer.state import LOST_LINK
 from atoll.links.letters import (
     ALIVE_S,
     IN,
@@ -47,13 +47,13 @@ from atoll.links.letters import (
     postbox_in,
     seal,
 )
+from atoll.store import StoreError
+from atoll.store.listing import PAGE, by_folder
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import COSTLY_S, Budget
 from atoll.syncer.commands import Call, Command, PassChecks, Result, price_of
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.link import GOING_AWAY, Link, hear
-from atoll.wire import WireError
-from atoll.wire.protocol import CONTROL, ROOT, is_order
 
 SILENT_S = 30.0
 """A process that waits for no answer, and hasn't written for this long, is forgotten."""

@@ -26,14 +26,14 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from atoll.access.addresses import refuse_plain_listener
-from atoll.access.passes import run_id
-from atoll.blobs import BucketFailed, DiskFailed, DiskFull, StoreError
+from atoll.control.access.addresses import refuse_plain_listener
+from atoll.control.access.passes import run_id
 from atoll.core.settings import SettingsError
 from atoll.merger import MergerFailed, MergerLost
-from atoll.run_log import Fenced, LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound
-from atoll.run_log.identity import check_run
-from atoll.run_log.reader import blobs_of
+from atoll.store import BucketFailed, DiskFailed, DiskFull, StoreError
+from atoll.store.log import Fenced, LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound
+from atoll.store.log.identity import check_run
+from atoll.store.log.reader import blobs_of
 from atoll.syncer import SyncerError
 from atoll.syncer.accept import listen
 from atoll.syncer.service import SyncerOptions, SyncerService

@@ -1,4 +1,4 @@
-"""Stores the model's files (`wire/model_files.py`) next to the run's log."""
+"""Stores the model's files (`control/wire/model_files.py`) next to the run's log."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import threading
 
 import msgspec
 
-from atoll.blobs.interface import Blobs
-from atoll.run_log import documents
+from atoll.control.wire import WireError
+from atoll.control.wire.model_files import ModelFiles, model_files_in
+from atoll.store.interface import Blobs
+from atoll.store.log import documents
 from atoll.syncer import Refusal
-from atoll.wire import WireError
-from atoll.wire.model_files import ModelFiles, model_files_in
 
 
 def load_model_files(blobs: Blobs) -> ModelFiles:

@@ -13,14 +13,14 @@ import msgspec
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.roster import LEFT
-from atoll.core.syncer import SyncerCore
-from atoll.core.syncer_state import SyncerState
-from atoll.run_log.chain import Chain
+from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.roster import LEFT
+from atoll.core.syncer.state import SyncerState
+from atoll.observe.tape.format import Header
+from atoll.observe.tape.record import TapeWriter
+from atoll.store.log.chain import Chain
 from atoll.syncer import SyncerError
 from atoll.syncer.settings import SyncerSettings
-from atoll.tape.format import Header
-from atoll.tape.record import TapeWriter
 from atoll.tensors import Layout
 from atoll.tensors.settings import Merging
 

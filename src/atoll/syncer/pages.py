@@ -17,27 +17,11 @@ import msgspec
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from atoll import dashboard
-from atoll.access.passes import ANYBODY
-from atoll.blobs import StoreError
-from atoll.core.causes import ANOTHER_MODEL
-from atoll.core.ids import is_name
-from atoll.core.reasons import Reason
-from atoll.core.syncer_state import INITIAL
-from atoll.dashboard.history import History
-from atoll.syncer import Refusal
-from atoll.syncer.authorize import HEALTH, PAGE
-from atoll.syncer.commands import Call, Command, Result
-from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.metrics import StatusCollector
-from atoll.syncer.model_files import SavedFiles
-from atoll.syncer.recovery import layout_refusal
-from atoll.syncer.status import status_of
-from atoll.tensors import Layout, Piece, TensorSpec, first_difference
-from atoll.wire import WireError
-from atoll.wire.limits import LARGEST
-from atoll.wire.model_files import MODEL_FILES_BYTES
-from atoll.wire.protocol import (
+from atoll.control.access.passes import ANYBODY
+from atoll.control.wire import WireError
+from atoll.control.wire.limits import LARGEST
+from atoll.control.wire.model_files import MODEL_FILES_BYTES
+from atoll.control.wire.protocol import (
     EVALUATION,
     FINAL_LOSS,
     HISTORY,
@@ -51,6 +35,22 @@ from atoll.wire.protocol import (
     STATUS,
     STOP,
 )
+from atoll.core.ids import is_name
+from atoll.core.reasons import Reason
+from atoll.core.syncer.causes import ANOTHER_MODEL
+from atoll.core.syncer.state import INITIAL
+from atoll.observe.metrics import StatusCollector
+from atoll.observe.page import document as page_document
+from atoll.observe.page.history import History
+from atoll.store import StoreError
+from atoll.syncer import Refusal
+from atoll.syncer.authorize import HEALTH, PAGE
+from atoll.syncer.commands import Call, Command, Result
+from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.model_files import SavedFiles
+from atoll.syncer.recovery import layout_refusal
+from atoll.syncer.status import status_of
+from atoll.tensors import Layout, Piece, TensorSpec, first_difference
 
 NEWEST_EVENTS = 50
 LOOK_S = 0.1
@@ -136,7 +136,7 @@ class Pages:
 
     async def page(self, _: web.Request) -> web.Response:
         """The run's page. It fetches its data from `history`."""
-        document = dashboard.document()
+        document = page_document()
         response = web.Response(text=document.html, content_type="text/html")
         response.headers["Content-Security-Policy"] = document.policy
         response.headers["X-Content-Type-Options"] = "nosniff"

@@ -5,20 +5,20 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 
+from atoll.control.wire.records import unpack
 from atoll.core import events as ev
 from atoll.core.settings import RunSettings
-from atoll.core.syncer import SyncerCore
+from atoll.core.syncer.core import SyncerCore
 from atoll.merger import machine
-from atoll.run_log.entries import Chosen, Decided, NewVersion
-from atoll.run_log.reader import Recovered
-from atoll.run_log.versions import stored_model
+from atoll.store.log.entries import Chosen, Decided, NewVersion
+from atoll.store.log.reader import Recovered
+from atoll.store.log.versions import stored_model
 from atoll.syncer import SyncerError
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.sizes import encoded_bytes
-from atoll.wire.records import unpack
 
 log = logging.getLogger("atoll.syncer")
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
-from atoll.access.passes import Pass
-from atoll.blobs.interface import Blobs
-from atoll.run_log.entries import Revoked, Stopped
-from atoll.run_log.moving import moved_to
-from atoll.run_log.reader import Recovered, read_run
-from atoll.run_log.writer import take_over
+from atoll.control.access.passes import Pass
+from atoll.store.interface import Blobs
+from atoll.store.log.entries import Revoked, Stopped
+from atoll.store.log.moving import moved_to
+from atoll.store.log.reader import Recovered, read_run
+from atoll.store.log.writer import take_over
 from atoll.syncer import Refusal
 from atoll.syncer.standby import LOOK_S, SILENCE_S, WAIT, OwnerWatch
 

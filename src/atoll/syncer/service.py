@@ -21,29 +21,30 @@ from typing import Any
 
 from aiohttp import web
 
-from atoll.access.addresses import Address, refuse_plain_listener
-from atoll.access.passes import Secret, run_id
-from atoll.access.tls import ServerContext
-from atoll.blobs.disk import Disk
-from atoll.blobs.folder import FolderBlobs
-from atoll.blobs.interface import Blobs
-from atoll.blobs.places import check_store, is_bucket
-from atoll.core.syncer_state import INITIAL, TRAINING
-from atoll.dashboard.history import History
+from atoll.control.access.addresses import Address, refuse_plain_listener
+from atoll.control.access.passes import Secret, run_id
+from atoll.control.access.tls import ServerContext
+from atoll.control.wire.protocol import ROOT
+from atoll.core.syncer.state import INITIAL, TRAINING
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.pool import MergerPool, PoolOptions
-from atoll.run_log import Fenced, OtherRun, documents
-from atoll.run_log.identity import check_run
-from atoll.run_log.moving import moved_to
-from atoll.run_log.reader import Recovered, blobs_of, read_run_in
-from atoll.run_log.writer import Writer, begin_run, take_over
+from atoll.observe.health import DEGRADED, STOPPED
+from atoll.observe.page.history import History
+from atoll.store.disk import Disk
+from atoll.store.folder import FolderBlobs
+from atoll.store.interface import Blobs
+from atoll.store.log import Fenced, OtherRun, documents
+from atoll.store.log.identity import check_run
+from atoll.store.log.moving import moved_to
+from atoll.store.log.reader import Recovered, blobs_of, read_run_in
+from atoll.store.log.writer import Writer, begin_run, take_over
+from atoll.store.places import check_store, is_bucket
 from atoll.syncer import Refusal, SyncerError
 from atoll.syncer.accept import IDLE_S, Connections, MeteredHandler, RequestLog, listen
 from atoll.syncer.authorize import guard, route
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.control_socket import ControlSocket
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.health import DEGRADED, STOPPED
 from atoll.syncer.mailbox import SyncerMailbox
 from atoll.syncer.open_run import check_initial_file
 from atoll.syncer.pages import Pages
@@ -54,7 +55,6 @@ from atoll.syncer.status import load_status, status_of
 from atoll.syncer.threads import ControlThread, LogThread, Workers
 from atoll.syncer.transfers import TransferDesk
 from atoll.tensors import Layout
-from atoll.wire.protocol import ROOT
 
 log = logging.getLogger("atoll.syncer")
 

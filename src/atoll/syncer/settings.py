@@ -13,8 +13,8 @@ from typing import Any, TypeVar, cast, get_args, get_type_hints
 
 import msgspec
 
-from atoll.access import AccessError
-from atoll.access.addresses import parse_address
+from atoll.control.access import AccessError
+from atoll.control.access.addresses import parse_address
 from atoll.core.settings import (
     INTERNAL,
     ProtocolSettings,
@@ -25,8 +25,8 @@ from atoll.core.settings import (
     refuse_unknown,
     usual_H,
 )
-from atoll.run_log.entries import checked_name
-from atoll.run_log.retention import Retention
+from atoll.store.log.entries import checked_name
+from atoll.store.log.retention import Retention
 from atoll.tensors import Layout, Strategy
 from atoll.tensors.pieces import STRATEGIES
 from atoll.tensors.settings import (

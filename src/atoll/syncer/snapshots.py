@@ -23,22 +23,22 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from atoll.blobs import DiskFull, StoreError
-from atoll.blobs.folder import FolderBlobs
-from atoll.blobs.listing import by_folder
+from atoll.control.wire.protocol import KEPT_INCREMENTS, UPLOADS
+from atoll.control.wire.records import pack
 from atoll.merger import MergerFailed
 from atoll.merger.orders import FULL
 from atoll.merger.pool import MergerPool
-from atoll.run_log.chain import ALL, Chain, Stored, place_of
-from atoll.run_log.entries import Folded
-from atoll.run_log.retention import Retention, make_room, remove_unneeded
-from atoll.run_log.snapshots import Kept, Snapshot, write_snapshot
+from atoll.store import DiskFull, StoreError
+from atoll.store.folder import FolderBlobs
+from atoll.store.listing import by_folder
+from atoll.store.log.chain import ALL, Chain, Stored, place_of
+from atoll.store.log.entries import Folded
+from atoll.store.log.retention import Retention, make_room, remove_unneeded
+from atoll.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.threads import EntryId
 from atoll.tensors.tiles import bytes_of
-from atoll.wire.protocol import KEPT_INCREMENTS, UPLOADS
-from atoll.wire.records import pack
 
 log = logging.getLogger("atoll.syncer")
 

@@ -26,14 +26,14 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import TypeVar
 
-from atoll.blobs import StoreError
-from atoll.blobs.interface import Blobs
 from atoll.core.events import NEVER
-from atoll.run_log import Fenced, OtherRun
-from atoll.run_log.chain import version_name
-from atoll.run_log.entries import Fact, Stopped
-from atoll.run_log.identity import check_run
-from atoll.run_log.writer import Writer
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log import Fenced, OtherRun
+from atoll.store.log.chain import version_name
+from atoll.store.log.entries import Fact, Stopped
+from atoll.store.log.identity import check_run
+from atoll.store.log.writer import Writer
 from atoll.syncer import Refusal, starting
 
 BULK_THREADS = 4

@@ -24,25 +24,10 @@ from typing import Any
 
 import msgspec
 
-from atoll.access.passes import Pass, Role, Secret, presented
-from atoll.core import events as ev
-from atoll.core.contributions import MISCOUNTED
-from atoll.core.ids import Cut, CutId
-from atoll.core.reasons import Reason
-from atoll.links.letters import folder_of
-from atoll.merger import MergerFailed, MergerLost
-from atoll.merger.orders import Denied, Permit, Receive, SendFile, SendFolded, TileRequest
-from atoll.run_log.chain import ALL, Chain, Stored
-from atoll.syncer import Refusal, starting
-from atoll.syncer.accept import Connections
-from atoll.syncer.allowance import CHEAP_S, COSTLY_S
-from atoll.syncer.commands import Call, Command, PassChecks, Result
-from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.uploads import Reserved
-from atoll.tensors.tiles import Tile, bytes_of, file_bytes
-from atoll.wire import WireError
-from atoll.wire.limits import check_limits
-from atoll.wire.protocol import (
+from atoll.control.access.passes import Pass, Role, Secret, presented
+from atoll.control.wire import WireError
+from atoll.control.wire.limits import check_limits
+from atoll.control.wire.protocol import (
     COMMIT,
     CONTRIBUTION,
     FRAGMENT,
@@ -55,6 +40,21 @@ from atoll.wire.protocol import (
     check_protocol,
     upload_name,
 )
+from atoll.core import events as ev
+from atoll.core.ids import Cut, CutId
+from atoll.core.reasons import Reason
+from atoll.core.syncer.contributions import MISCOUNTED
+from atoll.links.letters import folder_of
+from atoll.merger import MergerFailed, MergerLost
+from atoll.merger.orders import Denied, Permit, Receive, SendFile, SendFolded, TileRequest
+from atoll.store.log.chain import ALL, Chain, Stored
+from atoll.syncer import Refusal, starting
+from atoll.syncer.accept import Connections
+from atoll.syncer.allowance import CHEAP_S, COSTLY_S
+from atoll.syncer.commands import Call, Command, PassChecks, Result
+from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.uploads import Reserved
+from atoll.tensors.tiles import Tile, bytes_of, file_bytes
 
 COMMIT_BYTES = 1 << 16
 DIGEST_BYTES = 40

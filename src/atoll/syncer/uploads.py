@@ -14,10 +14,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
+from atoll.control.wire.protocol import Committed
 from atoll.core.ids import CutId
 from atoll.merger.orders import UploadId
 from atoll.syncer import Refusal
-from atoll.wire.protocol import Committed
 
 FATES_KEPT = 4096
 MERGED = "merged"

@@ -68,7 +68,7 @@ def _refuse(*_: object) -> None:
 
 
 def _tell(kind: str, text: str) -> None:
-    """See `atoll.access.site.tell`."""
+    """See `atoll.control.access.site.tell`."""
     with suppress(OSError, KeyError), Path(os.environ["ATOLL_EVENTS"]).open("a") as file:
         file.write(json.dumps([kind, os.getpid(), text]) + "\n")
 

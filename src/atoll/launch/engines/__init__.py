@@ -26,7 +26,7 @@ from typing import ClassVar
 
 import msgspec
 
-from atoll.access.addresses import Address
+from atoll.control.access.addresses import Address
 from atoll.core.settings import SettingsError
 from atoll.launch.part import Part, PartState, SshTunnel
 from atoll.run.run_folder import RunFolder

@@ -19,8 +19,8 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
-from atoll.access.addresses import Address
-from atoll.access.private import replace_private
+from atoll.control.access.addresses import Address
+from atoll.control.access.private import replace_private
 from atoll.launch.engines import LIST_GPUS, Engine, EngineError, call, last_line, share_gpus
 from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, part_in, script_of
 from atoll.run.run_folder import LOOPBACK, RunFolder

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from atoll.access.addresses import Address
+from atoll.control.access.addresses import Address
 from atoll.launch.engines import USE_BUCKET, Engine, EngineError, call, label_of, last_line
 from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, SshTunnel, part_in
 from atoll.launch.tunnel import Forward

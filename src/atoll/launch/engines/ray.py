@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
-from atoll.access.addresses import Address
+from atoll.control.access.addresses import Address
 from atoll.launch.engines import CALL_S, Engine, EngineError, last_line, ray_actors
 from atoll.launch.part import PART, STOP_S, Part, PartState, part_in, script_of
 from atoll.launch.tunnel import CONNECT_S

@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from atoll.access.private import replace_private
+from atoll.control.access.private import replace_private
 from atoll.launch.engines import CALL_S, Engine, EngineError, call, label_of, last_line
 from atoll.launch.part import Part, PartState, script_of
 from atoll.run.run_folder import RunFolder

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from shlex import quote
 
-from atoll.access.addresses import Address
+from atoll.control.access.addresses import Address
 from atoll.launch.engines import LIST_GPUS, Engine, EngineError, call, share_gpus
 from atoll.launch.engines.shell import Shell
 from atoll.launch.part import STOP_S, Part, PartState, SshTunnel, script_of

@@ -1,0 +1,1 @@
+"""A learner's decisions. `core.py` follows one round from its side."""

@@ -1,0 +1,478 @@
+"""LearnerCore: all decisions of a learner. The other side is `syncer/core.py`; read that first.
+
+    event -> handle(now_s, event) -> effects        one timer at next_deadline_s()
+
+The training loop must never wait for the syncer, the network or this core. So the core only leaves
+orders, and the loop carries them out at its next *boundary*, the moment between two steps. Here is
+the example round from `syncer/core.py` as learner a sees it, with the functions involved:
+
+    step 40  done: tell the syncer                             `_boundary`, `_report`
+    step 41  fragment 3 is called: order a copy                `_on_news`, `_plan_cuts`
+             the loop makes it, cut 17: upload it              `_cut_taken`, `_plan_uploads`
+    step 43  version 8 is out, and has cut 17: download it     `_announced`, `_plan_fetches`
+    step 44  it is here: order the install                     `fetched`, `_plan_installs`
+             the loop installs it, and overwrites what steps   `_installed`
+             42 to 44 changed in this fragment
+
+`fragments.py` handles the fragments. `state.py` has everything that the
+core remembers.
+
+**The learner always reports everything** about itself (`_report`): after each step, when something
+that the syncer is waiting for changes, and every `beat_s`. So it doesn't need to know which
+messages arrived, and a lost message costs two seconds at most.
+
+**Data counts as used when its step ends and the loop acknowledges it.** A lease position therefore
+stays in `taken` until that step ends, and is then reported with the learner's token count. The
+syncer compares that count with how much has been merged (`leases.py`).
+
+**Lives.** The syncer numbers a learner's lives (`incarnation`). If the learner is away for too
+long, the syncer gives its data to others, forgets its cuts, and ends that life. The loop keeps
+training, so the learner asks for a new life, and downloads every fragment again (`_begin_life`).
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from typing import assert_never
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core import messages as msg
+from atoll.core.arithmetic import total
+from atoll.core.events import NEVER
+from atoll.core.learner.fragments import LearnerFragments
+from atoll.core.learner.state import (
+    APART,
+    JOINING,
+    LEASES_REMEMBERED,
+    LEAVING,
+    NON_FINITE,
+    OVER,
+    TRAINING,
+    Holding,
+    LearnerState,
+)
+from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
+from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.causes import TOLD, sentence
+from atoll.core.syncer.contributions import BEYOND_TIME_S
+from atoll.core.syncer.state import FINISHING, INITIAL
+
+RESEND_INITIAL_S = 120.0
+"""If the syncer still asks for the initial weights this long after they were sent, it lost some."""
+MAX_NON_FINITE = 3
+"""After this many cuts in a row with infinite or NaN values, the learner gives up."""
+FEW_MERGES = 4
+"""A run with fewer merges per fragment gets a warning."""
+LAST_VERSIONS_S = 300.0
+"""How long to wait for the last versions after the end of a run."""
+LONGEST_S = BEYOND_TIME_S / 2
+"""Reported times are capped at this, because the syncer refuses a message with absurd times."""
+POSITIONS_PER_REPORT = 8
+"""Recent lease positions per report. A loop rarely starts more leases between two reports."""
+CONNECT = fx.Connect(Reason("apart", "no connection to the syncer"))
+
+
+class LearnerCore:
+    """Makes one learner's decisions. `handle` receives every event, in order."""
+
+    def __init__(
+        self, settings: ProtocolSettings, name: str, layout: str, state: LearnerState | None = None
+    ):
+        self.settings = settings
+        self.layout = layout
+        self.state = state or LearnerState(name, holdings=[Holding(p) for p in range(settings.P)])
+        self._out = fx.Outbox()
+        self._fragments = LearnerFragments(settings, self.state, self._out)
+        self._must_report = False
+        """The syncer should hear about the current event."""
+
+    # ------------------------------------------------------------ the driver's side
+
+    def handle(self, now_s: float, event: ev.LearnerEvent) -> list[fx.Effect]:
+        """Process one event and return the effects to carry out."""
+        assert math.isfinite(now_s), "the driver's clock must be finite"
+        state = self.state
+        state.now_s = max(state.now_s, now_s)
+        self._out.begin()
+        self._must_report = False
+        epoch = getattr(event, "epoch", state.epoch)
+        if state.phase == OVER:
+            self._refuse("over", "this learner has stopped")
+        elif epoch < state.epoch and getattr(event, "refused", "") != OLD_COPY:
+            text = f"an old syncer sent this: its epoch is {epoch}, the newest is {state.epoch}"
+            self._refuse("old_epoch", text)
+        else:
+            self._dispatch(event)
+            if not self._out.refused:
+                if self._must_report:
+                    self._report()
+                self._plan()
+        return self._out.effects
+
+    def _plan(self) -> None:
+        """After every event: order what is possible now, and change the phase if it is time."""
+        state = self.state
+        if state.phase == LEAVING and not state.incarnation:
+            self._leave(state.leave_why)  # its life is over, so the syncer takes no more work
+        if state.phase == OVER or not state.incarnation:
+            return
+        if state.phase == JOINING and all(holding.base >= 0 for holding in state.holdings):
+            state.enter(TRAINING)
+            self._out.add(fx.Joined(Reason("joined", f"life {state.incarnation} begins")))
+        self._fragments.plan()
+        if state.initialise and not state.initialising and state.now_s >= state.initialise_at_s:
+            state.initialising = True
+            self._out.add(fx.UploadInitial(Reason("initialise", "the syncer asked for them")))
+        if state.non_finite_cuts >= MAX_NON_FINITE:
+            text = (
+                "the parameters have been infinite, NaN or far too large since step "
+                f"{state.non_finite_step} or earlier, so this learner's work can't be merged: "
+                "restart it to load the run's current parameters. If it happens again, "
+                "lower the learning rate, and use bf16 instead of fp16 parameters"
+            )
+            self._leave(text, NON_FINITE, failed=True)
+        elif state.phase == LEAVING and self._fragments.has_sent_everything:
+            self._leave(state.leave_why)
+        elif state.ended_why:
+            # First get the last versions, so that this learner ends up with the final model. A
+            # learner that is leaving doesn't need them.
+            needs_last = state.phase != LEAVING and state.now_s < state.end_at_s
+            has_newest = all(each.latest <= max(each.base, each.fetched) for each in state.holdings)
+            if not needs_last or has_newest:
+                lacks_any = any(max(each.base, each.fetched) < 0 for each in state.holdings)
+                self._leave(state.ended_why, ENDED, failed=lacks_any)
+
+    def next_deadline_s(self) -> float:
+        """When to send a `Tick`; infinity means never."""
+        state = self.state
+        if state.phase in (APART, OVER):
+            return NEVER
+        due_s = min(state.beat_at_s, state.leave_at_s, state.end_at_s)
+        if state.now_s < state.settle_at_s:  # never cleared, and a past deadline would busy-loop
+            due_s = min(due_s, state.settle_at_s)
+        return min(due_s, self._fragments.next_deadline_s())
+
+    def snapshot(self) -> LearnerState:
+        """A copy of the core's state."""
+        return copy.deepcopy(self.state)
+
+    @classmethod
+    def restore(cls, settings: ProtocolSettings, layout: str, state: LearnerState) -> LearnerCore:
+        """A core that continues from a snapshot."""
+        return cls(settings, state.name, layout, copy.deepcopy(state))
+
+    # ------------------------------------------------------------ every event
+
+    def _dispatch(self, event: ev.LearnerEvent) -> None:
+        state = self.state
+        match event:
+            case ev.Boundary():
+                self._boundary(event)
+            case msg.News():
+                self._on_news(event)
+            case ev.Uploaded():
+                self._fragments.uploaded(event)
+            case ev.UploadFailed():
+                self._fragments.upload_failed(event)
+            case ev.Fetched():
+                self._fragments.fetched(event)
+            case ev.FetchFailed():
+                self._fragments.fetch_failed(event)
+            case ev.Tick():
+                self._fragments.tick()
+                if state.beat_at_s <= state.now_s:
+                    state.beat_at_s, self._must_report = state.now_s + self.settings.beat_s, True
+                if state.leave_at_s <= state.now_s:
+                    self._leave(f"{state.leave_why}; it ran out of time to send its remaining work")
+            case ev.JoinAsked() if state.phase != APART:
+                self._refuse("unasked", "already joining")
+            case ev.JoinAsked():
+                state.enter(JOINING)
+                state.process, state.plan = event.process, event.plan
+                state.beat_at_s = state.now_s + self.settings.beat_s
+                self._out.add(CONNECT)
+            case ev.LinkUp():
+                if state.phase != APART and not state.linked:
+                    state.linked = self._must_report = True
+            case ev.LinkDown():
+                if state.linked:
+                    state.linked = False
+                    self._out.note("link_down", f"no connection to the syncer: {event.why}")
+                self._out.add(CONNECT)
+            case ev.InitialUploaded():
+                # Send them again as long as the syncer asks: we may be the only trusted learner.
+                pause_s = self.settings.beat_s if event.why_not else RESEND_INITIAL_S
+                state.initialising, state.initialise_at_s = False, state.now_s + pause_s
+                if event.why_not:
+                    text = f"the syncer refused the initial weights: {event.why_not}"
+                    self._out.note("initialise", text)
+            case ev.DataLow() if event.ahead < 0:
+                self._refuse("malformed", f"{event.ahead} leases ahead")
+            case ev.DataLow():
+                state.data_ahead, self._must_report = event.ahead, True
+            case ev.DataTaken():
+                state.taken.append(event)
+            case ev.BusySince():
+                state.busy, self._must_report = event.what or "busy", True
+            case ev.BusyOver():
+                state.busy, state.stepped_s = "", state.now_s
+            case ev.Trouble():
+                self._trouble(event)
+            case ev.Hinted():
+                state.hint = event.code
+            case ev.LeaveAsked():
+                self._leave_asked(event)
+            case _:
+                assert_never(event)
+
+    # ------------------------------------------------------------ what it says
+
+    def _report(self, leaving: str = "", is_done: bool = True) -> None:
+        """Report to the syncer."""
+        state = self.state
+        if not state.linked:
+            return
+        state.said += 1
+        who = (state.name, state.process, self.layout, state.said)
+        if not state.incarnation:
+            # The learner is asking for a new life, so it reports nothing about the old one.
+            asking = msg.Standing(*who, epoch=state.epoch, versions=state.versions, plan=state.plan)
+            self._out.add(fx.Say(asking, Reason("asks")))
+            return
+        sending, sent = self._fragments.cuts()
+        standing = msg.Standing(
+            *who,
+            incarnation=state.incarnation,
+            epoch=state.epoch,
+            heard=state.heard,
+            step=state.steps,
+            tokens=state.tokens,
+            pace_s=min(state.pace_s, LONGEST_S),
+            figures=state.figures,
+            step_age_s=state.now_s - state.stepped_s if state.steps else 0.0,
+            fetch_s=min(state.fetch_s, LONGEST_S),
+            busy=state.busy,
+            troubles=tuple(state.troubles),
+            sending=sending,
+            sent=sent,
+            ahead=state.data_ahead if state.begun else 0,
+            positions=self._positions_to_report(),
+            leaving=leaving,
+            is_done=is_done,
+            versions=state.versions,
+            hint=state.hint,
+        )
+        self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
+
+    def _positions_to_report(self) -> tuple[msg.Position, ...]:
+        """The newest positions in leases, and older ones that the syncer doesn't know."""
+        known, asked = self.state.positions, self.state.asked
+        older = [each for each in known[:-POSITIONS_PER_REPORT] if each.lease in asked]
+        return (*older, *known[-POSITIONS_PER_REPORT:])
+
+    def _refuse(self, code: str, sentence: str) -> None:
+        self._out.refuse(self.state.name, code, sentence)
+
+    def _trouble(self, event: ev.Trouble) -> None:
+        """Log and report a problem once, and once more when it is solved."""
+        if event.code not in TOLD:
+            self._refuse("malformed", f"unknown trouble code {event.code!r}")
+            return
+        known, text = self.state.troubles, sentence(event.code, [self.state.name])
+        if event.is_there and event.code not in known:
+            known.append(event.code)
+            self._out.note(event.code, text)
+        elif not event.is_there and event.code in known:
+            known.remove(event.code)
+            self._out.note("mended", f"resolved: {text}")
+
+    # ------------------------------------------------------------ what it hears
+
+    def _on_news(self, news: msg.News) -> None:
+        """Process a news message, after validating it as a whole."""
+        state = self.state
+        if (news.learner, news.process) != (state.name, state.process) or state.phase == APART:
+            self._refuse("foreign", f"news for {news.learner}, process {news.process}")
+        elif news.refused:
+            self._refused(news)
+        elif news.incarnation < max(1, state.incarnation):
+            self._refuse(
+                LIFE_OVER, f"news for life {news.incarnation}, this is {state.incarnation}"
+            )
+        elif wrong := self._what_is_wrong(news):
+            self._refuse("malformed", wrong)
+        else:
+            if news.incarnation != state.incarnation:
+                self._begin_life(news.incarnation)
+            if news.epoch == state.epoch and news.number <= state.heard:
+                return  # a newer message, which covers this one, arrived first
+            if news.epoch > state.epoch and news.merged < state.merged:
+                # A restart never loses a merge, so this was `atoll rollback`, which ends all lives.
+                state.merged = news.merged
+                self._out.note("rollback", "the run was rolled back: loading its older model")
+            state.epoch, state.heard = news.epoch, news.number
+            self._apply_news(news)
+
+    def _what_is_wrong(self, news: msg.News) -> str:
+        """What is wrong with a news message, if anything."""
+        if news.budget <= 0 or news.merged < 0:
+            return f"{news.merged} merged out of a budget of {news.budget}"
+        for each in news.leases:
+            backwards = each.stream < 0 and not 0 <= each.first < each.stop
+            if each.lease < 1 or each.turn < 0 or backwards:
+                return f"lease {each.lease} from {each.first} to {each.stop}"
+        return next(filter(None, map(self._fragments.what_is_wrong, news.fragments)), "")
+
+    def _apply_news(self, news: msg.News) -> None:
+        state = self.state
+        state.begun = state.begun or news.phase != INITIAL
+        state.receipt = news.receipt
+        state.initialise = news.initialise and not state.begun
+        if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
+            state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
+        if news.phase == FINISHING and not state.finishing:
+            state.finishing = True
+            self._out.note("finishing", "the run is ending: each fragment gets one last round")
+        if news.phase == ENDED and not state.ended_why:
+            state.ended_why = f"the run is over: {news.why}"
+            state.end_at_s = state.now_s + LAST_VERSIONS_S
+        if news.warning and news.warning != state.warning:
+            self._out.note("warning", news.warning)
+        state.warning = news.warning
+        self._fragments.heard(news)
+        state.versions = max(state.versions, total(max(0, h.latest) for h in state.holdings))
+        # If the syncer sends a lease again, it doesn't know that the lease has been started, so it
+        # won't grant a replacement.
+        state.asked = [each.lease for each in news.leases if each.lease in state.leases]
+        for each in news.leases:
+            if each.lease not in state.leases:
+                state.leases = [*state.leases, each.lease][-LEASES_REMEMBERED:]
+                self._out.add(fx.UseLease(each, Reason("granted", f"lease {each.lease}")))
+        if any(each.call for each in news.fragments):
+            self._warn_of_few_merges()
+
+    def _begin_life(self, incarnation: int) -> None:
+        """Forget the earlier life, and get all fragments from the syncer again.
+
+        An `incarnation` of 0 means that there is no new life yet: the loop keeps training, and the
+        learner asks for a new life.
+        """
+        state = self.state
+        if state.incarnation:
+            self._out.note(
+                "new_life", "joining again from the run's current model; unmerged work is dropped"
+            )
+        self._fragments.start_over()
+        state.incarnation, state.heard, self._must_report = incarnation, 0, True
+        state.leases, state.taken, state.positions, state.asked = [], [], [], []
+        state.steps_before, state.tokens_before = state.loop_step, state.loop_tokens
+
+    def _refused(self, news: msg.News) -> None:
+        """The syncer has refused this process, or no longer lets it take part."""
+        if news.refused == REPLACED:
+            text = (
+                f"a newer process joined as {self.state.name!r}. For both to take part, give each "
+                "its own name: atoll learner --name, or atoll.join(name=...)"
+            )
+            self._stop(True, Reason(REPLACED, text))
+        elif news.final:
+            self._stop(True, Reason(news.refused, news.why))
+        elif news.refused != LIFE_OVER:
+            self._out.note(news.refused, news.why)  # the next beat asks again
+        elif news.incarnation == self.state.incarnation:  # else it's late news about an old life
+            self._begin_life(0)
+
+    # ------------------------------------------------------------ steps and progress
+
+    def _boundary(self, event: ev.Boundary) -> None:
+        state = self.state
+        # Counters that go backwards would corrupt the ledger, and the syncer would refuse every
+        # report with a bad pace. The driver never sends either, but an edited tape might.
+        good = math.isfinite(event.pace_s) and event.pace_s >= 0
+        if not good or event.step < state.loop_step or event.tokens < state.loop_tokens:
+            self._refuse(
+                "malformed", f"the loop's counters or pace are invalid at step {event.step}"
+            )
+            return
+        stepped = event.step > state.loop_step
+        state.loop_step, state.loop_tokens, state.pace_s = event.step, event.tokens, event.pace_s
+        state.figures = event.figures
+        if stepped:
+            state.stepped_s = state.now_s
+        self._fragments.carried_out(event)
+        if stepped:
+            for taken in state.taken:
+                at = msg.Position(taken.lease, state.tokens, taken.position, taken.finished)
+                others = [each for each in state.positions if each.lease != at.lease]
+                state.positions = [*others[1 - LEASES_REMEMBERED :], at]
+            state.taken = []
+        # A learner without a life only reports to ask for one, and once per beat is enough.
+        self._must_report = bool(state.incarnation) and (stepped or bool(event.cuts))
+
+    def _warn_of_few_merges(self) -> None:
+        """Warn once, early in the run, if the budget is too small for enough merges.
+
+        With 40 steps per learner and H = 24, each fragment is merged only twice, so the learners
+        practically train alone. A smaller H helps, unless merges are slow: then even more work
+        would be overwritten.
+        """
+        state, settings, tau = self.state, self.settings, self.state.tau
+        if state.is_warned or not (state.budget and state.tokens):
+            return
+        per_step = 1.0 if state.in_steps else state.tokens / state.steps
+        num_steps = round(state.budget / per_step / settings.M)
+        by_time = num_steps // min(settings.H, 2 * tau)
+        if min(settings.rounds_within(num_steps), by_time) >= FEW_MERGES:
+            return
+        state.is_warned = True
+        text = f"the budget allows only {num_steps} steps per learner, "
+        if by_time < FEW_MERGES:
+            text += f"and a merge takes {tau} of them: raise the budget, or make merges faster"
+        else:
+            H = max(1, num_steps // FEW_MERGES)
+            text += f"too few for H = {settings.H}: start the run with H = {H}"
+            text += f" and P = {H}" if settings.P > H else ""
+        self._out.note(
+            "few_merges", f"{text}. Otherwise each learner will mostly train in isolation"
+        )
+
+    # ------------------------------------------------------------ leaving
+
+    def _leave_asked(self, event: ev.LeaveAsked) -> None:
+        state = self.state
+        state.is_done = event.is_done
+        # Leave at once if the learner isn't training, or has no time to send its remaining work.
+        if state.phase != TRAINING or not event.limit_s > 0:
+            self._leave(event.why)
+            return
+        state.enter(LEAVING)
+        state.leave_why = event.why
+        state.settle_at_s = state.now_s + event.limit_s / 2
+        state.leave_at_s = state.now_s + event.limit_s
+        self._fragments.leave()
+
+    def _leave(self, why: str, code: str = "left", failed: bool = False) -> None:
+        """Say goodbye, and stop."""
+        if self.state.incarnation:
+            self._report(why or "it was told to leave", self.state.is_done and not failed)
+        self._stop(failed, Reason(code, why))
+
+    def _stop(self, failed: bool, reason: Reason) -> None:
+        trained, ledgers = self.state.tokens, [each.ledger for each in self.state.holdings]
+        merged = total(each.merged + each.in_flight for each in ledgers)
+        overwritten = total(each.dropped.get("overwritten", 0) for each in ledgers)
+        self._fragments.end(reason)
+        self.state.enter(OVER)
+        if trained and not failed:  # statistics would only clutter an error message
+            whole = trained * len(ledgers)
+            # Round the running sums, so that the percentages add up to 100.
+            kept, not_lost = (round(100 * each / whole) for each in (merged, merged + overwritten))
+            text = f"{reason.sentence}; {kept}% of its training was merged or sent"
+            if overwritten:
+                text += f", {not_lost - kept}% was overwritten during merges"
+            if not_lost < 100:
+                text += f", {100 - not_lost}% was lost (dropped by the syncer, or never sent)"
+            reason = Reason(reason.code, text)
+        self._out.add(fx.Over(failed, reason))

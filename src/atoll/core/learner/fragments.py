@@ -1,0 +1,489 @@
+"""A learner's part in the rounds: what it copies and installs, and what becomes of its work.
+
+    the syncer calls          `_called`     -> order a cut          `_plan_cuts`
+    the loop copied it        `_cut_taken`  -> upload it            `_plan_uploads`
+    a version is announced    `_announced`  -> download it          `_plan_fetches`
+    it is here                `fetched`     -> order the install    `_plan_installs`, `_receipt`
+    the loop installed it     `_installed`  -> count the tokens     `ledger.py`
+
+The training loop never waits for any of this. It picks up *orders* at its next boundary, the moment
+between two steps, and reports the ones it carried out in a `Boundary` event. `plan` runs after
+every event and orders whatever is possible by then.
+
+**What an install does to the learner's work.** An example with 100 tokens per step: the syncer
+calls fragment 0 after step 4. The loop copies it after step 5. That is cut 1, with the tokens 0 to
+500, on top of version 0. Version 1 arrives, and is installed after step 8. What happens to the 800
+tokens depends on whether version 1 contains cut 1 (`_receipt`):
+
+    contains it?  setting                  fragment 0 becomes        its tokens
+    yes           receipt = "overwrite"    version 1                 500 merged, 300 dropped
+    yes           receipt = "keep"         version 1 + the last 300  500 merged, 300 open
+    no            unmerged = "carry"       version 1 + all 800       500 in flight, 300 open
+    no            unmerged = "drop"        version 1                 500 in flight, 300 dropped
+
+In flight means that the syncer has cut 1 and may still merge it into version 2. In the third row
+the next cut has all tokens from 0 on, so it replaces cut 1. Work that is carried for too long is
+dropped as "too_old": it would pull the model back to where it was long ago.
+
+**Installs come before cuts**, so that even a slow learner sends work on top of the newest version.
+There are three special cases:
+
+1. *Under "drop", an install can destroy work that the syncer has asked for.* In the last row, say
+   that the next call comes before version 1 is installed. Then the cut comes first, and the install
+   waits for the next boundary (`_plan_installs`).
+2. *Several versions can appear during one slow step.* Say that the install of version 4 is ordered,
+   the step takes a minute, and by then the syncer is at version 9. The syncer would refuse a cut
+   based on version 4 as stale, and the same would happen after every step. But under "carry" an
+   install keeps the work and only swaps the version underneath it. So if version 9 has been
+   downloaded, the cut names version 9 as its base (`_base_of_cut`).
+3. *The last cut can race with a merge.* Say that the loop ends after step 8, while the syncer
+   merges cut 1. A last cut with all 800 tokens would be refused, because 500 are already merged. So
+   the last cut waits until the fate of cut 1 is known, for at most half of the time allowed for
+   leaving (`_awaits_fate`).
+"""
+
+from __future__ import annotations
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core import messages as msg
+from atoll.core.arithmetic import smooth
+from atoll.core.events import NEVER
+from atoll.core.ids import Cut, CutId
+from atoll.core.learner.state import (
+    JOINING,
+    LAST_CUT,
+    LEAVING,
+    NON_FINITE,
+    TRAINING,
+    Holding,
+    LearnerState,
+    Transfer,
+)
+from atoll.core.reasons import Reason
+from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.contributions import scale_of
+
+UPLOADS_QUEUED = 2
+"""One is being sent and one is ready. More would only go stale."""
+LONGEST_RETRY_S = 60.0
+DISCARDS_IN_A_ROW = 8
+"""After this many installs have discarded a fragment's work, with no merge in between, warn."""
+LATE = ("too_old", "stale")
+"""Reason codes for work that arrived too late."""
+
+
+class LearnerFragments:
+    """Orders cuts and installs, moves their bytes, and records what became of the work."""
+
+    def __init__(self, settings: ProtocolSettings, state: LearnerState, out: fx.Outbox):
+        self.settings = settings
+        self.state = state
+        self._out = out
+
+    @property
+    def _now(self) -> float:
+        return self.state.now_s
+
+    def plan(self) -> None:
+        """Order everything that is now possible. Runs after every event."""
+        self._plan_fetches()
+        self._plan_installs()
+        self._plan_cuts()
+        self._plan_uploads()
+
+    # ------------------------------------------------------------ what the syncer says
+
+    def what_is_wrong(self, news: msg.FragmentNews) -> str:
+        """What is wrong with news about a fragment, if anything."""
+        longest = max(self.settings.H, 1 if self.settings.tau == "auto" else self.settings.tau)
+        known = self.state.holding(news.fragment) is not None and news.version >= 0
+        mine = news.merged_cut < self.state.next_cut and news.merged_in <= news.version
+        if known and mine and news.call >= 0 and 1 <= news.tau <= longest:
+            return ""
+        return f"fragment {news.fragment}: version {news.version}, call {news.call}"
+
+    def heard(self, news: msg.News) -> None:
+        """Process news. The order matters: versions say which cuts are merged, so they come before
+        the fates of cuts. Calls are last, because a call is answered again if its cut was refused.
+        """
+        for each in news.fragments:
+            self._announced(each)
+        for fate in news.fates:
+            self._fate(fate)
+        for each in news.fragments:
+            self._called(each)
+
+    def _announced(self, news: msg.FragmentNews) -> None:
+        h = self.state.holdings[news.fragment]
+        if news.version > h.latest:
+            h.latest, h.digest, h.heard_s = news.version, news.digest, self._now
+        if news.merged_in > h.merged_in:
+            h.merged_cut, h.merged_in = news.merged_cut, news.merged_in
+
+    def _fate(self, fate: msg.Fate) -> None:
+        h = self.state.holding(fate.fragment)
+        if h is None or h.ledger.find(fate.cut) is None:
+            return
+        if fate.code == msg.WANTED:  # the syncer was restarted and has lost the bytes
+            if self.state.transfer(fate.cut) is None:
+                self.state.transfers.append(Transfer(fate.fragment, fate.cut))
+            return
+        if h.base < h.merged_in and fate.cut <= h.merged_cut:
+            return  # the cut was merged, and installing that version will settle it
+        self._drop_cut(fate.fragment, fate.cut, Reason(fate.code, fate.sentence))
+        if fate.code == "counted" and self.state.phase == LEAVING:
+            # The last cut raced with the merge of the previous one after all. No further call will
+            # come, so send the remaining work now.
+            self._call_last(h)
+
+    def _called(self, news: msg.FragmentNews) -> None:
+        h = self.state.holdings[news.fragment]
+        if not news.call or news.call < h.last_call or self.state.phase == LEAVING:
+            return
+        h.last_call, self.state.tau = news.call, news.tau
+        # The same call may come several times. It is answered once, or again if that cut was
+        # refused. A cut that is ordered but not taken yet answers the newest call.
+        if h.cut is not None or all(cut.call != news.call for cut in h.ledger.outstanding):
+            h.called_s = h.called_s if h.call else self._now
+            h.call = news.call
+
+    # ------------------------------------------------------------ versions are fetched
+
+    def _plan_fetches(self) -> None:
+        """Download newer versions, but large ones one at a time. A download restarts when the next
+        version is out, so on a slow link parallel downloads would never finish. The fragments take
+        turns. Otherwise the first fragments would be out of date again before the last ones had
+        been downloaded at all, and work on those would never be merged.
+        """
+        if not self.state.begun or not self.state.linked:
+            return
+        for h in sorted(self.state.holdings, key=lambda h: h.fetch_began_s):
+            if h.latest <= max(h.base, h.fetched) or h.fetching >= 0 or h.fetch_again_s < NEVER:
+                continue
+            if self.state.phase == LEAVING and not self._awaits_fate(h):
+                continue  # nobody will train on it
+            if self.state.phase == JOINING and h.fetched >= 0:
+                continue  # fetch missing fragments first, so that training can start
+            if self._is_large(h) and any(
+                each.fetching >= 0 and self._is_large(each) for each in self.state.holdings
+            ):
+                continue
+            h.fetching, h.fetch_began_s = h.latest, self._now
+            reason = Reason("behind", f"holds {h.base}, but the latest is {h.latest}")
+            self._out.add(fx.Fetch(h.number, h.latest, h.digest, h.full, reason))
+
+    def _is_large(self, h: Holding) -> bool:
+        """Whether the download is the whole fragment, or the changes from many versions."""
+        held = max(h.base, h.fetched)
+        return held < 0 or self._is_left_behind(h, held)
+
+    def _is_left_behind(self, h: Holding, base: int) -> bool:
+        """Whether the syncer would refuse a cut on top of this version."""
+        return h.latest - base > self.settings.max_staleness
+
+    def fetched(self, event: ev.Fetched) -> None:
+        """A version was downloaded, and can be installed."""
+        h = self.state.holding(event.fragment)
+        if h is None or h.fetching < 0:
+            text = f"fragment {event.fragment} was not asked for"
+            self._out.refuse(self.state.name, "unasked", text)
+            return
+        if h.base >= 0:  # joining fetches all fragments together, which skews the timing
+            self.state.fetch_s = smooth(self.state.fetch_s, self._now - h.heard_s)
+        h.fetching, h.full = -1, False
+        h.fetched = max(h.fetched, event.version)
+
+    def fetch_failed(self, event: ev.FetchFailed) -> None:
+        """A download failed. Try again after a pause."""
+        h = self.state.holding(event.fragment)
+        if h is None or h.fetching < 0:
+            return
+        h.fetching, h.full = -1, event.full
+        h.fetch_again_s = self._now + self.settings.retry_s
+        self._out.note("fetch_failed", f"fragment {event.fragment}: {event.why}")
+
+    # ------------------------------------------------------------ and installed
+
+    def _plan_installs(self) -> None:
+        """Order installs, but only a few per boundary, because each one delays the loop. The
+        fragments furthest behind go first, or a slow learner would never get to the last ones.
+        """
+        limit = self.settings.installs_at_a_boundary(self.state.tau)
+        if self.state.phase == JOINING:
+            limit = self.settings.P
+        room = limit - len([h for h in self.state.holdings if h.install is not None])
+        waiting = [
+            h for h in self.state.holdings if h.install is None and h.base < h.fetched <= h.latest
+        ]
+        for h in sorted(waiting, key=lambda h: (h.base - h.fetched, h.heard_s, h.number)):
+            if room <= 0:
+                return
+            order = self._receipt(h)
+            has_work = h.ledger.open(self.state.tokens) > 0
+            if order.reason.code == "unmerged" and has_work and (h.cut or self._can_cut(h)):
+                continue  # the cut comes first: case 1 at the top
+            room -= 1
+            h.install = order
+            self._out.add(order)
+
+    @property
+    def receipt(self) -> str:
+        """The setting, or what "auto" stands for."""
+        chosen = self.settings.receipt
+        return self.state.receipt if chosen == "auto" else chosen
+
+    def _receipt(self, h: Holding) -> fx.InstallOrder:
+        """How to install the new version: see the table at the top."""
+        settings, ledger, scale = self.settings, h.ledger, 0.0
+        mine = ledger.find(h.merged_cut) if h.base < h.merged_in <= h.fetched else None
+        if h.base < 0:
+            rule, code = "set", "joined"
+        elif mine is not None and self.receipt == "overwrite":
+            rule, code = "set", "overwritten"
+        elif mine is not None:
+            rule, code = "keep", "merged"
+            if ledger.holds(mine):  # under "drop" its work may have already left the parameters
+                scale = scale_of(mine, h.merged_in - 1, settings)
+        elif settings.unmerged == "drop":
+            rule, code = "set", "unmerged"
+        elif self._is_too_old(h):
+            rule, code = "set", "too_old"
+        else:
+            rule, code = "keep", "carried"
+        merged = mine.id.number if mine is not None else 0
+        reason = Reason(code, f"version {h.fetched} of fragment {h.number}")
+        return fx.InstallOrder(h.number, h.fetched, rule, merged, scale, reason)
+
+    def _is_too_old(self, h: Holding) -> bool:
+        """Whether to stop carrying work because it covers too many steps, and the syncer has
+        refused it or would refuse it.
+
+        The number of steps alone isn't enough. After an hour without a network, the learner's first
+        cut may well be merged.
+        """
+        if self.state.steps - h.ledger.origin_step <= self.settings.age_limit_steps:
+            return False
+        was_refused = h.tried == h.ledger.origin and not h.ledger.covered
+        return was_refused or h.fetched - h.base > self.settings.max_staleness
+
+    def _installed(self, h: Holding, order: fx.InstallOrder) -> None:
+        if order.reason.code == "too_old":
+            # The other fragments lose about the same tokens, each with its own install.
+            text = (
+                f"up to {h.ledger.open(self.state.tokens):,} tokens of training were lost: they "
+                f"arrived too late, after {order.version - h.base} more merges of fragment "
+                f"{h.number}"
+            )
+            self._out.note(order.reason.code, text)
+        if order.reason.code == "unmerged" and h.ledger.open(self.state.tokens):
+            h.num_discarded += 1
+            if h.num_discarded == DISCARDS_IN_A_ROW:
+                text = (
+                    "this learner or its link is so slow that new versions overwrite its work "
+                    "before it can be merged: start the run with a larger H, or with unmerged = "
+                    '"carry"'
+                )
+                self._out.note("discarded", text)
+        h.install, h.base = None, order.version
+        if order.merged_cut:
+            h.num_discarded = 0
+            for cut in h.ledger.merge(order.merged_cut):
+                self._forget(
+                    cut, Reason("merged" if cut.id.number == order.merged_cut else "replaced")
+                )
+        if order.rule == "set":
+            h.ledger.give_up(self.state.steps, self.state.tokens, order.reason.code)
+
+    # ------------------------------------------------------------ calls are answered by cuts
+
+    def _plan_cuts(self) -> None:
+        """Answer calls as fast as uploads allow, the fragment with the most unsent work first.
+
+        A learner on a slow link can't answer every call. If it answered in order, some fragments
+        might never get a turn: calls repeat every H steps, so uploads could fall into the same
+        rhythm and always pick the same fragments. Ties go to the earliest call. That way all
+        learners answer in the same order, and a round that needs all of them closes a step earlier.
+        """
+        if self.state.phase == JOINING:
+            return
+        waiting = [h for h in self.state.holdings if self._can_cut(h)]
+        if self.state.phase == LEAVING:
+            waiting = [h for h in waiting if not self._awaits_fate(h)]
+        waiting.sort(key=lambda h: (-h.ledger.open(self.state.tokens), h.called_s))
+        num_queued = self._num_cuts() + len(self.state.transfers)
+        for h in waiting[: max(0, UPLOADS_QUEUED - num_queued)]:
+            h.cut = CutId(self.state.name, self.state.incarnation, self.state.next_cut)
+            self.state.next_cut += 1
+            reason = Reason("leaving" if h.call == LAST_CUT else "called", f"round {h.call}")
+            self._out.add(fx.CutOrder(h.number, h.cut, reason))
+
+    def _num_cuts(self) -> int:
+        return len([h for h in self.state.holdings if h.cut is not None])
+
+    def _can_cut(self, h: Holding) -> bool:
+        """Whether there is a call, and a cut at the next boundary could be merged."""
+        base = h.install.version if h.install is not None else h.base
+        if not h.call or h.cut is not None or base < 0:
+            return False
+        if h.merged_in > base and h.ledger.find(h.merged_cut) is not None:
+            return False  # this work is merged already, in a version that isn't installed yet
+        return not self._is_left_behind(h, self._base_of_cut(h))
+
+    def _base_of_cut(self, h: Holding) -> int:
+        """The version that a cut builds on: case 2 at the top."""
+        base = h.install.version if h.install is not None else h.base
+        is_below = h.fetched > base and self._receipt(h).reason.code == "carried"
+        return h.fetched if is_below else base
+
+    def _cut_taken(self, h: Holding, id: CutId) -> None:
+        h.cut, at = None, (self.state.steps, self.state.tokens)
+        if at[1] <= h.ledger.origin or at[0] <= h.ledger.origin_step:
+            # An install at this boundary dropped all work. The call stays open for the next step.
+            empty = Reason("empty", "there is no new work to send")
+            self._out.add(fx.Forget(id, h.number, empty))
+            h.call = h.call if self.state.phase == TRAINING else 0
+            return
+        h.tried = h.ledger.origin
+        cut = h.ledger.cut(id, h.number, self._base_of_cut(h), max(0, h.call), at)
+        h.call = 0
+        self.state.transfers.append(Transfer(h.number, cut.id.number))
+
+    def carried_out(self, event: ev.Boundary) -> None:
+        """The loop reports which orders it carried out. It installs before it cuts."""
+        for fragment in event.installs:
+            h = self.state.holding(fragment)
+            if h is not None and h.install is not None:
+                self._installed(h, h.install)
+        for fragment in event.cuts:
+            h = self.state.holding(fragment)
+            if h is not None and h.cut is not None:
+                self._cut_taken(h, h.cut)
+
+    # ------------------------------------------------------------ cuts are sent
+
+    def cuts(self) -> tuple[tuple[Cut, ...], tuple[Cut, ...]]:
+        """The cuts being uploaded, and the uploaded ones whose fate isn't known yet."""
+        moving = {transfer.number for transfer in self.state.transfers}
+        sending, sent = [], []
+        for h in self.state.holdings:
+            for cut in h.ledger.outstanding:
+                if cut.id.number in moving:
+                    sending.append(cut)
+                elif cut.id.number > h.merged_cut:  # the others are merged
+                    sent.append(cut)
+        return tuple(sending), tuple(sent)
+
+    def _plan_uploads(self) -> None:
+        for transfer in self.state.transfers if self.state.linked else ():
+            if transfer.under_way or transfer.again_s < NEVER:
+                continue
+            cut = self.state.holdings[transfer.fragment].ledger.find(transfer.number)
+            assert cut is not None, "a transfer ends with its cut"
+            transfer.under_way = True
+            self._out.add(fx.Upload(cut, Reason("cut", f"{cut.id}")))
+
+    def uploaded(self, event: ev.Uploaded) -> None:
+        """The syncer has the bytes of a cut."""
+        if self.state.is_mine(event.cut.learner, event.cut.incarnation):
+            self._end_transfer(event.cut.number)
+            self.state.non_finite_cuts = self.state.non_finite_step = 0
+
+    def upload_failed(self, event: ev.UploadFailed) -> None:
+        """An upload failed. Retry later, unless the failure is final or the cut is obsolete."""
+        if not self.state.is_mine(event.cut.learner, event.cut.incarnation):
+            return
+        transfer = self.state.transfer(event.cut.number)
+        if transfer is None:
+            return
+        if event.final:
+            self._drop_cut(transfer.fragment, event.cut.number, Reason(event.code, event.why))
+            return
+        transfer.under_way = False
+        transfer.pause_s = min(LONGEST_RETRY_S, transfer.pause_s * 2 or self.settings.retry_s)
+        transfer.again_s = self._now + transfer.pause_s
+
+    def _drop_cut(self, fragment: int, number: int, reason: Reason) -> None:
+        """A cut won't be merged. Any of its work still in the parameters is open again."""
+        h = self.state.holdings[fragment]
+        if h.install is not None and h.install.merged_cut == number:
+            return  # it was merged: that version is about to be installed
+        cut = h.ledger.drop(number, reason.code)
+        if cut is None:
+            return
+        self._forget(cut, reason)
+        if reason.code not in LATE or not h.ledger.holds(cut):
+            # Late work may still be in the next cut. If not, `_installed` says that it is lost.
+            self._out.note(
+                reason.code, f"{cut.id} was not merged ({cut.tokens:,} tokens): {reason.sentence}"
+            )
+        if reason.code == NON_FINITE:
+            self.state.non_finite_step = self.state.non_finite_step or cut.at_step
+            self.state.non_finite_cuts += 1
+
+    def _forget(self, cut: Cut, reason: Reason) -> None:
+        self._end_transfer(cut.id.number)
+        self._out.add(fx.Forget(cut.id, cut.fragment, reason))
+
+    def _end_transfer(self, number: int) -> None:
+        self.state.transfers = [t for t in self.state.transfers if t.number != number]
+
+    # ------------------------------------------------------------ the end of a life
+
+    def leave(self) -> None:
+        """The loop has ended: take a last cut of every fragment with open work."""
+        for h in self.state.holdings:
+            self._call_last(h)
+
+    def _call_last(self, h: Holding) -> None:
+        if h.ledger.open(self.state.tokens) > 0 and h.cut is None:
+            h.call = LAST_CUT
+
+    def _awaits_fate(self, h: Holding) -> bool:
+        """Whether the last cut has to wait for the fate of the previous cut: case 3 at the top. If
+        the previous cut was merged, its version has to be installed first.
+        """
+        if not h.call or h.cut is not None or self._now >= self.state.settle_at_s:
+            return False
+        if h.ledger.open(self.state.tokens) == 0:
+            return False
+        held = [cut for cut in h.ledger.outstanding if h.ledger.holds(cut)]
+        # If no version has come out since a cut's base, the next version may contain that cut.
+        may_be_merging = any(cut.base >= h.latest for cut in held)
+        return may_be_merging or h.base < h.merged_in
+
+    @property
+    def has_sent_everything(self) -> bool:
+        """Whether a leaving learner has nothing left to send."""
+        waits = any(self._can_cut(h) or self._awaits_fate(h) for h in self.state.holdings)
+        return not self.state.transfers and not self._num_cuts() and not waits
+
+    def start_over(self) -> None:
+        """Drop everything from the earlier life, and download every fragment again."""
+        self.end(Reason("died"))
+        self.state.holdings = [Holding(h.number) for h in self.state.holdings]
+
+    def end(self, reason: Reason) -> None:
+        """Cancel everything that is ordered or being sent."""
+        for h in self.state.holdings:
+            if h.cut is not None or h.install is not None:
+                h.cut = h.install = None
+                self._out.add(fx.Withdraw(h.number, reason))
+            for cut in h.ledger.outstanding:
+                self._forget(cut, reason)
+
+    # ------------------------------------------------------------ time
+
+    def next_deadline_s(self) -> float:
+        """When to try something again."""
+        pauses_s = [transfer.again_s for transfer in self.state.transfers]
+        return min([*pauses_s, *(h.fetch_again_s for h in self.state.holdings)])
+
+    def tick(self) -> None:
+        """End the pauses that have expired."""
+        for h in self.state.holdings:
+            if h.fetch_again_s <= self._now:
+                h.fetch_again_s = NEVER
+        for transfer in self.state.transfers:
+            if transfer.again_s <= self._now:
+                transfer.again_s = NEVER

@@ -1,0 +1,133 @@
+"""What became of every token of one learner's life, for one fragment.
+
+    merged      its work is in a version
+    dropped     for a reason, such as "overwritten"
+    in flight   it is in a cut whose fate isn't known yet
+    open        it was trained, but isn't in a cut yet
+
+These must add up to the total number of tokens trained (`balance` checks this). Otherwise work has
+been lost or counted twice. Here is the example from `fragments.py`, with
+`receipt = "keep"`:
+
+    cut 1 after step 5                0 to 500 in flight                      origin 0
+    step 8                            0 to 500 in flight, 500 to 800 open     origin 0
+    version 1 with cut 1 installed    0 to 500 merged,    500 to 800 open     origin 500
+
+**`origin`** is where the learner's own work begins, on top of the installed version. Every cut
+starts there. So a later cut includes the earlier ones: 0 to 500 and 0 to 800 are 800 tokens in
+flight, not 1,300.
+
+**A lone cut** is one whose work is no longer in the learner's parameters. Say that version 1 came
+without cut 1, under `unmerged = "drop"`. The learner drops the 300 tokens after the cut, and the
+origin is 800. But the syncer still has cut 1, and may merge its 500 tokens into version 2.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from atoll.core.arithmetic import total
+from atoll.core.ids import Cut, CutId
+
+
+@dataclass(slots=True)
+class FragmentLedger:
+    """Token accounting for one fragment in one life. All counts start at 0 with each life."""
+
+    origin: int = 0
+    origin_step: int = 0
+    merged: int = 0
+    dropped: dict[str, int] = field(default_factory=dict)
+    outstanding: list[Cut] = field(default_factory=list)
+
+    def cut(self, id: CutId, fragment: int, base: int, call: int, at: tuple[int, int]) -> Cut:
+        """Put all work since the origin into a cut. `at` is the current (step, tokens)."""
+        step, trained = at
+        assert trained >= self.origin, "a cut cannot end before its work begins"
+        cut = Cut(
+            id, fragment, base, self.origin, trained, step - self.origin_step, call, at_step=step
+        )
+        self.outstanding.append(cut)
+        return cut
+
+    def find(self, number: int) -> Cut | None:
+        """The cut with this number, if its fate isn't known yet."""
+        return next((cut for cut in self.outstanding if cut.id.number == number), None)
+
+    def holds(self, cut: Cut) -> bool:
+        """Whether the work of this cut is still in the parameters."""
+        return cut.first_token >= self.origin
+
+    def merge(self, number: int) -> list[Cut]:
+        """A cut was merged, so settle all outstanding cuts. Older ones are contained in it, and
+        newer ones overlap it, so merging them would count some work twice.
+        """
+        merged = self.find(number)
+        assert merged is not None, "only an outstanding cut can be merged"
+        settled, before = self.outstanding, self._lone_tokens()
+        self.outstanding = []
+        self.merged += merged.tokens
+        if self.holds(merged):
+            self._drop("replaced", before)
+            self.origin = merged.end_token
+            self.origin_step = merged.at_step
+        else:
+            self._drop("replaced", before - merged.tokens)
+        return settled
+
+    def drop(self, number: int, code: str) -> Cut | None:
+        """A cut will never be merged. Any of its work still in the parameters is open again."""
+        cut = self.find(number)
+        if cut is None:
+            return None
+        before = self._lone_tokens()
+        self.outstanding.remove(cut)
+        self._drop(code, before - self._lone_tokens())
+        return cut
+
+    def give_up(self, step: int, trained: int, code: str) -> None:
+        """Drop all work beyond the base from the parameters. Work in flight stays in flight."""
+        covered = self._covered_end()
+        assert trained >= covered
+        self._drop(code, trained - covered)
+        self.origin, self.origin_step = trained, step
+
+    @property
+    def dropped_tokens(self) -> int:
+        """Tokens dropped, whatever the reason."""
+        return total(self.dropped.values())
+
+    @property
+    def in_flight(self) -> int:
+        """Tokens in cuts whose fate isn't known."""
+        return self._lone_tokens() + self._covered_end() - self.origin
+
+    @property
+    def covered(self) -> bool:
+        """Whether some of the work in the parameters is in flight."""
+        return self._covered_end() > self.origin
+
+    def open(self, trained: int) -> int:
+        """Tokens that aren't in any cut yet."""
+        return trained - self._covered_end()
+
+    def balance(self, trained: int) -> int:
+        """Zero if every token is accounted for exactly once."""
+        return self.merged + self.dropped_tokens + self.in_flight + self.open(trained) - trained
+
+    def _covered_end(self) -> int:
+        return max([self.origin, *(c.end_token for c in self.outstanding if self.holds(c))])
+
+    def _lone_tokens(self) -> int:
+        """Tokens of all lone cuts together, each counted once."""
+        tokens, end = 0, 0
+        for cut in self.outstanding:
+            if not self.holds(cut):
+                tokens += max(0, cut.end_token - max(end, cut.first_token))
+                end = max(end, cut.end_token)
+        return tokens
+
+    def _drop(self, code: str, tokens: int) -> None:
+        assert tokens >= 0, "a negative number of tokens"
+        if tokens:
+            self.dropped[code] = self.dropped.get(code, 0) + tokens

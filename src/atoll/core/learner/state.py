@@ -1,0 +1,238 @@
+"""Everything that a learner's core remembers, as plain values that can be saved and restored.
+
+Its phases, in the order of `NEXT_PHASES`:
+
+    apart      the loop hasn't called `join` yet
+    joining    downloading and installing every fragment
+    training
+    leaving    the loop has ended, and the learner sends its remaining work
+    over       it has stopped permanently
+
+If the syncer ends the learner's life, the phase stays `training`, because the loop keeps going.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from atoll.core.arithmetic import total
+from atoll.core.effects import InstallOrder
+from atoll.core.events import NEVER, DataTaken
+from atoll.core.ids import CutId
+from atoll.core.learner.ledger import FragmentLedger
+from atoll.core.messages import Position
+from atoll.core.plans import SitePlan
+from atoll.core.settings import Receipt
+
+APART = "apart"
+JOINING = "joining"
+TRAINING = "training"
+LEAVING = "leaving"
+OVER = "over"
+
+NEXT_PHASES = {
+    APART: (JOINING, OVER),
+    JOINING: (TRAINING, OVER),
+    TRAINING: (LEAVING, OVER),
+    LEAVING: (OVER,),
+    OVER: (),
+}
+
+NON_FINITE = "non_finite"
+"""Code for parameters with infinite or NaN values."""
+
+LEASES_REMEMBERED = 64
+"""How many leases a learner remembers, so that it recognises repeats."""
+
+
+LAST_CUT = -1
+"""Used in place of a round number for a cut that is taken because the learner is leaving."""
+
+
+@dataclass(slots=True)
+class Holding:
+    """One fragment at the learner. Versions are -1 if there is none yet.
+
+    A version passes through these fields in order. For example, version 8 replaces version 7:
+
+        announced         latest = 8      merged_in = 8, if it contains one of this learner's cuts
+        downloading       fetching = 8
+        downloaded        fetched = 8
+        install ordered   install.version = 8
+        installed         base = 8
+
+    During a slow step, the earlier fields can already move on to version 9 or later.
+    """
+
+    number: int
+
+    base: int = -1
+    """The installed version. The learner's own work is the difference from it."""
+    latest: int = -1
+    """The newest announced version. The next fields are its digest and when it was announced."""
+    digest: str = ""
+    heard_s: float = 0.0
+    merged_cut: int = 0
+    """This life's last merged cut, and the version that contains it."""
+    merged_in: int = -1
+
+    fetching: int = -1
+    fetched: int = -1
+    full: bool = False
+    """Download all values next time, because applying the changes gave the wrong digest."""
+    fetch_began_s: float = 0.0
+    fetch_again_s: float = NEVER
+    install: InstallOrder | None = None
+    """The install ordered for the next boundary."""
+
+    call: int = 0
+    """The round that asks for a cut, or `LAST_CUT`; 0 for none."""
+    called_s: float = 0.0
+    """When the call arrived."""
+    last_call: int = 0
+    cut: CutId | None = None
+    """The cut ordered for the next boundary, in answer to `call`."""
+    tried: int = -1
+    """The value of `ledger.origin` when the last cut was taken."""
+    num_discarded: int = 0
+    """Under "drop", how many installs have discarded the learner's work since its last merge."""
+
+    ledger: FragmentLedger = field(default_factory=FragmentLedger)
+
+
+@dataclass(slots=True)
+class Transfer:
+    """An upload that is queued, in progress, or waiting for a retry."""
+
+    fragment: int
+    number: int
+    under_way: bool = False
+    again_s: float = NEVER
+    pause_s: float = 0.0
+
+
+@dataclass(slots=True)
+class LearnerState:
+    """The state of a learner's core."""
+
+    name: str
+    process: str = ""
+    phase: str = APART
+    now_s: float = 0.0
+
+    incarnation: int = 0
+    """The number of this life; 0 while the learner asks for one."""
+    linked: bool = False
+    epoch: int = 1
+    """The syncer's epoch, see `SyncerState`."""
+    heard: int = 0
+    """The number of the newest news from this syncer."""
+    versions: int = 0
+    """The sum, over all fragments, of the newest version number heard of in any life."""
+    said: int = 0
+    """The number of the last report sent to the syncer."""
+    beat_at_s: float = NEVER
+
+    holdings: list[Holding] = field(default_factory=list)
+    transfers: list[Transfer] = field(default_factory=list)
+    next_cut: int = 1
+    tau: int = 1
+    """Steps from call to install, as given in the newest call."""
+    receipt: Receipt = "overwrite"
+    """What the setting "auto" means in this run."""
+    fetch_s: float = 0.0
+    """Smoothed time from the announcement of a version until it is downloaded."""
+
+    loop_step: int = 0
+    """The loop's own counts. A new life doesn't reset them."""
+    loop_tokens: int = 0
+    steps_before: int = 0
+    """The loop's counts when this life began."""
+    tokens_before: int = 0
+    pace_s: float = 0.0
+    stepped_s: float = 0.0
+    """When the last step ended."""
+    figures: dict[str, float] = field(default_factory=dict)
+    busy: str = ""
+    hint: str = ""
+    troubles: list[str] = field(default_factory=list)
+    """This learner's own problems, as codes from `causes.py`."""
+    plan: SitePlan | None = None
+    warning: str = ""
+    """What the syncer last found wrong with this learner's work."""
+    non_finite_cuts: int = 0
+    """How many of the latest cuts in a row had infinite or NaN values."""
+    non_finite_step: int = 0
+    """The step of the first of them."""
+
+    begun: bool = False
+    """The run has a version 0."""
+    initialise: bool = False
+    """The syncer wants version 0 from this learner."""
+    initialising: bool = False
+    """Version 0 is being uploaded."""
+    initialise_at_s: float = 0.0
+    """When to try again after a failure."""
+    merged: int = 0
+    """How much of the run's budget is merged, in tokens or steps."""
+    budget: int = 0
+    in_steps: bool = False
+    is_warned: bool = False
+    """Whether the user has been warned about too few merges."""
+    finishing: bool = False
+    ended_why: str = ""
+    """Why the run ended, if it has. The learner has until `end_at_s` to get the last versions."""
+    end_at_s: float = NEVER
+
+    leave_why: str = ""
+    is_done: bool = True
+    """Whether the learner is leaving because its loop ended on its own."""
+    settle_at_s: float = NEVER
+    """Until this time, a leaving learner's last cuts wait for the fates of earlier cuts."""
+    leave_at_s: float = NEVER
+
+    data_ahead: int = 0
+    """How many unused leases the loop wants to have."""
+    leases: list[int] = field(default_factory=list)
+    taken: list[DataTaken] = field(default_factory=list)
+    """Lease positions that the loop has acknowledged since the last step ended."""
+    positions: list[Position] = field(default_factory=list)
+    """The newest position in each lease."""
+    asked: list[int] = field(default_factory=list)
+    """Leases that the syncer sent again, because it doesn't know that they have been started."""
+
+    @property
+    def tokens(self) -> int:
+        """Tokens trained in this life."""
+        return self.loop_tokens - self.tokens_before
+
+    @property
+    def steps(self) -> int:
+        """Steps done in this life."""
+        return self.loop_step - self.steps_before
+
+    @property
+    def settled(self) -> int:
+        """How much of the learner's work is settled, in budget units, averaged over fragments."""
+        ledgers = [holding.ledger for holding in self.holdings]
+        began, settled = self.tokens_before, total(each.origin for each in ledgers)
+        if self.in_steps:
+            began, settled = self.steps_before, total(each.origin_step for each in ledgers)
+        return began + settled // len(ledgers)
+
+    def enter(self, phase: str) -> None:
+        """Enter the next phase."""
+        assert phase in NEXT_PHASES[self.phase], f"no learner goes from {self.phase} to {phase}"
+        self.phase = phase
+
+    def holding(self, fragment: int) -> Holding | None:
+        """The fragment with this number, if it exists."""
+        return self.holdings[fragment] if 0 <= fragment < len(self.holdings) else None
+
+    def is_mine(self, learner: str, incarnation: int) -> bool:
+        """Whether this name and incarnation identify the learner's current life."""
+        return learner == self.name and incarnation == self.incarnation
+
+    def transfer(self, number: int) -> Transfer | None:
+        """The upload of a cut, if it isn't finished."""
+        return next((each for each in self.transfers if each.number == number), None)

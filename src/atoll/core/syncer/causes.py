@@ -1,0 +1,168 @@
+"""Why a run is degraded, and what to do about it.
+
+The logs, `atoll watch`, `--json` and the run's page all show these sentences. To add a cause, add a
+sentence to `CAUSES`, and a line to `causes_of` that finds its sites.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from atoll.core.reasons import OLD_COPY, Reason
+from atoll.core.syncer.contributions import MISCOUNTED
+from atoll.core.syncer.guests import has_trusted
+from atoll.core.syncer.roster import AWAY, LIVE
+from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Fragment, Missing, SyncerState
+
+DISPUTED, STRAY, UNSENT, LOSSY = "disputed", "stray", "unsent", "lossy"
+UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
+
+SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
+CAUSES = {
+    OLD_COPY: "{who} saw versions that this syncer doesn't have, so one of the two has an old copy "
+    "of the run. If it is the syncer, start it from the other copy. If the syncer's copy is the "
+    "one to keep, such as a restored backup, restart {who}",
+    DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
+    "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
+    STRAY: "work from {who} is out of line with the rest, so almost none of it is merged. "
+    "Check the GPU, learning rate and data there. A guest with unusual data needs an invite with "
+    "`--role trusted`",
+    MISCOUNTED: "no work is being merged from {who}",
+    ANOTHER_MODEL: "can't join: {who}",
+    UNSENT: "no work is being merged from {who}, because large packets are being dropped. The "
+    f"cause is usually {SMALL_MTU} there",
+    LOSSY: "the link to {who} is losing more than one packet in ten, so work arrives late or not "
+    "at all. Check the cable, Wi-Fi or VPN there",
+    UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",
+    MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
+    "back: atoll retire RUN {first}",
+    DISK: "{who} can't save the optimizer's state, so a restart would lose it. Free some "
+    "disk space there, or use another disk (--checkpoint)",
+}
+"""The message for each cause code, most important first."""
+TOLD = (UNSENT, LOSSY, DISK)
+"""Problems that only the learner itself can see. It reports them to the syncer."""
+OTHER_OPTIMIZER, CONSTANT_RATE = "other_optimizer", "constant_rate"
+HINTS = {
+    OTHER_OPTIMIZER: "{who} doesn't train with a single Adam optimizer",
+    CONSTANT_RATE: "the learning rate at {who} is constant",
+}
+"""Reasons for mild outer steps that a learner may report (`learner/optimizer_watch.py`)."""
+RECONNECTS_S = 10.0
+"""A site counts as missing only after this long, because every site is briefly away when the syncer
+restarts.
+"""
+NEW_PERIODS = 2
+"""After this many periods of H steps, a learner's work should be in a fragment's newest version."""
+UNMERGED_S = 15.0
+"""With short steps those periods pass quickly, so a learner is also allowed this long after it
+returns or was last merged. This must exceed `silence_s`, because a learner whose link is down
+counts as live for that long.
+"""
+LONGEST_WHY = 200
+NAMED = 5
+"""A sentence names at most this many sites."""
+
+
+def sentence(code: str, sites: Mapping[str, str] | Sequence[str]) -> str:
+    """The message for a cause at these sites. If `sites` is a mapping, its values are shown."""
+    shown = list(sites.values() if isinstance(sites, Mapping) else sites)
+    return CAUSES[code].format(who=enumerated(shown), first=next(iter(sites)))
+
+
+def enumerated(names: Sequence[str]) -> str:
+    """The first few names, and how many more there are."""
+    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
+    return ", ".join(names[:NAMED]) + more
+
+
+def causes_of(
+    state: SyncerState,
+    H: int,
+    blamed: Mapping[str, Reason],
+    now_s: float,
+    clock: Callable[[float], str],
+) -> dict[str, Any]:
+    """The part of the status that says what is wrong.
+
+    `blamed`: sites whose work has recently been unusable, and why. `clock` turns the core's time
+    into the time of day.
+    """
+    members = state.roster.everybody()
+    here = [each.name for each in members if each.connected]
+    # If a site is connected, its model has since been fixed, so drop that complaint.
+    blamed = {w: why for w, why in blamed.items() if why.code != ANOTHER_MODEL or w not in here}
+    away = {each.name: Missing(each.since_s, LOST_LINK) for each in members if each.state == AWAY}
+    missed = {name: m for name, m in away.items() if now_s >= m.since_s + RECONNECTS_S}
+    gone = missed | state.missing
+    newer, rivals = (
+        [name for name, each in refused.items() if now_s <= each.refused_s + RIVALRY_S]
+        for refused in (state.from_newer_copy, state.rivals)
+    )
+    if not has_trusted(state, newer):
+        newer = []  # a guest may be lying. An honest one is reported as missing instead
+    missing = {
+        name: f"{name} (since {clock(each.since_s)}: {_printable(each.why)})"
+        for name, each in gone.items()
+        if name not in newer
+    }
+    explained = [
+        *blamed,
+        *(each.name for each in members if {*each.said.troubles} & {UNSENT, LOSSY}),
+    ]
+    # Live learners whose work should be in a fragment's newest version by now.
+    unmerged: list[str] = []
+    if state.fragments and min(fragment.version for fragment in state.fragments) >= 1:
+        merged = merged_in(state.fragments)
+        due = [
+            each.name
+            for each in members
+            if each.state == LIVE
+            and each.step >= NEW_PERIODS * H
+            and now_s >= each.merged_s + UNMERGED_S
+        ]
+        unmerged = [name for name in due if name not in merged and name not in explained]
+    found: dict[str, Mapping[str, str] | Sequence[str]] = {
+        OLD_COPY: newer,
+        DISPUTED: rivals,
+        STRAY: sorted(name for name, why in blamed.items() if why.code == STRAY),
+        **{
+            code: {
+                name: f"{name} ({_printable(why.sentence)})"
+                for name, why in sorted(blamed.items())
+                if why.code == code
+            }
+            for code in (MISCOUNTED, ANOTHER_MODEL)
+        },
+        **{code: [each.name for each in members if code in each.said.troubles] for code in TOLD},
+        UNMERGED: unmerged,
+        MISSING: missing,
+    }
+    causes = [(code, found[code]) for code in CAUSES if found[code]]
+    troubles: dict[str, str] = {}
+    for code, sites in causes:
+        for name in sites:
+            one = {name: sites[name]} if isinstance(sites, Mapping) else [name]
+            troubles.setdefault(name, sentence(code, one))
+    return {
+        "degraded": "\n".join(sentence(code, sites) for code, sites in causes),
+        "troubles": troubles,
+        "missing": list(missing),
+        "expected": len({*gone, *(each.name for each in members)}),
+    }
+
+
+def merged_in(fragments: Sequence[Fragment]) -> dict[str, int]:
+    """For each learner, how many fragments have its work in their newest version."""
+    found: dict[str, int] = {}
+    for fragment in fragments:
+        for mark in fragment.marks.values():
+            if mark.version == fragment.version:
+                found[mark.learner] = found.get(mark.learner, 0) + 1
+    return dict(sorted(found.items()))
+
+
+def _printable(text: str) -> str:
+    """Text from a learner, truncated and without control characters."""
+    return "".join([c if c.isprintable() else " " for c in text[:LONGEST_WHY]])

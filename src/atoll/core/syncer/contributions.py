@@ -1,0 +1,201 @@
+"""Whether a cut may be merged, how much it weighs, and how it is scaled.
+
+**Whether**: `refusal` and `why_implausible` return the reason for rejecting a cut, or `ADMISSIBLE`.
+Both run when a cut arrives. `refusal` also runs when a cut is announced, and when its round closes.
+
+**Weight** = tokens * (tokens / steps), for at most H steps, as in the paper: how much was trained,
+times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
+tokens per step: a took 24 steps, and b, which is half as fast, took 12. So a weighs twice as much
+as b, and the merge takes 2/3 of what a changed and 1/3 of what b changed.
+
+**Scale.** Say that c is as fast as a, but missed this round. Under `unmerged = "carry"` its work
+goes into a later round. If a and b got the full weight now, c's share would be applied twice: once
+now, through their work, and again when c's work arrives. So the merge is scaled by its share of the
+total weight, here (2 + 1) / (2 + 1 + 2) = 3/5 (`with_room_left`).
+
+**After a long outage** of the syncer, the learners are far from the last version. The outer step
+amplifies the work that it merges: with lr = 2.4 and momentum 0.8, by a factor of
+2.4 * (1 + 0.8) = 4.3. That is good for a few steps of work, but would ruin the model after
+thousands. So work that spans many rounds is scaled down, but never below a quarter. The model then
+ends up near the mean of the learners' parameters.
+
+**Under `drop`** work that misses a round is lost, so nothing can count twice. Work that spans more
+than H steps is scaled by H / steps. With `receipt = "keep"` the learner keeps the rest.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from atoll.core.arithmetic import median
+from atoll.core.effects import Contribution
+from atoll.core.ids import Cut
+from atoll.core.reasons import LIFE_OVER, Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.roster import Member
+
+if TYPE_CHECKING:  # it imports this module
+    from atoll.core.syncer.state import Fragment
+
+ADMISSIBLE = Reason("", "")
+MANY_ROUNDS = 6
+"""Work that spans more rounds than this is scaled down. With this value, a syncer restart is too
+short to cause any scaling, and an outage of 24 rounds reaches `MIN_SHARE`. Only an outage of 10
+rounds has been measured (see the table of failures in studies/quality).
+"""
+MIN_SHARE = 0.25
+"""The lower limit for that scaling. Under "drop", `scale_of` may scale work down further."""
+BEYOND_COUNT = 1 << 62
+"""More tokens than anybody can train. Below this, weights stay finite."""
+BEYOND_TIME_S = 30 * 86400.0
+"""No step or download takes this long. Longer times are refused."""
+MIN_STEP_S = 1e-9
+"""No step is faster. Below this, the tokens per second of a few learners could overflow a float."""
+MAX_CUTS = 16
+"""The most cuts per fragment that a report may list. A learner normally has one or two. The limit
+exists because each is checked after every event that concerns the learner.
+"""
+MISCOUNTED = "miscounted"
+UNUSUAL = 64
+"""How many times larger or faster than usual a learner's steps may be. This allows for eight GPUs
+versus one, or long texts versus short ones. Beyond that, the learner must have miscounted.
+"""
+UNDOUBTED_STEPS = 1000
+"""A learner may always claim this many steps, because a small model takes them in seconds."""
+
+
+def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -> Reason:
+    """Why this cut cannot be merged into the next version; `ADMISSIBLE` when it can."""
+    good = 0 <= cut.first_token < cut.end_token < BEYOND_COUNT and 0 < cut.steps <= cut.at_step
+    if not good or min(cut.base, cut.call) < 0 or cut.id.number <= 0:
+        return Reason("malformed", f"the counters of {cut.id} contradict each other")
+    if cut.id.incarnation != member.incarnation:
+        return Reason(LIFE_OVER, f"{cut.id} is from before this learner rejoined")
+    if fragment.final:
+        return Reason("closed", f"fragment {fragment.number} is finished")
+    version, staleness = fragment.version, fragment.version - cut.base
+    if staleness < 0:
+        text = f"its base {cut.base} was never published; the newest version is {version}"
+        return Reason("unknown_base", text)
+    if cut.call > fragment.round_number:
+        return Reason("unknown_round", f"round {cut.call} was never called")
+    mark, through = fragment.marks.get(cut.id.learner), member.through[fragment.number]
+    if mark is not None and mark.incarnation == cut.id.incarnation:
+        if cut.id.number <= mark.cut:
+            return Reason("counted", f"version {mark.version} has {cut.id} or a newer cut")
+        if cut.base < mark.version:
+            # The learner took this cut before installing the version that contains its previous
+            # one, so it repeats that work.
+            text = f"version {mark.version} already has some of its work: its base is {cut.base}"
+            return Reason("counted", text)
+    if cut.first_token < through:
+        return Reason("counted", f"work up to token {through} was already merged or dropped")
+    if staleness > s.max_staleness:
+        text = f"it came too late, after {staleness} more merges of this fragment"
+        return Reason("stale", text)
+    # Being one version behind is normal: the learner missed a single round. But a long cut on an
+    # even older base would pull the model back to where it was long ago.
+    if staleness > 1 and cut.steps > s.age_limit_steps:
+        text = (
+            f"its {cut.steps} steps came too late, after {staleness} more merges of this fragment"
+        )
+        return Reason("too_old", text)
+    # The learner is told that the cut was dropped, and resends the work in a later cut.
+    if cut.id.number <= member.dropped[fragment.number]:
+        return Reason("dropped", f"{cut.id} or a newer cut was already dropped")
+    return ADMISSIBLE
+
+
+def usual_step(live: list[Member]) -> tuple[float, float]:
+    """The usual tokens and seconds per step, 0 if unknown.
+
+    Only live learners count, so a miscount is forgotten once that learner is restarted.
+    """
+    merged = [member for member in live if member.step_tokens > 0]
+    return median([each.step_tokens for each in merged]), median([each.pace_s for each in merged])
+
+
+def credible_tokens(tokens: int, steps: int, usual_tokens: float) -> int:
+    """The tokens to count for these steps: those claimed, or the usual number if implausible."""
+    usual = usual_tokens * steps
+    return tokens if not usual or tokens <= UNUSUAL * usual else round(usual)
+
+
+def are_steps_credible(steps: int, there_s: float, usual_s: float) -> bool:
+    """Whether a life that has lasted `there_s` can have taken this many steps."""
+    return usual_s <= 0 or steps <= UNDOUBTED_STEPS + UNUSUAL * there_s / usual_s
+
+
+def why_implausible(cut: Cut, member: Member, usual: tuple[float, float], now_s: float) -> Reason:
+    """Why a learner can't have trained what this cut claims, or `ADMISSIBLE`.
+
+    More tokens mean more weight, and use up the run's budget. So a loop that passes a running total
+    to `step` would end the run early, and drown out the other learners.
+
+    Say that the others train on 2,000 tokens per step, in 0.5 s. Then a cut of 24 steps may claim
+    64 * 2,000 * 24 = 3 million tokens, and a life that began 10 s ago may claim
+    1,000 + 64 * 10 / 0.5 = 2,280 steps.
+    """
+    usual_tokens, usual_s = usual
+    if credible_tokens(cut.tokens, cut.steps, usual_tokens) < cut.tokens:
+        text = (
+            f"it claims {cut.tokens / cut.steps:,.0f} tokens per step, but {usual_tokens:,.0f} is "
+            "typical in this run: pass step() this step's token count, not a running total"
+        )
+        return Reason(MISCOUNTED, text)
+    there_s = now_s - member.began_s
+    if not are_steps_credible(cut.at_step, there_s, usual_s):
+        text = (
+            f"it claims {cut.at_step:,} steps in {there_s:,.0f} s, but a step takes {usual_s:.3g} "
+            "s in this run: call step() once after each optimizer step"
+        )
+        return Reason(MISCOUNTED, text)
+    return ADMISSIBLE
+
+
+def capped_sum(count: int, tokens: int) -> int:
+    """The sum, capped at `BEYOND_COUNT`. A lone learner may claim 2**53 tokens per round, and a
+    count beyond 2**64 would crash the syncer.
+    """
+    return min(count + tokens, BEYOND_COUNT)
+
+
+def budget_spent(tokens: int, steps: int, run: RunSettings, budget: int) -> int:
+    """How much of the budget a cut uses, in the budget's unit.
+
+    The result is capped at half of the budget: the first learner's claims can't be checked against
+    anyone else's, and no single cut should be able to end a run.
+    """
+    return min(steps if run.unit == "steps" else tokens, max(1, budget // 2))
+
+
+def contribution_of(cut: Cut, version: int, settings: ProtocolSettings) -> Contribution:
+    """What a cut contributes to the merge after `version`."""
+    assert cut.steps > 0 and cut.tokens > 0
+    period = settings.period_steps(version)
+    weight = weight_of(min(cut.steps, period), cut.tokens / cut.steps)
+    share = min(1.0, max(MIN_SHARE, MANY_ROUNDS * period / cut.steps))
+    return Contribution(cut, weight, min(share, scale_of(cut, version, settings)))
+
+
+def weight_of(steps: float, tokens_per_step: float) -> float:
+    """The weight of these steps."""
+    return steps * tokens_per_step * tokens_per_step
+
+
+def with_room_left(parts: list[Contribution], weight_to_come: float) -> tuple[Contribution, ...]:
+    """Scale the parts by their share of the total weight, which includes work still to come.
+
+    Guests count on neither side. Otherwise they could scale down the others' work by staying away.
+    """
+    inside = math.fsum(part.weight for part in parts if not part.is_guest)
+    share = inside / (inside + weight_to_come)
+    return tuple(replace(part, scale=part.scale * share) for part in parts)
+
+
+def scale_of(cut: Cut, version: int, settings: ProtocolSettings) -> float:
+    """The factor for a cut's work in the merge after `version`."""
+    longest = cut.steps if settings.unmerged == "carry" else settings.period_steps(version)
+    return min(1.0, longest / cut.steps)

@@ -1,0 +1,399 @@
+"""SyncerCore: all decisions of the syncer. If you are new to the core, start here.
+
+    event -> handle(now_s, event) -> effects        one timer at next_deadline_s()
+
+Each learner trains its own copy of the model, and the syncer holds the shared one. The model is
+split into fragments, which are merged one at a time. Example: fragment 3 is at version 7, H = 8,
+and learners a and b take one step per second. Both have taken 8 steps since the last call of this
+fragment.
+
+     0.0 s  a reports step 40, so fragment 3 is due             `_on_report`, `Schedule.pick`
+            call a and b: "copy fragment 3"                     `Rounds._call`, `_send_news`
+     1.8 s  cut 17 of a arrives. The round waits for b          `_arrived`, `Rounds.arrived`
+     2.1 s  cut 15 of b arrives. All are in: close the round    `_close_if_over`, `_close`
+            ask the driver to merge both                        effect `Merge`
+     2.6 s  version 8 is computed, and on disk                  event `Merged`, `Rounds.merged`
+            tell a and b that it includes their cuts            `_publish`, `_send_news`
+
+Meanwhile a and b keep training, and other fragments are in other stages. `learner/core.py` shows this
+round from a's side.
+
+**The parts of the core**, each explained in its file:
+
+    rounds.py    rounds as above        with schedule.py (what is due), quorum.py (how long a round
+                                        waits), contributions.py (what is merged, and its weight)
+    members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
+                                        claims are believed)
+    shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
+    phases.py    from version 0 to the end of the run
+    leases.py    who trains on what
+    news.py      what learners are told
+
+They share one state (`state.py`).
+
+**Save first, then announce.** This applies to everything that others rely on: a version, a new
+life, a lease, a phase. Otherwise a syncer that is killed and restarted could publish a version 8
+that differs from the one that learners have installed. `journal.py` saves everything except
+versions, which the driver writes when it carries out `Merge`. After a crash the driver restores the
+last snapshot, feeds in every later record as `RecordRecovered` or `MergeRecovered`, and then
+`Restarted`.
+
+**An event is either applied in full, or is refused and changes nothing.** So all checks come first.
+Even a refused cut shows that its learner is alive, though.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from typing import Any, assert_never
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core import messages as msg
+from atoll.core.events import NEVER
+from atoll.core.reasons import ENDED, Reason
+from atoll.core.settings import ProtocolSettings, RunSettings, check_together
+from atoll.core.syncer import guests, shares
+from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
+from atoll.core.syncer.journal import Journal
+from atoll.core.syncer.leases import LEASES_AHEAD
+from atoll.core.syncer.members import Members
+from atoll.core.syncer.news import news_for
+from atoll.core.syncer.phases import Phases
+from atoll.core.syncer.roster import AWAY, LIVE, Member
+from atoll.core.syncer.rounds import Rounds
+from atoll.core.syncer.state import FINISHING, SyncerState, check_restored, new_state
+from atoll.core.syncer.status import status_of
+
+NEWS = Reason("news", "what it has not heard yet")
+
+
+class SyncerCore:
+    """Makes the syncer's decisions. `handle` receives every event, in order."""
+
+    def __init__(
+        self,
+        settings: ProtocolSettings,
+        run: RunSettings,
+        epoch: int = 1,
+        state: SyncerState | None = None,
+    ):
+        check_together(settings, run)
+        if state is not None:
+            check_restored(settings, run, state)
+        self.settings = settings
+        self.run = run
+        self.state = state or new_state(settings, run, epoch)
+        if settings.receipt != "auto":
+            self.state.receipt = settings.receipt
+        self._out = out = Journal(settings, self.state)
+        self._rounds = Rounds(settings, run, self.state, out)
+        self._phases = Phases(self._rounds)
+        self._members = Members(self._rounds, self._phases)
+
+    # ------------------------------------------------------------ the driver's side
+
+    def handle(self, now_s: float, event: ev.SyncerEvent) -> list[fx.Effect]:
+        """Process one event and return the effects to carry out."""
+        assert math.isfinite(now_s), "the driver's clock must be finite"
+        self.state.now_s = max(self.state.now_s, now_s)
+        self._out.begin()
+        self._dispatch(event)
+        # While the log is being replayed, no learner is connected and the state is out of date.
+        is_reading_back = isinstance(event, ev.RecordRecovered | ev.MergeRecovered)
+        if not self._out.refused and not is_reading_back:
+            self._phases.advance()
+            self._send_news()
+        return self._out.effects
+
+    def next_deadline_s(self) -> float:
+        """When to send a `Tick`; infinity means never."""
+        state = self.state
+        life_end_s = state.life_ends[0][0] if state.life_ends else NEVER
+        return min(
+            state.roster.next_deadline_s(),
+            life_end_s,
+            self._rounds.next_deadline_s(),
+            state.initialise_at_s,
+        )
+
+    def snapshot(self) -> SyncerState:
+        """A copy of the core's state."""
+        return copy.deepcopy(self.state)
+
+    def durable(self) -> SyncerState:
+        """A snapshot for crash recovery. It omits open rounds, running merges and waiting cuts."""
+        state = self.snapshot()
+        for fragment in state.fragments:
+            fragment.give_up()
+        return state
+
+    @classmethod
+    def restore(
+        cls, settings: ProtocolSettings, run: RunSettings, state: SyncerState
+    ) -> SyncerCore:
+        """A core that continues from a snapshot."""
+        return cls(settings, run, state=copy.deepcopy(state))
+
+    def status(self) -> dict[str, Any]:
+        """The run's human-readable status."""
+        return status_of(self.state, self.settings, self.run)
+
+    # ------------------------------------------------------------ every event
+
+    def _dispatch(self, event: ev.SyncerEvent) -> None:
+        state = self.state
+        match event:
+            case msg.Standing():
+                self._on_report(event)
+            case ev.Arrived():
+                self._arrived(event)
+            case ev.OutOfMemory():
+                self._rounds.make_room()
+                self._settle()
+            case ev.Merged():
+                self._rounds.merged(event)
+                self._settle()
+            case ev.MergeFailed():
+                self._rounds.merge_failed(event)
+                self._settle()
+            case ev.Invited():
+                state.invited(event)
+            case ev.Disconnected():
+                self._members.disconnected(event)
+            case ev.InitialStored():
+                fragment = state.fragment(event.fragment)
+                if fragment is None:
+                    self._out.refuse("driver", "unasked", f"there is no fragment {event.fragment}")
+                    return
+                state.receipt = event.receipt or state.receipt
+                self._rounds.initial_stored(fragment, event.digest)
+                if state.initialise_at_s < NEVER:  # more time for the other fragments
+                    state.initialise_at_s = state.now_s + self.run.fragment_s
+            case ev.Persisted():
+                self._persisted(event)
+            case ev.Restarted():
+                self._restarted(event)
+            case ev.RetireAsked():
+                self._members.retire(event.learner)
+            case ev.StopAsked():
+                self._phases.stop(event.why)
+            case ev.Tick():
+                self._tick()
+            case ev.RecordRecovered():
+                self._out.recovered(event)
+            case ev.MergeRecovered():
+                self._rounds.recovered(event)
+            case _:
+                assert_never(event)
+
+    # ------------------------------------------------------------ what learners say, and hear
+
+    def _on_report(self, said: msg.Standing) -> None:
+        """A learner reports. This is by far the most frequent event."""
+        if wrong := self._what_is_wrong(said):
+            self._out.refuse(said.learner, "malformed", wrong)
+            return
+        if self._members.saw_newer_copy(said):
+            return
+        state, now_s = self.state, self.state.now_s
+        member = state.roster.current(said.learner, said.incarnation)
+        if member is None or member.process != said.process:
+            self._members.wants_to_join(said)
+            return
+        member.heard_s = now_s
+        is_back, is_newer = self._members.came_back(member), said.number > member.said.number
+        stepped = is_newer and said.step > member.step and said.tokens >= member.tokens
+        if is_newer:  # an older report only shows that the learner is alive
+            member.said = said
+        # Update the learner's counts first, or rounds would expect too few tokens from it.
+        if stepped:
+            state.count_tokens(member, said.tokens, said.step)
+            member.step, member.pace_s, member.stepped_s = said.step, said.pace_s, now_s
+            site = state.sites.get(member.name)
+            if site and "loss" in said.figures and shares.is_open(state, self.run):
+                site.signs.add_loss(said.figures["loss"], state.lowest_loss)
+        changed = (is_newer and self._update_busy(member)) or is_back
+        if changed:
+            self._rounds.presence_changed(member)
+        is_due = stepped and state.schedule.report(member.name, said.step)
+        if changed:
+            self._rounds.close_and_call()
+        elif is_due:
+            self._rounds.call_due()
+        if is_newer:
+            self._take_positions(member)
+            self._grant_leases(member)
+            self._rounds.check_cuts(member)
+        # If the learner hasn't acknowledged the latest news within a beat, resend the news.
+        is_lost = member.heard(state.epoch) < member.told
+        if is_back or (is_lost and now_s >= member.told_s + self.settings.beat_s):
+            self._out.notify([member.name])
+        if is_newer and said.leaving:
+            self._members.leave(member)
+
+    def _what_is_wrong(self, said: msg.Standing) -> str:
+        """What is wrong with a report, if anything."""
+        if not 0 <= said.tokens < BEYOND_COUNT or said.step < 0:
+            return f"{said.tokens} tokens in {said.step} steps"
+        if not (0 <= said.pace_s < BEYOND_TIME_S and 0 <= said.fetch_s < BEYOND_TIME_S):
+            return f"{said.pace_s} s for a step, {said.fetch_s} s to fetch a version"
+        if 0 < said.pace_s < MIN_STEP_S:
+            return f"{said.pace_s} s for a step"
+        if not 0 <= said.step_age_s < NEVER or said.ahead < 0:
+            return f"a step {said.step_age_s} s ago, {said.ahead} leases ahead"
+        cuts = (*said.sending, *said.sent)
+        if len(cuts) > MAX_CUTS * len(self.state.fragments):
+            return f"{len(cuts)} cuts under way"
+        for cut in cuts:
+            if self.state.fragment(cut.fragment) is None:
+                return f"there is no fragment {cut.fragment}"
+            if (cut.id.learner, cut.id.incarnation) != (said.learner, said.incarnation):
+                return f"{cut.id} is not a cut of this life"
+        return ""
+
+    def _update_busy(self, member: Member) -> bool:
+        """Update whether a learner is busy. Returns whether that changed."""
+        said, roster = member.said, self.state.roster
+        if said.busy:
+            changed = roster.busy(member)
+        else:
+            changed = roster.idle(member, self.state.now_s, said.step_age_s, self.settings)
+        if changed and member.state == LIVE:
+            self._out.note("steps_again", f"{member.name} is training again")
+        elif changed:
+            doing = f": {said.busy}" if said.busy else ""
+            self._out.note("busy", f"{member.name} is busy{doing}")
+        return changed
+
+    def _send_news(self) -> None:
+        """Send news to all learners that this event concerns."""
+        state, has_told = self.state, False
+        for name in sorted(self._out.to_notify):
+            member = state.roster.present(name)
+            if member is not None and member.connected:
+                news = news_for(state, self.settings, self.run, member)
+                self._out.add(fx.Send(news, NEWS))
+                member.told, member.told_s, has_told = state.number, state.now_s, True
+        state.number += int(has_told)
+
+    # ------------------------------------------------------------ who trains on what
+
+    def _grant_leases(self, member: Member) -> None:
+        """Grant leases until the learner has as many unused ones as it wants. The learner is told
+        about each lease once its record is on disk.
+        """
+        book, name, ahead = self.state.leases, member.name, member.said.ahead
+        if not ahead or self.state.phase in (FINISHING, ENDED):
+            return
+        if not book.offers_data:
+            self._out.refuse_part(name, "no_data", "learners in this run bring their own data")
+            return
+        for _ in range(min(ahead, LEASES_AHEAD) - len(book.waiting(member.incarnation))):
+            if guests.has_had_its_share(self.state, member, self.settings.M):
+                self._out.refuse_part(name, "no_data", "this guest has had its share of the data")
+                return
+            lease = book.grant(name, member.incarnation)
+            if lease is None:
+                self._out.refuse_part(name, "no_data", "other learners hold all the streams")
+                return
+            member.num_leases += 1
+            piece = lease.piece
+            fields = {
+                "lease": str(lease.number),
+                "learner": name,
+                "incarnation": str(member.incarnation),
+                "turn": str(piece.turn),
+                "first": str(piece.first),
+                "stop": str(piece.stop),
+                "stream": str(piece.stream),
+                "start": piece.start,
+            }
+            reason = Reason("grant", f"lease {lease.number} for {name}")
+            self._out.record("grant", fields, reason, wait=True)
+
+    def _take_positions(self, member: Member) -> None:
+        """Record a learner's positions in its leases. If one is invalid, only that position is
+        refused: the rest of the message still counts.
+        """
+        for each in member.said.positions:
+            wrong = self.state.leases.advance(
+                member.incarnation, each.lease, each.tokens, each.position, each.finished
+            )
+            if wrong:
+                self._out.refuse_part(member.name, "malformed", wrong)
+        if member.said.positions:
+            self._end_leases(member)
+
+    def _end_leases(self, member: Member) -> None:
+        """End the leases whose work is merged into every fragment."""
+        if not min(member.through):
+            return  # otherwise a learner could finish leases "after 0 tokens", without any work
+        for number in self.state.leases.settle(member.incarnation, min(member.through)):
+            reason = Reason("done", f"lease {number} is merged into every fragment")
+            self._out.record("done", {"lease": str(number)}, reason, wait=False)
+
+    # ------------------------------------------------------------ what the driver did
+
+    def _arrived(self, event: ev.Arrived) -> None:
+        """A cut has arrived, perhaps after its learner left."""
+        cut = event.cut
+        member = self.state.roster.members.get(cut.id.learner)
+        if member is None or self.state.fragment(cut.fragment) is None:
+            text = f"cut {cut.id} of fragment {cut.fragment}"
+            self._out.refuse(cut.id.learner, "foreign", text)
+            return
+        if member.connected and member.incarnation == cut.id.incarnation:
+            member.heard_s = self.state.now_s
+        self._rounds.arrived(cut, event.defect, member)
+
+    def _settle(self) -> None:
+        """After cuts are merged or dropped, end the finished leases, and forget learners that have
+        left and have no work pending.
+        """
+        if self._out.refused:
+            return
+        if self.state.leases.offers_data:
+            for member in self.state.roster.members.values():
+                self._end_leases(member)
+        self._members.release_settled()
+
+    def _persisted(self, event: ev.Persisted) -> None:
+        record = self.state.pending.pop(event.number, None)  # None if nobody waited for it
+        if record is None:
+            return
+        if record.kind == "incarnation":  # the old life must end before this is applied
+            self._members.begin_life(record)
+            return
+        self._out.apply(record.kind, record.fields)
+        if record.kind == "phase":
+            self._phases.entered()
+        elif record.kind == "retired":
+            self._out.note("retired", f"{record.fields['learner']} is retired")
+        elif self.state.leases.find(int(record.fields["lease"])) is not None:
+            self._out.notify([record.fields["learner"]])
+
+    def _restarted(self, event: ev.Restarted) -> None:
+        state = self.state
+        assert event.epoch > state.epoch, "a takeover has a higher epoch"
+        state.epoch = event.epoch
+        self._out.catch_up()
+        self._members.restarted()
+        self._rounds.restarted()
+        self._phases.restarted()
+        members = len(state.roster.everybody())
+        text = f"the syncer was restarted (epoch {state.epoch}); learners expected back: {members}"
+        self._out.note("restarted", text)
+
+    def _tick(self) -> None:
+        state = self.state
+        for member in state.roster.expire(state.now_s, self.settings):
+            if member.state == AWAY:
+                self._members.went_away(member, f"silent for {self.settings.silence_s:g} s")
+            else:
+                self._out.note("busy", f"{member.name} is busy")
+                self._rounds.presence_changed(member)
+        self._members.end_lives()
+        self._phases.tick()
+        self._rounds.tick()

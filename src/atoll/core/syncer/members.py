@@ -1,0 +1,398 @@
+"""Who takes part: learners that join, lose their connection, come back, leave or are retired.
+
+A live process keeps its name. If a second process asks for the same name, perhaps because two
+machines have the same host name, it is refused and told what to do. Once a process falls silent,
+its name goes to the newest process that asks for it, and the old process can't come back.
+
+A learner that loses its connection keeps its place for a while. An example with `max_away_s = 120`:
+
+    b's link goes down           b is away: nobody waits for it, but it keeps its cuts and its data
+    b is back after a minute     it continues as if nothing had happened
+    b is away for two minutes    its life is over: its cuts are dropped, and others get its data
+    b is back after an hour      it learns that its life is over, and asks for a new one
+
+A learner that left on purpose keeps its data until its remaining work is merged or dropped, but for
+`max_away_s` at most. `state.py` explains which sites are expected back.
+"""
+
+from __future__ import annotations
+
+import heapq
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core import messages as msg
+from atoll.core.arithmetic import total
+from atoll.core.events import NEVER
+from atoll.core.ids import LONGEST_NAME, is_name
+from atoll.core.plans import NO_LENGTH, NO_LENGTH_YET, difference
+from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
+from atoll.core.syncer import shares
+from atoll.core.syncer.causes import DISPUTED, sentence
+from atoll.core.syncer.guests import has_trusted
+from atoll.core.syncer.phases import Phases
+from atoll.core.syncer.roster import AWAY, LEFT, Member
+from atoll.core.syncer.rounds import Rounds
+from atoll.core.syncer.state import FINISHING, LOST, LOST_LINK, TRAINING, Record, Rival, remember
+
+BEATS_OF_LIFE = 3
+"""A process that is silent for this many beats is dead, even if its connection looks alive."""
+ENDED_BY = {LEFT: "left", LOST: "is gone", REPLACED: "was replaced"}
+
+LONGEST_QUOTE = 120
+"""The status shortens a longer text, which would cut off its closing quotation mark."""
+
+
+class Members:
+    """Handles learners joining and leaving."""
+
+    def __init__(self, rounds: Rounds, phases: Phases):
+        self.settings = rounds.settings
+        self.run = rounds.run
+        self.state = rounds.state
+        self.out = rounds.out
+        self._rounds = rounds
+        self._phases = phases
+
+    # ------------------------------------------------------------ joining
+
+    def saw_newer_copy(self, said: msg.Standing) -> bool:
+        """Whether a process has seen more of the run than this syncer has. If so, refuse it.
+
+        A version is saved before it is announced, so a restart can't cause this. The syncer must
+        have been started from a backup, or from the old copy of a run that was moved. Only the
+        operator knows which, so the learner keeps training its newer model, and the status asks the
+        operator to decide.
+
+        The process stays refused even if other learners advance this copy past it, because the two
+        copies have diverged: version 50 of one is not version 50 of the other.
+        """
+        state, name = self.state, said.learner
+        known = state.from_newer_copy.get(name)
+        is_known = known is not None and known.process == said.process
+        versions = total(max(0, each.version) for each in state.fragments)
+        if not is_known and said.epoch <= state.epoch and said.versions <= versions:
+            return False
+        remember(state.from_newer_copy, name, Rival(said.process, state.now_s, state.now_s))
+        reason = Reason(OLD_COPY, sentence(OLD_COPY, [name]))
+        self._tell_refused(name, said.process, said.incarnation, reason, final=False)
+        if not is_known and name not in state.guests:  # a guest may be lying
+            self.out.note(reason.code, reason.sentence)
+        return True
+
+    def wants_to_join(self, said: msg.Standing) -> None:
+        """Handle a report from a process that isn't a member, or doesn't know yet that it is."""
+        name, state = said.learner, self.state
+        reason = self._refusal(said)
+        if reason.code:
+            self._reject(said, reason)
+            return
+        member = state.roster.present(name)
+        if member and member.process == said.process and said.incarnation < member.incarnation:
+            # It is already a member, but hasn't heard so yet.
+            self._let_in(member)
+            return
+        if said.incarnation:
+            # Only a process without a life may ask for one. Otherwise a duplicate of a learner's
+            # goodbye message would make the learner rejoin.
+            self._reject(
+                said, Reason(LIFE_OVER, "the run has given up on this process: join again")
+            )
+            return
+        if member is not None and self._keeps_its_name(member, said):
+            return
+        if state.asking.get(name) == said.process:
+            return  # its new life is being written to disk, and it asks again every beat
+        state.incarnation += 1
+        state.asking[name] = said.process
+        fields = {
+            "learner": name,
+            "process": said.process,
+            "incarnation": str(state.incarnation),
+        }
+        if name in state.guests:
+            fields["guest"] = "yes"
+        if said.plan:
+            fields |= said.plan.to_record()
+            if said.plan.steps and name not in state.guests and state.phase != ENDED:
+                fields["sets_length"] = "yes"
+        self.out.record("incarnation", fields, Reason("hello", f"{name} joins"), wait=True)
+
+    def _refusal(self, said: msg.Standing) -> Reason:
+        """Why a process can't take part; the code is empty if it can."""
+        name, state = said.learner, self.state
+        present = state.roster.present(name)
+        if not is_name(name):
+            text = (
+                f"{name[:LONGEST_NAME]!r} can't be a learner's name: use letters, digits, - and _"
+            )
+            return Reason("malformed", text)
+        if said.layout != self.run.layout:
+            return Reason(
+                "layout",
+                f"{name}'s model doesn't match this run's ({said.layout}, {self.run.layout}): "
+                "the architecture or the frozen parameters differ",
+            )
+        other = present is not None and present.process != said.process
+        older = present is not None and 0 < said.incarnation < present.incarnation
+        if state.was_replaced(name, said.process) or (older and other):
+            return Reason(REPLACED, f"a newer process has joined as {name}")
+        if state.phase == FINISHING and (present is None or other):
+            text = "the run is ending: you will get its final model"
+            return Reason(FINISHING, text)
+        if not state.length(self.run) and name in state.guests:
+            return NO_LENGTH_YET
+        if not state.length(self.run) and not (said.plan and said.plan.steps):
+            return NO_LENGTH
+        return Reason("")
+
+    def _keeps_its_name(self, member: Member, said: msg.Standing) -> bool:
+        """Whether the member keeps its name when another process asks for it.
+
+        The refusal is final once the member has reported a full beat after the request. Until then
+        the member may be dead, with its last messages still on their way.
+        """
+        state, beat_s = self.state, self.settings.beat_s
+        if member.state == AWAY:
+            return False
+        rival = state.rivals.get(member.name)
+        if rival is None or rival.process != said.process:
+            rival = state.rivals[member.name] = Rival(said.process, state.now_s)
+        is_alive = member.heard_s >= rival.asked_s + beat_s
+        if not is_alive and state.now_s > rival.asked_s + BEATS_OF_LIFE * beat_s:
+            return False
+        if is_alive:
+            rival.refused_s = state.now_s
+        reason = Reason(DISPUTED, sentence(DISPUTED, [member.name]))
+        self._tell_refused(member.name, said.process, said.incarnation, reason, final=is_alive)
+        self.out.note(reason.code, reason.sentence)
+        return True
+
+    def _reject(self, said: msg.Standing, reason: Reason) -> None:
+        final = reason.code not in (FINISHING, LIFE_OVER, NO_LENGTH_YET.code)
+        self._tell_refused(said.learner, said.process, said.incarnation, reason, final)
+        self.out.refuse(said.learner, reason.code, reason.sentence)
+
+    def _tell_refused(
+        self, name: str, process: str, life: int, reason: Reason, final: bool = True
+    ) -> None:
+        """Tell a process that it doesn't take part."""
+        state = self.state
+        run = (state.epoch, state.number, name, process, life, state.phase)
+        news = msg.News(*run, why=reason.sentence, refused=reason.code, final=final)
+        self.out.add(fx.Send(news, reason))
+
+    def begin_life(self, record: Record) -> None:
+        """Begin a new life, now that it is on disk."""
+        state, fields = self.state, record.fields
+        name, process = fields["learner"], fields["process"]
+        incarnation = int(fields["incarnation"])
+        old = state.roster.members.get(name)
+        if old is not None and old.incarnation < incarnation:
+            if old.state == LEFT and name not in state.guests:
+                # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
+                # which could close every round early by leaving and rejoining.
+                self._rounds.merge_work_of([name])
+            self.state.rivals.pop(name, None)
+            reason = self._end(old, REPLACED, f"process {process} joined under its name")
+            self._tell_refused(name, old.process, old.incarnation, reason)
+            self.out.add(fx.Close(name, old.process, reason))
+        plan_before, length_before = state.plans.get(name), state.length(self.run)
+        is_new = name not in state.processes
+        self.out.apply(record.kind, fields)
+        member = state.roster.current(name, incarnation)
+        if member is None:  # another process was faster
+            reason = Reason(REPLACED, f"a newer process has joined as {name}")
+            self._tell_refused(name, process, 0, reason)
+            return
+        place = f", replacing {member.in_place_of}" if member.in_place_of else ""
+        self.out.note("joined", f"{name} joined{place}")
+        self._let_in(member)
+        if (length := state.length(self.run)) != length_before:
+            self.out.note("length", f"with {name}'s config and data, the run has {length:,} steps")
+        is_expected = is_new and not member.in_place_of and len(state.processes) <= self.settings.M
+        if is_expected and shares.are_in_force(state, self.run):
+            self._rounds.make_up_for_shares(state.unlike_why)
+        if member.plan is None:
+            return
+        if disagreement := state.disagreement():
+            for each in state.roster.everybody():
+                each.warning = disagreement
+        elif change := plan_before and difference({"now": member.plan, "before": plan_before}):
+            member.warning = f"its config has changed: {change}"
+        self.out.notify(state.roster.members)
+
+    def _let_in(self, member: Member) -> None:
+        """Tell a process that it has joined. It may have been told before."""
+        member.heard_s = self.state.now_s
+        self.out.notify([member.name])
+        if self.came_back(member):
+            self._rounds.presence_changed(member)
+            self._rounds.close_and_call()
+
+    # ------------------------------------------------------------ live and away
+
+    def came_back(self, member: Member) -> bool:
+        """Note that an absent learner is reporting again. Returns whether it had been away.
+
+        The caller notifies `Rounds` after it has stored the learner's new counts.
+        """
+        if member.state != AWAY:
+            return False
+        if member.was_away:
+            self.out.note("back", f"{member.name} is back")
+        if not self.state.roster.is_anybody_here:
+            # Everybody was away. That time doesn't count against anyone.
+            self.state.held_since_s = NEVER
+            members = self.state.roster.members.values()
+            silent_s = self.state.now_s - max(each.since_s for each in members)
+            for each in members:
+                if each.state == AWAY:
+                    self._life_ends_later(each, each.since_s + silent_s)
+        self.state.roster.connect(member, self.state.now_s, self.settings)
+        return True
+
+    def went_away(self, member: Member, why: str) -> None:
+        """A learner is disconnected or silent. It keeps its place for `max_away_s`."""
+        member.was_away = True
+        self._life_ends_later(member, self.state.now_s)
+        text = f"away ({why}); holding its place for {self.run.max_away_s:g} s"
+        self.out.note("away", f"{member.name} is {text}")
+        self._rounds.presence_changed(member)
+
+    def _life_ends_later(self, member: Member, since_s: float) -> None:
+        member.since_s = since_s
+        end_s = member.since_s + self.run.max_away_s
+        heapq.heappush(self.state.life_ends, (end_s, member.incarnation, member.name))
+
+    def disconnected(self, event: ev.Disconnected) -> None:
+        """A learner lost its connection. If it has left, that doesn't matter."""
+        member = self.state.roster.present(event.learner)
+        if member is None or member.process != event.process:
+            return
+        was = member.state
+        self.state.roster.disconnect(member)
+        if was != AWAY:
+            self.went_away(member, event.why)
+            self._rounds.close_and_call()
+
+    # ------------------------------------------------------------ the end of a life
+
+    def leave(self, member: Member) -> None:
+        """A learner leaves on purpose. Its remaining work may still be merged."""
+        why = member.said.leaving
+        if member.name in self.state.guests:  # or it could pass for Atoll's own advice
+            why = 'the guest wrote "{}"'.format(why[:LONGEST_QUOTE].replace('"', "'"))
+        # Unlike data is still needed, even if its site thinks that it is done.
+        has_share = shares.are_in_force(self.state, self.run) and member.name in self.state.sites
+        is_missed = not member.said.is_done or (has_share and self.state.phase == TRAINING)
+        self._depart(member, LEFT, why, why if is_missed else "", self.state.now_s)
+        self._life_ends_later(member, self.state.now_s)
+        staying = [each.name for each in self.state.roster.everybody()]
+        if not has_trusted(self.state, staying):  # there won't be another round
+            self._rounds.merge_work_of(self.state.roster.names(LEFT))
+        self.release_settled()
+
+    def _depart(self, member: Member, code: str, why: str, missing: str, since_s: float) -> None:
+        """End a life without starting a new one. If the site is expected back, `missing` says why
+        it is missing.
+        """
+        reason = self._end(member, code, why)
+        if code == LOST:
+            self.out.add(fx.Close(member.name, member.process, reason))
+        fields = {
+            "learner": member.name,
+            "incarnation": str(member.incarnation),
+            "code": code,
+            "tokens": str(member.tokens),
+            "missing": missing,
+            "since_s": str(since_s),
+            "heir": self._heir_of(member) if code == LOST else "",
+            "step": str(member.step),
+        }
+        self.out.record("departed", fields, reason, wait=False)
+        self._rounds.recount()
+        self._rounds.close_and_call()
+
+    def _heir_of(self, lost: Member) -> str:
+        """The site that replaces a lost one, if any: a new site that joined while it was away."""
+        for each in self.state.roster.everybody():
+            is_free = each.came_s > lost.since_s and not each.in_place_of
+            if is_free and self.state.may_replace(each.name, lost.name):
+                self.out.note("heir", f"{each.name} replaces {lost.name}")
+                return each.name
+        return ""
+
+    def retire(self, name: str) -> None:
+        """Stop expecting a site that is away or missing."""
+        state, member = self.state, self.state.roster.present(name)
+        if member is not None and member.state != AWAY:
+            text = f"{name} is still connected: stop its learner before you retire it"
+            self.out.refuse(name, "still_here", text)
+        elif member is None and name not in state.missing:
+            who = ", ".join([*state.missing, *state.roster.names(AWAY)]) or "nobody"
+            self.out.refuse(
+                name, "not_missing", f"no missing site is named {name!r}. Missing: {who}"
+            )
+        else:
+            why = "it was retired"
+            if member is not None:
+                self._depart(member, LOST, why, why, member.since_s)
+            self.out.record("retired", {"learner": name}, Reason("retired", why), wait=True)
+
+    def _end(self, member: Member, code: str, why: str) -> Reason:
+        """End a life. Its work is dropped, unless the learner left on purpose."""
+        name, incarnation = member.name, member.incarnation
+        reason = Reason(code, f"{name} {ENDED_BY[code]}: {why}")
+        if code != LEFT:
+            self._rounds.drop_cuts_of(name, code, f"the learner {ENDED_BY[code]}: {why}")
+        if incarnation == self.state.initialiser_life:
+            self._phases.no_initialiser()
+        self.out.add(fx.Note(reason))
+        return reason
+
+    def release_settled(self) -> None:
+        """Forget learners that have left, once all their work is merged or dropped."""
+        state = self.state
+        for name in state.roster.names(LEFT):
+            if not any(fragment.cuts_of(name) for fragment in state.fragments):
+                state.forget(state.roster.members[name])
+
+    def end_lives(self) -> None:
+        """End the lives of learners that were away for `max_away_s`, and free the data of those
+        that have left.
+
+        If everybody is away, nobody's life ends: the syncer's own network may be down. The model
+        doesn't change meanwhile, so all their work can still be merged.
+        """
+        state, max_away_s = self.state, self.run.max_away_s
+        while state.life_ends and state.life_ends[0][0] <= state.now_s:
+            _, incarnation, name = heapq.heappop(state.life_ends)
+            member = state.roster.members.get(name)
+            if member is None or member.incarnation != incarnation:
+                continue
+            if state.now_s < member.since_s + max_away_s:
+                continue  # it came back and went away again, so it has a later heap entry
+            if member.state == LEFT:
+                # Its remaining work is still waiting for a merge, but others may have its data now.
+                state.leases.give_back(incarnation, state.guests)
+            elif member.state == AWAY and (state.roster.is_anybody_here or state.phase == ENDED):
+                why = f"it was away for {max_away_s:g} s"
+                self._depart(member, LOST, why, LOST_LINK, member.since_s)
+            elif member.state == AWAY:
+                heapq.heappush(state.life_ends, (state.now_s + max_away_s, incarnation, name))
+
+    def restarted(self) -> None:
+        """The syncer restarted: everybody is away, and gets the full `max_away_s`."""
+        self.state.life_ends.clear()
+        self.state.asking.clear()
+        for member in self.state.roster.members.values():
+            member.began_s = -NEVER  # we don't know how long the syncer was down
+            if member.state != LEFT:
+                self.state.roster.disconnect(member)
+            member.was_away = True
+            self._life_ends_later(member, self.state.now_s)
+        for incarnation in list(self.state.leases.held):
+            lives = [member.incarnation for member in self.state.roster.members.values()]
+            if incarnation not in lives:
+                self.state.leases.give_back(incarnation, self.state.guests)

@@ -1,0 +1,120 @@
+"""What the syncer tells a learner: everything that changed since the last news it heard.
+
+The syncer doesn't keep lists of lost messages. It numbers its `News` messages, and stamps each
+change with the number of the first message that includes it (`changed`). A learner reports the last
+number that it heard, and gets every change with a higher stamp. An example with two fragments and
+learner b, which has heard message 7:
+
+    what happens                        message   contains
+    version 4 of fragment 0 is out            8   version 4 of fragment 0
+    fragment 1 is called                      9   version 4 of fragment 0, the call of fragment 1
+    b reports: heard 9
+    version 6 of fragment 1 is out           10   version 6 of fragment 1
+
+Message 9 repeats version 4, because b hadn't reported in between. So b misses nothing if message 8
+is lost. If message 9 is lost too, b reports "heard 7" for longer than `beat_s`, and the syncer
+resends it. A restarted syncer has a new epoch, in which nobody has heard anything yet, so everybody
+gets everything. `news_for` builds the message, as a pure function of the state.
+
+**A change without a stamp would never be sent**, so fragments are stamped in only one place
+(`Rounds.mark_changed`). Simulations and tests compare what a learner knows with what it should know
+(`check_heard`).
+
+Every message repeats a few small items: the run's progress, and the fates of the cuts in the
+learner's latest report.
+
+Each learner only hears about its own merged cuts. So traffic grows with the number of learners, not
+with its square.
+
+**A call isn't withdrawn** when its round closes. The learner may be copying at that moment, and the
+cut can wait for the next round.
+"""
+
+from __future__ import annotations
+
+from atoll.core import messages as msg
+from atoll.core.reasons import Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.contributions import refusal
+from atoll.core.syncer.roster import Member
+from atoll.core.syncer.state import INITIAL, Fragment, SyncerState
+
+LONGEST_SENTENCE = 1000
+"""Sentences are truncated to this length. A learner might refuse a message with a longer one, and
+since fates are repeated, it would then refuse every later message too.
+"""
+
+
+def news_for(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+) -> msg.News:
+    """Everything that this learner hasn't heard yet."""
+    heard, life = member.heard(state.epoch), member.incarnation
+    fates = fates_of(state, settings, member)
+    # If a cut was refused, its round may still want another one: repeat the call.
+    again = {fate.fragment for fate in fates}
+    return msg.News(
+        state.epoch,
+        state.number,
+        member.name,
+        member.process,
+        life,
+        state.phase,
+        why=state.why,
+        merged=min(state.spent, state.length(run)),
+        budget=state.length(run),
+        in_steps=run.unit == "steps",
+        receipt=state.receipt,
+        initialise=state.phase == INITIAL and life == state.initialiser_life,
+        fragments=tuple(
+            [
+                _fragment_news(each, member)
+                for each in state.fragments
+                if each.version >= 0 and (each.changed > heard or each.number in again)
+            ]
+        ),
+        fates=fates,
+        leases=tuple(
+            [
+                msg.Granted(lease.number, each.turn, each.first, each.stop, each.stream, each.start)
+                for lease in state.leases.waiting(life)
+                if lease.changed > heard
+                for each in [lease.piece]
+            ]
+        ),
+        warning=member.warning,
+    )
+
+
+def _fragment_news(fragment: Fragment, member: Member) -> msg.FragmentNews:
+    merged, merged_in, call, tau = 0, -1, 0, 1
+    mark, round = fragment.marks.get(member.name), fragment.round
+    if mark is not None and mark.incarnation == member.incarnation:
+        merged, merged_in = mark.cut, mark.version
+    if round is not None and round.awaits(member.name):
+        call, tau = round.number, round.tau
+    which = (fragment.number, fragment.version, fragment.digest)
+    return msg.FragmentNews(*which, merged, merged_in, call, tau)
+
+
+def fates_of(
+    state: SyncerState, settings: ProtocolSettings, member: Member
+) -> tuple[msg.Fate, ...]:
+    """The fates of the cuts in the learner's report that won't be merged, or must be resent.
+
+    Merged cuts aren't included: they are reported with the version that contains them.
+    """
+    found, sending = [], member.said.sending
+    for index, cut in enumerate((*sending, *member.said.sent)):
+        fragment = state.fragments[cut.fragment]
+        if fragment.has_merged(cut.id) or fragment.has(cut.id):
+            continue
+        why = refusal(cut, fragment, member, settings)
+        if why.code == "dropped":
+            why = member.dropped_why[cut.fragment]
+        elif not why.code and index >= len(sending):
+            why = Reason(msg.WANTED, "its bytes are not here")
+        if why.code:
+            text = why.sentence[:LONGEST_SENTENCE]
+            found.append(msg.Fate(cut.id.number, cut.fragment, why.code, text))
+    return tuple(found)

@@ -1,0 +1,129 @@
+"""The phases of a run, from version 0 to its end.
+
+    initialising   nobody trains until version 0 of every fragment is on disk
+    training       until the budget is merged, or somebody stops the run
+    finishing      one last round of each fragment, so that the last steps count
+    ended
+
+`NEXT_PHASES` says which may follow which. Two cases are rare: a run that is stopped before version
+0 ends immediately, and a larger budget brings a run that is ending, or has ended, back to training.
+
+**A phase begins when its record is on disk.** Until then it is `proposed`. Learners hear of it
+afterwards, so a restart can't take the run back to a phase before the one they know.
+
+**Version 0** comes from the first trusted learner, or from a file. If that learner dies, or sends
+nothing for `RunSettings.fragment_s`, the syncer asks the next one. Say that a sends 5 of 8
+fragments, and its machine dies. Two minutes later the syncer asks b. The 5 fragments stay, and b
+sends the other 3.
+"""
+
+from __future__ import annotations
+
+from atoll.core.events import NEVER
+from atoll.core.reasons import ENDED, Reason
+from atoll.core.syncer.roster import LIVE
+from atoll.core.syncer.rounds import Rounds
+from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
+
+NEXT_PHASES = {
+    INITIAL: (TRAINING, ENDED),
+    TRAINING: (FINISHING,),
+    FINISHING: (ENDED, TRAINING),
+    ENDED: (TRAINING,),
+}
+
+
+class Phases:
+    """Moves the run from phase to phase."""
+
+    def __init__(self, rounds: Rounds):
+        self.run = rounds.run
+        self.state = rounds.state
+        self.out = rounds.out
+        self._rounds = rounds
+
+    def advance(self) -> None:
+        """After every event: start the next phase, or ask for version 0, if it is time."""
+        state, fragments = self.state, self.state.fragments
+        if state.proposed or state.phase == ENDED:
+            return
+        if state.phase == TRAINING and state.stop_why:
+            self._propose(FINISHING, state.stop_why)
+        elif state.phase == TRAINING and state.spent >= (budget := state.length(self.run)):
+            text = f"the budget of {budget:,} {self.run.unit} was reached"
+            self._propose(FINISHING, text)
+        elif state.phase == FINISHING and all(fragment.final for fragment in fragments):
+            self._propose(ENDED, state.why)
+        elif state.phase == INITIAL and state.stop_why:
+            self._propose(ENDED, state.stop_why)
+        elif state.phase == INITIAL and all(fragment.version >= 0 for fragment in fragments):
+            text = "the initial weights are saved"
+            self._propose(TRAINING, text)
+        elif state.phase == INITIAL and state.initialise_at_s == NEVER:
+            self._name_initialiser()
+
+    def _propose(self, phase: str, why: str, code: str = "", wait: bool = True) -> None:
+        """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
+        assert phase in NEXT_PHASES[self.state.phase], f"{self.state.phase} leads to no {phase}"
+        self.state.proposed = phase
+        fields = {"phase": phase, "why": why, "budget": str(self.state.length(self.run))}
+        self.out.record("phase", fields, Reason(code or phase, why), wait)
+
+    def entered(self) -> None:
+        """Start the phase whose record is now on disk, and notify the learners."""
+        state = self.state
+        self.out.note(state.phase, "ending the run: " * (state.phase == FINISHING) + state.why)
+        self.out.notify(state.roster.members)
+        state.initialise_at_s = NEVER
+        if state.phase == FINISHING:
+            self._rounds.finish()
+
+    def stop(self, why: str) -> None:
+        """End the run early. If training has begun, each fragment first gets a last round."""
+        if self.state.phase in (INITIAL, TRAINING) and not self.state.stop_why:
+            self.state.stop_why = why or "somebody stopped it"
+
+    def restarted(self) -> None:
+        """The syncer restarted: forget what the previous process had started."""
+        state = self.state
+        state.proposed = ""
+        self.no_initialiser()
+        if state.phase in (FINISHING, ENDED) and self.run.budget > state.budget - state.extra:
+            # This takes effect immediately, before it is on disk. Otherwise the first learners to
+            # come back would hear that the run has ended. After a crash, the next start makes the
+            # same decision.
+            new = f"{self.run.budget:,} {self.run.unit}"
+            text = f"the budget was raised from {state.budget - state.extra:,} to {new}"
+            self._propose(TRAINING, text, "reopened", wait=False)
+            self.out.note("reopened", text)
+        if state.phase == FINISHING:
+            self._rounds.finish()
+
+    # ------------------------------------------------------------ version 0
+
+    def _name_initialiser(self) -> None:
+        """Ask the next trusted learner for version 0, round robin by name."""
+        state = self.state
+        live = [name for name in state.roster.names(LIVE) if name not in state.guests]
+        if not live or self.run.initial != "learner":
+            return
+        later = [name for name in live if name > state.initialiser]
+        state.initialiser = later[0] if later else live[0]
+        state.initialiser_life = state.roster.members[state.initialiser].incarnation
+        state.initialise_at_s = state.now_s + self.run.fragment_s
+        self.out.note("initialiser", f"asking {state.initialiser} for the initial weights")
+        self.out.notify([state.initialiser])
+
+    def no_initialiser(self) -> None:
+        """Stop asking a learner for version 0."""
+        self.out.notify([self.state.initialiser])
+        self.state.initialise_at_s = NEVER
+        self.state.initialiser_life = 0
+
+    def tick(self) -> None:
+        """Give up on the learner that was asked for version 0, if its deadline has passed."""
+        state = self.state
+        if state.initialise_at_s <= state.now_s:
+            name = state.initialiser
+            self.out.note("initialiser_late", f"{name} didn't send the initial weights in time")
+            self.no_initialiser()

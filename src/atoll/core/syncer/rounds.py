@@ -1,0 +1,687 @@
+"""The rounds of each fragment at the syncer: call it, collect cuts, merge them, publish the result.
+
+    at rest          until the fragment is due. Then a round begins       `call_due`
+    a round is open  until enough cuts are in, or its deadline passes     `_close_if_over`
+    merging          until the new version is on disk. Then publish it    `merged`
+    at rest          with the new version
+
+Each fragment goes through these stages independently.
+
+**A late cut isn't lost.** An example: a, b and c are called for round 12. The round closes without
+c, so version 5 has the work of a and b. A moment later, c's cut 30 arrives. It is kept as a
+*fallback*, and then
+
+    round 13 closes with no new cut from c   cut 30 is merged with the others' cuts
+    or c sends cut 31 for round 13           cut 31 has all the work of cut 30, which is dropped as
+                                             "replaced"
+
+**Whether a cut may be merged** (`refusal` in `contributions.py`) is checked three times: when the
+learner announces the cut (to avoid a wasted upload), when the cut arrives, and when its round
+closes. New versions can change the answer in between.
+
+**At the end of a run** each fragment gets one last round (`in_last_round`), with a deadline. After
+that it is `final`, and no longer changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.arithmetic import median, smooth
+from atoll.core.events import NEVER
+from atoll.core.ids import Cut, Mark
+from atoll.core.messages import WANTED
+from atoll.core.reasons import ENDED, LIFE_OVER, Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import guests, shares
+from atoll.core.syncer.causes import STRAY, enumerated, sentence
+from atoll.core.syncer.contributions import (
+    budget_spent,
+    capped_sum,
+    refusal,
+    usual_step,
+    weight_of,
+    why_implausible,
+    with_room_left,
+)
+from atoll.core.syncer.journal import Journal
+from atoll.core.syncer.news import fates_of
+from atoll.core.syncer.quorum import ABANDONED, THIN, Round, new_round, pacing_step_s
+from atoll.core.syncer.roster import LIVE, Member
+from atoll.core.syncer.state import FINISHING, Fragment, SyncerState
+from atoll.core.syncer.status import awaited
+
+CALLS_REMEMBERED = 8
+"""Call times to keep. A cut that is several rounds late still shows how long its learner takes."""
+LONGEST_RETRY_S = 60.0
+RECENT_VERSIONS = 3
+"""A learner whose last merge is more than this many versions ago isn't expected to send work."""
+
+
+def _was_merged_lately(fragment: Fragment, member: Member) -> bool:
+    """Whether any of the learner's work was merged into this fragment recently."""
+    mark = fragment.marks.get(member.name)
+    return fragment.version - (mark.version if mark else 0) <= RECENT_VERSIONS
+
+
+def _is_waited_for(fragment: Fragment, member: Member) -> bool:
+    """Whether a round waits for this learner: it does if the learner was merged recently, or is too
+    new to have had a chance. A last round waits for everybody, because later work is lost.
+
+    Only a name that the run hasn't seen before counts as new. A site that was gone must first be
+    merged once, as a fallback. Otherwise a site that keeps crashing and restarting would delay
+    every round.
+    """
+    calls = [at_s for _, at_s in fragment.calls if at_s > member.came_s]
+    is_new = len(calls) <= RECENT_VERSIONS
+    return is_new or fragment.in_last_round or _was_merged_lately(fragment, member)
+
+
+class Rounds:
+    """Opens and closes the rounds of all fragments, and keeps track of what was merged."""
+
+    def __init__(
+        self, settings: ProtocolSettings, run: RunSettings, state: SyncerState, out: Journal
+    ):
+        self.settings = settings
+        self.run = run
+        self.state = state
+        self.out = out
+
+    @property
+    def _now(self) -> float:
+        return self.state.now_s
+
+    def mark_changed(self, fragment: Fragment, names: Iterable[str]) -> None:
+        """Mark a fragment as changed. No other code does this. The named learners get news at the
+        end of the event (`SyncerCore._send_news`).
+        """
+        fragment.changed = self.state.number
+        self.out.notify(names)
+
+    # ------------------------------------------------------------ due, and called
+
+    def call_due(self) -> None:
+        """Call every fragment that may be called now."""
+        if self.state.phase in (FINISHING, ENDED):
+            return
+        blocked = [not f.at_rest or f.version < 0 for f in self.state.fragments]
+        while (index := self.state.schedule.pick(self._needed(), blocked)) >= 0:
+            blocked[index] = True
+            fragment = self.state.fragments[index]
+            if not guests.may_call(self.state, fragment):
+                return  # this is the most overdue fragment, and no other may overtake it
+            self._call(fragment)
+
+    def _call(self, fragment: Fragment) -> None:
+        live, state, settings = self.state.roster.live(), self.state, self.settings
+        state.usual_step = usual_step(guests.trusted_live(state))
+        if not state.roster.everybody():
+            # No learner is left to answer. Only last rounds are called without any learners.
+            self._finalize(fragment)
+            return
+        fragment.round_number += 1
+        fragment.calls = [*fragment.calls, (fragment.round_number, self._now)][-CALLS_REMEMBERED:]
+        spent_s = (state.quorum_wait_s, state.merge_s)
+        timed_by = self._timed_by(fragment)
+        round = new_round(settings, timed_by, fragment.round_number, self._now, *spent_s)
+        if state.phase == FINISHING:
+            fragment.in_last_round, round.deadline_s = True, self._last_deadline_s()
+        for member in live:
+            self._expect(round, fragment.number, member)
+        fragment.round = round
+        self._recount(fragment)
+        # While the period is still growing towards H, keep it at least twice as long as a round
+        # (2 * tau). Otherwise learners would do most of their work during rounds, and that work is
+        # overwritten or, with "keep", based on an old version.
+        period = max(settings.period_steps(fragment.version), min(settings.H, 2 * round.tau))
+        state.schedule.called(fragment.number, period)
+        self.mark_changed(fragment, [member.name for member in live])  # their news has the call
+
+    def _expect(self, round: Round, index: int, member: Member) -> None:
+        """Call this learner, and expect all the tokens that it has trained since the last call."""
+        # Expect at least 1. Before the first reports every count is 0, and a single cut would
+        # complete the quorum.
+        round.expected[member.name] = max(1, member.tokens - member.called_tokens[index])
+        if member.name in self.state.guests:
+            round.expected[member.name] = 0  # the quorum's tokens are those of trusted learners
+        member.called_tokens[index] = member.tokens
+
+    def _needed(self) -> int:
+        """K, or the number of live learners if the run may continue with fewer."""
+        if self.settings.on_quorum_loss == "degrade":
+            return max(1, min(self.settings.quorum, self.state.schedule.num_counted))
+        return self.settings.quorum
+
+    def _timed_by(self, fragment: Fragment) -> list[Member]:
+        """The live learners that determine a round's timing: guests only if K requires them. That
+        is also so if there are enough trusted learners, but the work of some keeps being refused.
+        """
+        trusted = guests.trusted_live(self.state)
+        num_able = len([each for each in trusted if _is_waited_for(fragment, each)])
+        are_enough = trusted and max(1, num_able) >= self._needed()
+        return trusted if are_enough else self.state.roster.live()
+
+    def _last_deadline_s(self) -> float:
+        return self._now + max(self.settings.min_round_s, self.run.last_round_s)
+
+    # ------------------------------------------------------------ who is there
+
+    def presence_changed(self, member: Member) -> None:
+        """A member became live or stopped being live, so update which learners rounds wait for."""
+        live = member.state == LIVE
+        self.state.schedule.set_counts(member.name, live)
+        for fragment in self.state.fragments if live and member.step > 0 else ():
+            # If a round is short of learners, also call one that wasn't live when the round began,
+            # provided that it has work to send.
+            round = fragment.round
+            if round and member.name not in round.expected and round.enough_s == NEVER:
+                self._expect(round, fragment.number, member)
+                self.mark_changed(fragment, [member.name])
+        self.recount(member)
+
+    def drop_cuts_of(self, name: str, code: str, sentence: str) -> None:
+        """A life was lost or replaced: drop its cuts."""
+        for fragment in self.state.fragments:
+            cut = fragment.fallback.pop(name, None)
+            if fragment.round is not None:
+                cut = fragment.round.arrived.pop(name, cut)
+                fragment.round.expected.pop(name, None)
+            if cut is not None:
+                self._drop(cut, Reason(code, sentence))
+
+    def recount(self, changed: Member | None = None) -> None:
+        """Update which learners open rounds wait for, and whether there are enough."""
+        for fragment in self.state.fragments:
+            self._recount(fragment, changed)
+        self._watch_quorum()
+
+    def _recount(self, fragment: Fragment, changed: Member | None = None) -> None:
+        state, round = self.state, fragment.round
+        if round is None:
+            return
+
+        def is_waited(member: Member) -> bool:
+            is_in = member.state == LIVE and not guests.is_left_out(state, member)
+            return is_in and _is_waited_for(fragment, member)
+
+        if changed is not None and not fragment.in_last_round:
+            # Only update this learner. With 512 learners, checking all of them takes 5 ms instead
+            # of 0.6. That delays reports, which makes more learners look busy, and each of those
+            # causes another check.
+            others = round.missing.keys() - {changed.name}
+            round.wait_for({*others, changed.name} if is_waited(changed) else others)
+        else:
+            round.wait_for({each.name for each in state.roster.live() if is_waited(each)})
+        self._update_quorum(round)
+
+    def _watch_quorum(self) -> None:
+        """Tell the user when too few learners are live, and when there are enough again.
+
+        On a loaded machine, learners often count as busy for a few seconds, so the warning is
+        delayed by `silence_s`. With `on_quorum_loss = "degrade"` it is immediate, because the lower
+        quorum changes how work is merged.
+        """
+        state, needed = self.state, self.settings.quorum
+        live, since_s = state.schedule.num_counted, state.below_quorum_since_s
+        if all(fragment.final for fragment in state.fragments):
+            state.tell_quorum_at_s = NEVER  # the run is over, so learners may leave
+            return
+        lowered = self.settings.on_quorum_loss == "degrade"
+        if live < needed and not lowered:
+            live += len(state.roster.pausing())  # all sites may evaluate at the same step
+        if live >= needed:
+            if since_s >= 0 and state.tell_quorum_at_s == NEVER:
+                text = f"enough learners are live again ({live}), after {self._now - since_s:.0f} s"
+                self.out.note("quorum_back", text)
+            state.below_quorum_since_s, state.tell_quorum_at_s = -1.0, NEVER
+            return
+        if since_s < 0:
+            state.below_quorum_since_s = self._now
+            state.tell_quorum_at_s = self._now + (0.0 if lowered else self.settings.silence_s)
+        if self._now >= state.tell_quorum_at_s:
+            state.tell_quorum_at_s = NEVER
+            what = "merging their work anyway" if lowered else "merging is paused"
+            text = f"{live} of {needed} required learners are live: {what}"
+            self.out.note("quorum_lowered" if lowered else "quorum_lost", text)
+
+    # ------------------------------------------------------------ what arrives
+
+    def check_cuts(self, member: Member) -> None:
+        """Check the cuts listed in a learner's report. Tell the learner immediately which ones
+        won't be merged, so that it stops sending them, and which ones to send again.
+        """
+        for fate in fates_of(self.state, self.settings, member):
+            self.out.notify([member.name])
+            if fate.code != WANTED:
+                self.state.fragments[fate.fragment].refused = fate.sentence
+
+    def arrived(self, cut: Cut, defect: str, member: Member) -> None:
+        """A cut has arrived, from a learner that takes part or has just left."""
+        fragment, name = self.state.fragments[cut.fragment], member.name
+        if fragment.has(cut.id):
+            self.out.refuse(name, "duplicate", f"cut {cut.id} has already arrived")
+            return
+        self._measure_arrival(fragment, cut, member)
+        # Keep only each learner's newest cut, because it contains the work of the earlier ones. It
+        # goes into the open round if it answers that round, and otherwise becomes the fallback.
+        open_round, kept = fragment.round, fragment.fallback
+        if open_round is not None and name in open_round.arrived:
+            kept = open_round.arrived
+        other = kept.get(name)
+        reason = self._refusal(cut, fragment)
+        if not reason.code:
+            reason = why_implausible(cut, member, self.state.usual_step, self._now)
+        if defect and not reason.code:
+            reason = Reason(defect, f"the data in {cut.id} was rejected: {defect}")
+        elif other is not None and other.id.number > cut.id.number and not reason.code:
+            reason = _replaced_by(other)
+        if reason.code:
+            self._drop(cut, reason)
+            return
+        if other is not None:
+            self._drop(other, _replaced_by(cut))
+        if open_round is not None and cut.call == open_round.number and open_round.awaits(name):
+            fragment.fallback.pop(name, None)
+            open_round.arrive(name, cut)
+            self._close_if_over(fragment)
+        else:
+            kept[name] = cut
+
+    def _measure_arrival(self, fragment: Fragment, cut: Cut, member: Member) -> None:
+        """Measure how long this learner takes from call to arrival, even if the cut is late or
+        refused. This determines how long rounds wait. A call isn't measured if the learner hadn't
+        trained yet, because it was still downloading the model.
+        """
+        index = fragment.number
+        took_s = self._now - fragment.called_s(cut.call)
+        is_first = cut.id.incarnation == member.incarnation and cut.call > member.answered[index]
+        if is_first and took_s >= 0:
+            member.answered[index] = cut.call
+            if member.called_tokens[index] > 0:
+                member.arrive_s = smooth(member.arrive_s, took_s)
+
+    def _refusal(self, cut: Cut, fragment: Fragment) -> Reason:
+        member = self.state.roster.members.get(cut.id.learner)
+        if member is None:
+            return Reason(LIFE_OVER, f"{cut.id.learner} is no longer in the run")
+        return refusal(cut, fragment, member, self.settings)
+
+    # ------------------------------------------------------------ closing rounds
+
+    def close_and_call(self) -> None:
+        """Close the rounds that are over, and call the fragments that are due."""
+        for fragment in self.state.fragments:
+            self._close_if_over(fragment)
+        self.call_due()
+
+    def _update_quorum(self, round: Round) -> None:
+        needed = self._needed()
+        if self.settings.on_quorum_loss == "degrade":  # some may have joined since the call
+            needed = max(1, min(needed, len(round.expected)))
+        if not guests.has_trusted(self.state, round.arrived):
+            needed = max(needed, len(round.arrived) + 1)
+        round.update_quorum(needed, self.settings.min_token_share, self._now)
+
+    def _close_if_over(self, fragment: Fragment) -> None:
+        round = fragment.round
+        if round is None:
+            return
+        had_quorum = round.quorum_s < NEVER
+        self._update_quorum(round)
+        if not had_quorum and round.quorum_s < NEVER:
+            waited_s = self._now - round.called_s
+            self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
+        if self._now >= round.over_s():
+            reason = round.why(self._now)
+            fragment.round = None
+            if reason.code == ABANDONED:
+                fragment.fallback.update(round.arrived)  # they wait for the next round
+                self.state.tally.abandoned += 1
+                late = awaited(round)
+                self.out.note(reason.code, reason.sentence + f"; missing: {late}" * bool(late))
+                if fragment.in_last_round:
+                    self._finalize(fragment)
+            else:
+                self._close(fragment, round, reason)
+
+    def _close(self, fragment: Fragment, round: Round, reason: Reason) -> None:
+        """Order the merge of a round's cuts and the fragment's fallbacks."""
+        assert fragment.merge is None, "a round and a merge at once"
+        self._drop_outdated(fragment)
+        cuts = round.arrived | fragment.fallback
+        fragment.fallback, fragment.closed_s = {}, self._now
+        self._tally_round(round, cuts)
+        counted = guests.counted_cuts(self.state, fragment, cuts)
+        parts = guests.contributions(self.state, self.settings, fragment, cuts, counted)
+        if shares.are_in_force(self.state, self.run) or shares.are_on_trial(self.state, self.run):
+            scaled, leads = shares.counted(self.state, self.settings, self.run, fragment, parts)
+        else:
+            scaled, leads = with_room_left(parts, self._weight_to_come(fragment, cuts)), ()
+        tokens, spent = self._totals_with(fragment, counted, scaled)
+        fragment.merge = fx.Merge(
+            fragment.number,
+            fragment.version + 1,
+            round.number,
+            scaled,
+            tokens,
+            reason.code == THIN,
+            reason,
+            spent,
+            leads,
+        )
+        self.out.add(fragment.merge)
+
+    def _tally_round(self, round: Round, cuts: dict[str, Cut]) -> None:
+        """Update the statistics. No decision depends on them."""
+        tally, members = self.state.tally, self.state.roster.members
+        live = [name for name in round.expected if name in members and members[name].state == LIVE]
+        tally.learners_live += len({*live, *cuts})
+        if round.quorum_s < NEVER:
+            tally.grace_s += round.grace_s
+            tally.waited_s += self._now - round.quorum_s
+
+    def _totals_with(
+        self, fragment: Fragment, cuts: dict[str, Cut], parts: Iterable[fx.Contribution]
+    ) -> tuple[int, int]:
+        """The fragment's merged tokens and spent budget, once these cuts are merged."""
+        tokens, spent, usual = fragment.merged_tokens, fragment.spent, self.state.usual_step[0]
+        length = self.state.length(self.run)
+        for part in parts:
+            name = part.cut.id.learner
+            member, cut, num_tokens = self.state.roster.members[name], cuts[name], cuts[name].tokens
+            # Bad work is only detected during the merge, after its tokens have been counted. To
+            # make up for that, the learner's next cut isn't counted. Otherwise one broken or lying
+            # learner out of eight would use up an eighth of the budget.
+            if member.strays:
+                continue
+            # Until a learner has had work merged that agrees with the others' work, its tokens per
+            # step are capped at the usual number. Otherwise it could end the run early.
+            if usual and not member.step_tokens:
+                num_tokens = min(num_tokens, round(usual * cut.steps))
+            tokens = capped_sum(tokens, num_tokens if part.counts else 0)
+            if name not in self.state.guests:
+                spent += round(part.counts * budget_spent(num_tokens, cut.steps, self.run, length))
+        if spent > length // 2 and shares.keeps_half(self.state, self.settings, self.run):
+            spent = max(fragment.spent, length // 2)
+            self.out.note("half_kept", shares.HALF_KEPT.format(self.run.max_away_s))
+        return tokens, spent
+
+    def _weight_to_come(self, fragment: Fragment, cuts: dict[str, Cut]) -> float:
+        """The weight of work that trusted learners will send for a later round.
+
+        For a learner with no merged work yet, tokens per step are capped at the usual number.
+        Otherwise it could claim many tokens, send nothing, and so scale down the others' work.
+        """
+        if self.settings.unmerged == "drop":
+            return 0.0
+        live, weight = guests.trusted_live(self.state), 0.0
+        pacing_s = pacing_step_s(self.settings, live)
+        trusted = [cut for name, cut in cuts.items() if name not in self.state.guests]
+        usual = self.state.usual_step[0] or median([cut.tokens / cut.steps for cut in trusted])
+        for member in live:
+            if _was_merged_lately(fragment, member) and member.name not in cuts and member.step > 0:
+                # While the pacing learner takes H steps, one that is half as fast takes H / 2.
+                speed = pacing_s / max(pacing_s, member.pace_s) if pacing_s > 0 else 1.0
+                steps = speed * self.settings.period_steps(fragment.version)
+                tokens = member.step_tokens or min(member.tokens / member.step, usual)
+                weight += weight_of(steps, tokens)
+        return weight
+
+    def merge_work_of(self, names: Iterable[str]) -> None:
+        """Merge the work of these departed learners now, if there are enough cuts, instead of
+        waiting for a round to close.
+        """
+        for fragment in self.state.fragments:
+            if fragment.merge is None and any(fragment.cuts_of(name) for name in names):
+                self._merge_early(fragment)
+
+    def _merge_early(self, fragment: Fragment) -> bool:
+        """Merge the cuts that have arrived, without waiting. Returns False if there are too few."""
+        self._drop_outdated(fragment)
+        round = fragment.round or Round(fragment.round_number, self._now, self._now, 0.0, 0.0)
+        cuts = round.arrived | fragment.fallback
+        if len(cuts) < self._needed() or not guests.has_trusted(self.state, cuts):
+            return False
+        fragment.round = None
+        self._close(fragment, round, Reason("early", "the learners that sent it have left"))
+        return True
+
+    # ------------------------------------------------------------ merged
+
+    def merged(self, event: ev.Merged) -> None:
+        """A merge is on disk: publish it."""
+        merge = self._asked_for(event)
+        if merge is None:
+            return
+        fragment = self.state.fragments[merge.fragment]
+        self.state.merge_s = smooth(self.state.merge_s, self._now - fragment.closed_s)
+        fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
+        self._apply(merge, event.digest)
+        for part in merge.parts:
+            member = self.state.roster.present(part.cut.id.learner)
+            if member is None:
+                continue
+            member.strays = member.strays + 1 if member.name in event.strays else 0
+            if member.strays:
+                member.step_tokens = 0.0  # cap its token claims again (`_totals_with`)
+            needs_help = member.strays >= guests.STRAYS_IN_A_ROW
+            member.warning = sentence(STRAY, [member.name]) if needs_help else ""
+        self._watch_shares(merge, event)
+        self._publish(fragment)
+        self._drop_outdated(fragment)
+        # Forget learners that are gone. Otherwise rented machines with new names would pile up.
+        members = self.state.roster.members
+        fragment.marks = {name: m for name, m in fragment.marks.items() if name in members}
+        self._after_merge(fragment)
+
+    def _watch_shares(self, merge: fx.Merge, event: ev.Merged) -> None:
+        """Look for signs of unlike data, and end a run whose model has been held for too long."""
+        state, run = self.state, self.run
+        if shares.is_open(state, run) and (why := shares.watch(state, run, event.cosines)):
+            self.make_up_for_shares(why)
+            self.out.note("unlike", shares.choice(state, run))
+        is_held = not any(part.counts for part in merge.parts if not part.is_guest)
+        state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
+        if self._now >= state.held_since_s + run.max_held_s and not state.stop_why:
+            who = enumerated(shares.behind(state, run, self.state.fragments[merge.fragment]))
+            state.stop_why = f"the data of {who} was missing for {run.max_held_s:g} s"
+
+    def make_up_for_shares(self, why: str) -> None:
+        """Record why the data is unlike, and lengthen the run if some of it is behind."""
+        state, before = self.state, self.state.length(self.run)
+        extra = shares.extra(state, self.settings, self.run)
+        if (why, extra) != (state.unlike_why, state.extra):
+            fields = {"why": why, "extra": str(extra)}
+            self.out.record("unlike", fields, Reason("unlike", why), wait=False)
+        if (length := state.length(self.run)) != before:
+            text = f"so that all data gets its share, the run now has {length:,} {self.run.unit}"
+            self.out.note("length", text)
+
+    def _after_merge(self, fragment: Fragment) -> None:
+        """After a merge, or a failed one: call whatever is due, or continue ending the run."""
+        if fragment.in_last_round:
+            self._finalize(fragment)
+        elif self.state.phase == FINISHING:
+            self._call(fragment)
+        else:
+            self.call_due()
+
+    def merge_failed(self, event: ev.MergeFailed) -> None:
+        """A merge failed. Try again later, unless these contributions can't be merged."""
+        merge = self._asked_for(event)
+        if merge is None:
+            return
+        fragment = self.state.fragments[merge.fragment]
+        if not event.final:
+            pause_s = min(LONGEST_RETRY_S, fragment.retry_pause_s * 2 or self.settings.retry_s)
+            fragment.retry_pause_s, fragment.retry_at_s = pause_s, self._now + pause_s
+            text = (
+                f"merging fragment {fragment.number} failed, retrying in {pause_s:g} s: "
+                f"{event.detail}"
+            )
+            self.out.note(event.code, text)
+            return
+        for cut in (part.cut for part in merge.parts):
+            text = f"merging {cut.id} with others failed: {event.detail}"
+            self._drop(cut, Reason(event.code, text))
+        fragment.merge = None
+        self.state.tally.abandoned += 1
+        self._after_merge(fragment)
+
+    def _asked_for(self, event: ev.Merged | ev.MergeFailed) -> fx.Merge | None:
+        fragment = self.state.fragment(event.fragment)
+        merge = fragment.merge if fragment else None
+        if merge is None or merge.version != event.version:
+            self.out.refuse("driver", "unasked", f"no merge of {event.fragment} was asked for")
+            return None
+        return merge
+
+    def _apply(self, merge: fx.Merge, digest: str) -> None:
+        """A version is on disk: note which work it contains."""
+        fragment, tally = self.state.fragments[merge.fragment], self.state.tally
+        assert merge.version == fragment.version + 1, "versions rise by one"
+        fragment.version, fragment.digest = merge.version, digest
+        fragment.merged_tokens, fragment.spent = merge.merged_tokens, merge.spent
+        fragment.refused, fragment.leads = "", dict(merge.leads)
+        spent_before = self.state.spent
+        fragments, over_fragments = self.state.fragments, self.run.over_fragments
+        self.state.merged = over_fragments([each.merged_tokens for each in fragments])
+        self.state.spent = over_fragments([each.spent for each in fragments])
+        shares.tally(self.state, self.run, merge, spent_before)
+        for cut in (part.cut for part in merge.parts):
+            name, incarnation = cut.id.learner, cut.id.incarnation
+            fragment.marks[name] = Mark(name, incarnation, cut.id.number, merge.version)
+            member = self.state.roster.members.get(name)
+            if member is not None and member.incarnation == incarnation:
+                assert cut.end_token > member.through[fragment.number], "work is counted once"
+                member.through[fragment.number] = cut.end_token
+                member.step_tokens = cut.tokens / cut.steps
+                member.merged_s = self._now
+                self.state.count_tokens(member, cut.end_token, cut.at_step)
+        if merge.parts:
+            tally.merges += 1
+            tally.thin += int(merge.thin)
+            tally.solo += int(len(merge.parts) == 1)
+            tally.learners_merged += len(merge.parts)
+
+    # ------------------------------------------------------------ published
+
+    def initial_stored(self, fragment: Fragment, digest: str) -> None:
+        """Version 0 is on disk."""
+        if fragment.version < 0:
+            fragment.version, fragment.digest = 0, digest
+            self._publish(fragment)
+
+    def _publish(self, fragment: Fragment) -> None:
+        fragment.published_s = self._now
+        self.mark_changed(fragment, self.state.roster.members)  # their news has the version
+
+    # ------------------------------------------------------------ dropped
+
+    def _drop(self, cut: Cut, reason: Reason) -> None:
+        dropped, fragment = self.state.tally.dropped, self.state.fragments[cut.fragment]
+        dropped[reason.code] = dropped.get(reason.code, 0) + 1
+        if not self._refusal(cut, fragment).code:
+            # Remember the drop, so that the same cut is refused if it is uploaded again.
+            member = self.state.roster.members[cut.id.learner]
+            member.dropped[cut.fragment], member.dropped_why[cut.fragment] = cut.id.number, reason
+        if not fragment.has_merged(cut.id):
+            fragment.refused = reason.sentence
+        self.out.add(fx.Discard(cut.id, cut.fragment, reason))
+        self.out.notify([cut.id.learner])
+
+    def make_room(self) -> None:
+        """Drop the smallest fallback. Its learner's next cut includes that work."""
+        waiting = [cut for each in self.state.fragments for cut in each.fallback.values()]
+        if waiting:
+            cut = min(waiting, key=lambda cut: (cut.tokens, cut.id.learner))
+            del self.state.fragments[cut.fragment].fallback[cut.id.learner]
+            self._drop(
+                cut, Reason("memory", f"no memory left for {cut.id}: raise service.memory_bytes")
+            )
+
+    def _drop_outdated(self, fragment: Fragment) -> None:
+        """Drop fallbacks that can no longer be merged."""
+        for name, cut in sorted(fragment.fallback.items()):
+            why = self._refusal(cut, fragment)
+            if why.code:
+                del fragment.fallback[name]
+                self._drop(cut, why)
+
+    # ------------------------------------------------------------ last rounds
+
+    def finish(self) -> None:
+        """The run is ending: start the last round of every fragment."""
+        for fragment in self.state.fragments:
+            if fragment.version < 0:
+                self._finalize(fragment)
+            elif fragment.round is not None:
+                fragment.in_last_round = True
+                until_s = min(fragment.round.deadline_s, self._last_deadline_s())
+                fragment.round.deadline_s = until_s
+            elif fragment.merge is None and not fragment.final:
+                self._call(fragment)
+
+    def _finalize(self, fragment: Fragment) -> None:
+        """Close a fragment for good.
+
+        If no trusted learner is live, the leftover cuts are the run's last steps, so they get a
+        merge of their own. Otherwise the live learners have just had their last round, and a
+        latecomer must not overwrite that result alone.
+        """
+        if not guests.trusted_live(self.state) and self._merge_early(fragment):
+            return
+        for _, cut in sorted(fragment.fallback.items()):
+            self._drop(cut, Reason("closed", "the fragment has had its last round"))
+        fragment.fallback.clear()
+        fragment.final = True
+
+    # ------------------------------------------------------------ time, and restarts
+
+    def next_deadline_s(self) -> float:
+        """When to check again."""
+        fragments = self.state.fragments
+        at_s = min(f.round.over_s() if f.round else f.retry_at_s for f in fragments)
+        return min(at_s, self.state.tell_quorum_at_s)
+
+    def tick(self) -> None:
+        """Retry failed merges, and close rounds that have timed out."""
+        for fragment in self.state.fragments:
+            if fragment.retry_at_s <= self._now and fragment.merge is not None:
+                fragment.retry_at_s = NEVER
+                self.out.add(fragment.merge)
+        self._watch_quorum()
+        self.close_and_call()
+
+    def recovered(self, event: ev.MergeRecovered) -> None:
+        """A version was read back from the log."""
+        merge = event.merge
+        fragment = self.state.fragments[merge.fragment]
+        if merge.version <= fragment.version:
+            return
+        self._apply(merge, event.digest)
+        if merge.is_rollback:
+            self.state.rolled_back()
+        if merge.version > 0:
+            # The log doesn't say how many learners were live, so count the ones that were merged.
+            self.state.tally.learners_live += len(merge.parts)
+            # tau isn't in the log either, so the next call may come a little early (see `_call`).
+            period = self.settings.period_steps(merge.version - 1)
+            self.state.schedule.recovered(merge.fragment, period)
+        fragment.round_number = max(fragment.round_number, merge.round)
+
+    def restarted(self) -> None:
+        """The syncer restarted. Learners may have seen rounds that began after the snapshot, and
+        would ignore calls with lower numbers. So each epoch's round numbers start about a million
+        above the previous epoch's.
+        """
+        self.state.schedule.restarted()
+        for fragment in self.state.fragments:
+            fragment.round_number = max(fragment.round_number, self.state.epoch << 20)
+
+
+def _replaced_by(cut: Cut) -> Reason:
+    return Reason("replaced", f"the newer cut {cut.id} has the same work")

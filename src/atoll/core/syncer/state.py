@@ -1,0 +1,465 @@
+"""Everything that the syncer's core knows about a run, and how records on disk change it.
+
+The state consists of plain values that can be saved and restored. Records change it only in
+`apply`, in numerical order. The same code runs live and after a restart.
+
+Kinds of records: `incarnation` (a life began, and ended the one before it), `departed` (a life
+ended), `retired` (a missing site isn't expected back), `grant` and `done` (leases), `phase`,
+`unlike` (see `shares.py`). When a life ends, its leases are freed without records of their own.
+`Rounds` handles the records of merges.
+
+**Missing sites.** The run expects every site that has joined to stay until the site's loop ends on
+its own, somebody retires the site, or a new site replaces it. Until then a site that is gone is
+missing, and the run is degraded. An example: a, b and c train, and b's machine fails permanently.
+
+    b comes back, however late            nobody is missing
+    somebody types `atoll retire RUN b`   nobody is missing; two sites are expected
+    d joins, under a new name             d replaces b
+
+The last rule is for rented machines, which get a new name each time. Without it a fleet of eight
+would soon have dozens of missing sites. The site that has been missing longest is replaced first.
+If d joins while b is only away, it replaces b when b's life ends. A site can't replace one whose
+unlike data is known to be different.
+
+If fewer than M sites have joined so far, the run is still healthy, since it may be meant to be
+smaller. The status says how many have joined.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from atoll.core.effects import Merge
+from atoll.core.events import NEVER, Invited
+from atoll.core.ids import Cut, CutId, Mark
+from atoll.core.plans import SitePlan, difference, length_of
+from atoll.core.reasons import ENDED
+from atoll.core.settings import ProtocolSettings, Receipt, RunSettings, SettingsError
+from atoll.core.syncer.contributions import are_steps_credible, capped_sum, credible_tokens
+from atoll.core.syncer.leases import DataPiece, LeaseBook
+from atoll.core.syncer.likeness import Signs
+from atoll.core.syncer.quorum import Round
+from atoll.core.syncer.roster import LEFT, Member, Roster, new_member
+from atoll.core.syncer.schedule import Schedule
+
+_V = TypeVar("_V")
+
+INITIAL = "initialising"
+TRAINING = "training"
+FINISHING = "finishing"
+
+LOST = "lost"
+LOST_LINK = "its connection was lost"
+"""The reason shown for a missing site that vanished without announcing that it was leaving."""
+
+RIVALRY_S = 60.0
+"""How long the status mentions a process after it was last refused."""
+REMEMBERED = 4096
+"""How many former processes to remember."""
+RECORDS = ("incarnation", "departed", "retired", "grant", "done", "phase", "unlike")
+"""The kinds of records that `SyncerState.apply` knows."""
+
+
+@dataclass(slots=True)
+class Fragment:
+    """One fragment: its version, the round or merge under way, and waiting cuts."""
+
+    number: int
+    version: int = -1
+    """The newest one on disk; -1 before version 0."""
+    digest: str = ""
+    published_s: float = 0.0
+    changed: int = 1
+    """The number of the first `News` message that includes the current state (see `news.py`)."""
+    merged_tokens: int = 0
+    """Tokens in all merges of this fragment. `spent` is how much of the budget they used."""
+    spent: int = 0
+    marks: dict[str, Mark] = field(default_factory=dict)
+    """The last merged cut of each learner."""
+    leads: dict[str, float] = field(default_factory=dict)
+    """How far each site's data is ahead, see `shares.py`."""
+
+    round: Round | None = None
+    round_number: int = 0
+    """The number of the last round. `calls` holds the times of the last few."""
+    calls: list[tuple[int, float]] = field(default_factory=list)
+    fallback: dict[str, Cut] = field(default_factory=dict)
+    """Late cuts that wait for the next round, by learner."""
+    refused: str = ""
+    """The reason for the latest refusal of a cut. Each merge clears it."""
+
+    merge: Merge | None = None
+    closed_s: float = 0.0
+    """When the merge was first asked for."""
+    retry_at_s: float = NEVER
+    retry_pause_s: float = 0.0
+
+    in_last_round: bool = False
+    """The last round of the run has begun. After it the fragment is `final`."""
+    final: bool = False
+
+    def called_s(self, number: int) -> float:
+        """When round `number` was called, or infinity if it never was. For a round too old to be in
+        `calls`, returns the time of the oldest call there.
+        """
+        known = [at_s for each, at_s in self.calls if each >= number > 0]
+        return known[0] if known else NEVER
+
+    @property
+    def at_rest(self) -> bool:
+        """No round is open and no merge under way."""
+        return self.round is None and self.merge is None
+
+    def give_up(self) -> None:
+        """Discard what doesn't survive a syncer crash: the open round, the merge, waiting cuts."""
+        self.round = self.merge = None
+        self.retry_at_s, self.retry_pause_s = NEVER, 0.0
+        self.fallback = {}
+        self.in_last_round = False
+
+    def has(self, cut: CutId) -> bool:
+        """Whether this cut is waiting here or is being merged."""
+        return any(each.id == cut for each in self.cuts_of(cut.learner))
+
+    def has_merged(self, cut: CutId) -> bool:
+        """Whether the work of this cut is merged, perhaps as part of a newer one."""
+        mark = self.marks.get(cut.learner)
+        return bool(mark and mark.incarnation == cut.incarnation and mark.cut >= cut.number)
+
+    def cuts_of(self, name: str) -> list[Cut]:
+        """The cuts of this learner that may still be merged."""
+        cuts = [self.fallback.get(name), self.round.arrived.get(name) if self.round else None]
+        cuts += [part.cut for part in self.merge.parts] if self.merge else []
+        return [cut for cut in cuts if cut is not None and cut.id.learner == name]
+
+
+@dataclass(slots=True)
+class Tally:
+    """Counts since the run began, for the status and reports."""
+
+    merges: int = 0
+    thin: int = 0
+    solo: int = 0
+    abandoned: int = 0
+    learners_merged: int = 0
+    learners_live: int = 0
+    grace_s: float = 0.0
+    """How long rounds were allowed to wait for slow learners; `waited_s` is how long they did."""
+    waited_s: float = 0.0
+    dropped: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Record:
+    """A record that is being written. It takes effect once it is on disk."""
+
+    kind: str
+    fields: dict[str, str]
+
+
+@dataclass(slots=True)
+class Rival:
+    """A refused process that keeps asking to join: when it first asked, and its last refusal."""
+
+    process: str
+    asked_s: float
+    refused_s: float = -NEVER
+
+
+@dataclass(slots=True)
+class Missing:
+    """When a site went missing, and why."""
+
+    since_s: float
+    why: str
+
+
+@dataclass(slots=True)
+class TrustedSite:
+    """A trusted site, over all its lives. `data` and `rows` are from its latest `SitePlan`."""
+
+    data: str = ""
+    rows: int = 0
+    steps: float = 0.0
+    """Its steps that are in the model, averaged over fragments. `counted` of them count in full."""
+    counted: float = 0.0
+    signs: Signs = field(default_factory=Signs)
+
+
+@dataclass(slots=True)
+class SyncerState:
+    """The state of the syncer's core."""
+
+    epoch: int
+    """Each start of a syncer gets the next number."""
+    fragments: list[Fragment]
+    schedule: Schedule
+    leases: LeaseBook
+    number: int = 1
+    """The number of the next news message, see `news.py`."""
+    now_s: float = 0.0
+
+    phase: str = INITIAL
+    """See `phases.py`. `why` says why the phase began, and `budget` was the budget at the time."""
+    why: str = ""
+    budget: int = 0
+    proposed: str = ""
+    """The next phase, until its record is on disk."""
+    stop_why: str = ""
+    initialiser: str = ""
+    """The learner that was asked to send version 0. The next fields are its life and deadline."""
+    initialiser_life: int = 0
+    initialise_at_s: float = NEVER
+
+    record_number: int = 0
+    pending: dict[int, Record] = field(default_factory=dict)
+    """Records that aren't on disk yet, see `journal.py`."""
+
+    roster: Roster = field(default_factory=Roster)
+    guests: dict[str, int] = field(default_factory=dict)
+    """For each guest, the tokens per step that its invite allows, or 0. See `guests.py`."""
+    incarnation: int = 0
+    """The number of the newest life."""
+    asking: dict[str, str] = field(default_factory=dict)
+    """For each learner, the process whose new life isn't on disk yet."""
+    processes: dict[str, str] = field(default_factory=dict)
+    """Each learner's most recent process."""
+    replaced: dict[str, int] = field(default_factory=dict)
+    """Processes that were replaced by newer ones. They can't come back."""
+    rivals: dict[str, Rival] = field(default_factory=dict)
+    """For each learner, another process that wants its name (see `members.py`)."""
+    from_newer_copy: dict[str, Rival] = field(default_factory=dict)
+    """For each learner, a process that has seen a newer copy of the run (see `members.py`)."""
+    missing: dict[str, Missing] = field(default_factory=dict)
+    """Missing sites, starting with the one that has been missing longest."""
+    life_ends: list[tuple[float, int, str]] = field(default_factory=list)
+    """A heap: when to give up on learners that are away or have left."""
+
+    trained: int = 0
+    """Tokens trained, as reported by learners. `merged` counts those in the shared model."""
+    merged: int = 0
+    spent: int = 0
+    """How much of the budget is used up."""
+    receipt: Receipt = "overwrite"
+    """What happens to work done during a merge."""
+    usual_step: tuple[float, float] = (0.0, 0.0)
+    """Usual tokens and seconds per step, see `contributions.why_implausible`."""
+    quorum_wait_s: float = 0.0
+    """Smoothed time from call to quorum. `merge_s` runs from a round's close to its version."""
+    merge_s: float = 0.0
+    below_quorum_since_s: float = -1.0
+    tell_quorum_at_s: float = NEVER
+    tally: Tally = field(default_factory=Tally)
+    lease_quotas: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """`first_lease` and `num_leases` of absent guests, so that joining again doesn't reset them."""
+    plans: dict[str, SitePlan] = field(default_factory=dict)
+    """Each trusted site's latest plan, and the length that follows from them (`plans.py`)."""
+    planned_steps: int = 0
+
+    sites: dict[str, TrustedSite] = field(default_factory=dict)
+    """The trusted sites. This and the following fields are for `shares.py`."""
+    new_site_s: float = 0.0
+    """When the newest site joined, or training began if that was later."""
+    lowest_loss: float = NEVER
+    unlike_why: str = ""
+    """The sign that the data is unlike; empty if there has been none."""
+    extra: int = 0
+    """How much longer the run is, for data that was behind."""
+    held_since_s: float = NEVER
+    """Since when no merged work has counted."""
+
+    def length(self, run: RunSettings) -> int:
+        """The budget in force: the run file's or else the plans', and what `shares.py` adds."""
+        return (run.budget or self.planned_steps) + self.extra
+
+    def disagreement(self) -> str:
+        """How the configs of the learners differ; empty if they don't."""
+        plans = {f"at {each.name}": each.plan for each in self.roster.everybody() if each.plan}
+        text = difference(plans)
+        return text and f"the sites' configs differ: {text}"
+
+    def fragment(self, number: int) -> Fragment | None:
+        """A fragment by its number, if there is one."""
+        return self.fragments[number] if 0 <= number < len(self.fragments) else None
+
+    def count_tokens(self, member: Member, tokens: int, step: int) -> None:
+        """Count a learner's tokens up to `step`. Old reports change nothing."""
+        if tokens > member.tokens:
+            steps = max(1, step - member.step)
+            more = credible_tokens(tokens - member.tokens, steps, self.usual_step[0])
+            if are_steps_credible(step, self.now_s - member.began_s, self.usual_step[1]):
+                self.trained = capped_sum(self.trained, more)
+            member.tokens = tokens
+
+    def invited(self, event: Invited) -> None:
+        """Note whether a learner is a guest."""
+        if len(self.guests) >= REMEMBERED:
+            known = {*self.roster.members, *self.asking}
+            self.guests = {name: n for name, n in self.guests.items() if name in known}
+        self.guests.pop(event.learner, None)
+        if event.is_guest:
+            self.guests[event.learner] = event.step_tokens
+
+    def may_replace(self, new: str, old: str) -> bool:
+        """Whether a new site can stand in for a missing one, as far as anybody can tell."""
+        ours, theirs = self.sites.get(new), self.sites.get(old)
+        if theirs is None or not any(each.leads for each in self.fragments):
+            return True
+        return ours is not None and ours.data == theirs.data
+
+    def was_replaced(self, name: str, process: str) -> bool:
+        """Whether a newer process has taken over this process's name."""
+        return _key(name, process) in self.replaced
+
+    def forget(self, member: Member) -> None:
+        """Remove a member whose life is over and whose work is settled, and free its data."""
+        if member.name in self.guests:
+            unused = len(self.leases.held.get(member.incarnation, ()))  # these don't count
+            quota = (member.first_lease + unused, member.num_leases - unused)
+            remember(self.lease_quotas, member.name, quota)
+        self.leases.give_back(member.incarnation, self.guests)
+        self.schedule.remove(member.name)
+        del self.roster.members[member.name]
+
+    def rolled_back(self) -> None:
+        """End every life after a rollback. Unmerged work is based on the abandoned model, and may
+        be what ruined it. The learners notice that their lives have ended, rejoin, and download the
+        older model.
+        """
+        for member in list(self.roster.members.values()):
+            if member.state != LEFT:
+                self.missing[member.name] = Missing(
+                    self.now_s, "hasn't rejoined since the rollback"
+                )
+            self.forget(member)
+
+    # ------------------------------------------------------------ records
+
+    def apply(self, kind: str, fields: dict[str, str], settings: ProtocolSettings) -> None:
+        """Apply a record to the state. `RECORDS` lists the kinds of record."""
+        match kind:
+            case "incarnation":
+                self._begin_life(fields, settings)
+            case "departed":
+                self._end_life(fields)
+            case "retired":
+                self.missing.pop(fields["learner"], None)
+            case "grant":
+                number, turn, stream = (int(fields[key]) for key in ("lease", "turn", "stream"))
+                piece = DataPiece(turn, stream, int(fields["stop"]), fields["start"])
+                incarnation = int(fields["incarnation"])
+                self.leases.take_again(number, fields["learner"], incarnation, piece)
+                if (lease := self.leases.find(number)) is not None:
+                    lease.changed = self.number
+            case "done":
+                self.leases.finish(int(fields["lease"]))
+            case "phase":
+                self._set_phase(fields)
+            case "unlike":
+                self.unlike_why, self.extra = fields["why"], int(fields["extra"])
+
+    def _begin_life(self, fields: dict[str, str], settings: ProtocolSettings) -> None:
+        name, process = fields["learner"], fields["process"]
+        incarnation = int(fields["incarnation"])
+        self.incarnation = max(self.incarnation, incarnation)
+        if self.asking.get(name) == process:
+            del self.asking[name]
+        old = self.roster.members.get(name)
+        if old is not None and old.incarnation > incarnation:
+            remember(self.replaced, _key(name, process), incarnation)
+            return
+        self.from_newer_copy.pop(name, None)
+        is_new = name not in self.processes
+        before = self.processes.get(name, process)
+        if before != process:
+            remember(self.replaced, _key(name, before), incarnation)
+        remember(self.processes, name, process)
+        member = new_member(name, process, incarnation, settings.P)
+        if old is not None:
+            self.forget(old)
+            member.came_s, member.in_place_of = old.came_s, old.in_place_of
+        member.plan, site = SitePlan.from_record(fields), self.sites.pop(name, None)
+        if "guest" not in fields:
+            site = site or TrustedSite(signs=Signs(joined_at=self.spent))
+            site.data, site.rows = (member.plan.data, member.plan.rows) if member.plan else ("", 0)
+            remember(self.sites, name, site)
+        if is_new:
+            member.came_s = self.new_site_s = self.now_s
+            member.in_place_of = next((e for e in self.missing if self.may_replace(name, e)), "")
+        self.missing.pop(member.in_place_of if is_new else name, None)
+        member.began_s, fresh = self.now_s, (self.leases.next_number, 0)
+        member.first_lease, member.num_leases = self.lease_quotas.pop(name, fresh)
+        if member.plan and "sets_length" in fields:
+            remember(self.plans, name, member.plan)
+            self.planned_steps = length_of(self.plans.values())
+        self.roster.members[name] = member
+        self.schedule.add(name, 0, settings)
+
+    def _end_life(self, fields: dict[str, str]) -> None:
+        member = self.roster.current(fields["learner"], int(fields["incarnation"]))
+        if member is None:
+            return
+        self.count_tokens(member, int(fields["tokens"]), int(fields["step"]))
+        heir = self.roster.members.get(fields.get("heir", ""))
+        if heir is not None:
+            heir.in_place_of = member.name
+        elif why := fields.get("missing", ""):
+            remember(self.missing, member.name, Missing(float(fields["since_s"]), why))
+        if fields["code"] == LEFT:
+            member.state, member.connected = LEFT, False
+            self.schedule.remove(member.name)
+        else:
+            self.forget(member)
+
+    def _set_phase(self, fields: dict[str, str]) -> None:
+        goes_on = self.phase in (FINISHING, ENDED) and fields["phase"] == TRAINING
+        if self.phase == INITIAL:
+            self.new_site_s = self.now_s
+        self.phase, self.why = fields["phase"], fields["why"]
+        self.budget = int(fields["budget"])
+        if self.proposed == self.phase:
+            self.proposed = ""
+        if goes_on:  # the budget was raised
+            self.stop_why, self.held_since_s = "", NEVER
+            for fragment in self.fragments:
+                fragment.in_last_round = fragment.final = False
+
+
+def new_state(settings: ProtocolSettings, run: RunSettings, epoch: int = 1) -> SyncerState:
+    """The state of a new run."""
+    streams = LeaseBook.of_streams(run.num_streams)
+    return SyncerState(
+        epoch,
+        [Fragment(number) for number in range(settings.P)],
+        Schedule.of(settings),
+        streams if run.num_streams else LeaseBook(run.dataset_items, run.lease_items),
+    )
+
+
+def check_restored(settings: ProtocolSettings, run: RunSettings, state: SyncerState) -> None:
+    """Refuse to resume a run if P or the data settings have changed."""
+    book = state.leases
+    for name, now, kept in (
+        ("P", settings.P, len(state.fragments)),
+        ("dataset_items", run.dataset_items, book.items),
+        ("lease_items", run.lease_items, book.size),
+        ("num_streams", run.num_streams, book.num_streams),
+    ):
+        if now != kept:
+            raise SettingsError(
+                f"{name} = {now}, but this run started with {kept}: "
+                f"set it back to {kept}, or start a new run"
+            )
+
+
+def _key(name: str, process: str) -> str:
+    return f"{name}\n{process}"
+
+
+def remember(memory: dict[str, _V], key: str, value: _V) -> None:
+    """Store a value, and forget the oldest one if there are too many."""
+    memory.pop(key, value)
+    memory[key] = value
+    if len(memory) > REMEMBERED:
+        del memory[next(iter(memory))]

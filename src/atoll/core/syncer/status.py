@@ -1,0 +1,177 @@
+"""A run's human-readable status: figures, and what it is waiting for."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from atoll.core.events import NEVER
+from atoll.core.reasons import ENDED
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import shares
+from atoll.core.syncer.causes import enumerated
+from atoll.core.syncer.guests import has_trusted, limited, trusted_live
+from atoll.core.syncer.quorum import Round
+from atoll.core.syncer.roster import AWAY, BUSY, LIVE
+from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, SyncerState
+
+
+def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> dict[str, Any]:
+    """What a person or a status page wants to know, as plain values."""
+    roster, book = state.roster, state.leases
+    pause = _pause(state, settings)
+    # If fewer than M sites have joined, that may be intended, so it is only mentioned.
+    joined, too_few = len(state.processes), ""
+    if joined < settings.M:
+        too_few = f"{joined} of {settings.M} expected sites have joined so far"
+    # For its first seconds away, a site doesn't make the run degraded yet (`RECONNECTS_S`).
+    away = (
+        f"waiting for {enumerated(roster.names(AWAY))} to reconnect" if roster.count(AWAY) else ""
+    )
+    if state.spent >= state.length(run) // 2 > 0 and shares.keeps_half(state, settings, run):
+        left_s = state.new_site_s + run.max_away_s - state.now_s
+        too_few = shares.HALF_KEPT.format(math.ceil(left_s))
+    waiting = _why_stalled(state, settings, run) or _why_held(state, run)
+    waiting = "" if pause else waiting or _why_delayed(state, settings)
+    return {
+        "run": run.run,
+        "epoch": state.epoch,
+        "phase": state.phase,
+        "why": state.why,
+        "waiting": waiting,
+        "pause": pause,
+        "remark": pause
+        or away
+        or state.disagreement()
+        or _limited_guests(state, settings)
+        or too_few,
+        "registered": len(roster.everybody()),
+        "live": roster.count(LIVE),
+        "busy": roster.count(BUSY),
+        "away": roster.count(AWAY),
+        "trained": state.trained,
+        "merged": state.merged,
+        # The merged tokens at which the run will end, if it goes on as so far. They differ from the
+        # budget if that counts steps, or if guests add work.
+        "budget": state.length(run) * state.merged // state.spent
+        if state.spent
+        else run.budget_tokens,
+        # Both are 0 if the budget is in tokens.
+        "merged_steps": 0 if run.budget_tokens else state.spent,
+        "budget_steps": 0 if run.budget_tokens else state.length(run),
+        "receipt": state.receipt,
+        "counting": shares.choice(state, run),
+        "by_shares": shares.are_in_force(state, run),
+        "seen": shares.seen(state, settings, run),
+        "leases_held": len(book.leases()),
+        "repeated_items": book.repeats,
+        "repeated_streams": book.stream_repeats,
+        "data_pass": book.turn,
+    }
+
+
+def _limited_guests(state: SyncerState, settings: ProtocolSettings) -> str:
+    """A remark if much of some guests' work doesn't count."""
+    names = limited(state, settings.guest_share) if state.guests else []
+    if not names:
+        return ""
+    return (
+        f"only part of the work of these guests counts: {enumerated(names)}. Each counts at most "
+        f"like a trusted learner, and together they get {settings.guest_share:.0%} of a merge "
+        "([protocol] guest_share). If you trust them, invite them with `--role trusted`"
+    )
+
+
+def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
+    """A note if merging is paused only because learners are evaluating or saving."""
+    live, pausing = state.roster.count(LIVE), state.roster.pausing()
+    are_too_few = live < settings.quorum <= live + len(pausing)
+    are_guests = live >= settings.quorum and not trusted_live(state) and has_trusted(state, pausing)
+    if state.phase != TRAINING or not (are_too_few or are_guests):
+        return ""
+    return f"no merges while learners evaluate or save: {enumerated(pausing)}"
+
+
+def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """Why the run is making no progress, if it is stalled."""
+    if state.phase == ENDED:
+        return f"the run has ended: {state.why}"
+    if state.phase == FINISHING:
+        final = len([1 for fragment in state.fragments if fragment.final])
+        return f"{state.why}; {final} of {len(state.fragments)} fragments are finished"
+    if state.roster.count(LIVE) and not trusted_live(state):
+        return (
+            "only guests are live, and their work is only merged with that of a trusted learner: "
+            "start one with run.invite, or with an invite for `--role trusted`"
+        )
+    if state.phase == INITIAL:
+        durable = len([1 for fragment in state.fragments if fragment.version >= 0])
+        ready = f"{durable} of {len(state.fragments)} fragments are saved"
+        if run.initial == "file":
+            return f"reading the initial weights from a file: {ready}"
+        if not state.initialiser_life:
+            return f"waiting for a learner to send the initial weights: {ready}"
+        return f"{state.initialiser} is sending the initial weights: {ready}"
+    live = state.roster.count(LIVE)
+    if not state.roster.everybody() and not state.missing and state.processes:
+        share = state.spent / max(1, state.length(run))
+        return (
+            f"all training loops have ended, but only {share:.0%} of the budget has been merged: "
+            "restart the learners, or end the run with `atoll stop`"
+        )
+    if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
+        return f"{live} of {settings.quorum} required learners are live"
+    return ""
+
+
+def _why_held(state: SyncerState, run: RunSettings) -> str:
+    """Whose data the model is waiting for, unless that is just a slow site's next contribution."""
+    if state.held_since_s == NEVER:
+        return ""
+    newest = max(state.fragments, key=lambda each: each.published_s)
+    names, held_s = shares.behind(state, run, newest), state.now_s - state.held_since_s
+    here = (*state.roster.names(LIVE), *state.roster.names(BUSY))
+    gone = [name for name in names if name not in here]
+    if not gone and held_s < run.max_away_s:
+        return ""
+    fix = f"; to go on without it: atoll retire RUN {gone[0]}" if {*gone} & {*state.sites} else ""
+    return (
+        f"the model is held, because the data of {enumerated(gone or names)} is missing. In "
+        f"{max(0.0, run.max_held_s - held_s):.0f} s the run ends with the model that it has{fix}"
+    )
+
+
+def _why_delayed(state: SyncerState, settings: ProtocolSettings) -> str:
+    """Which learners are holding up the next version, and the longest it can still take."""
+    newest_s = max(fragment.published_s for fragment in state.fragments)
+    for fragment in state.fragments:
+        round = fragment.round
+        if round is None or round.called_s < newest_s:
+            continue
+        since_s = min(at_s for _, at_s in fragment.calls if at_s >= newest_s)
+        if state.now_s > since_s + max(settings.silence_s, 2 * round.longest_grace_s):
+            left_s = max(0.0, round.over_s() - state.now_s)
+            who = awaited(round) or "learners"
+            return f"fragment {fragment.number} is waiting for {who} (up to {left_s:.0f} s more)"
+    return ""
+
+
+def doing(fragment: Fragment, state: SyncerState) -> str:
+    """What is happening to a fragment; empty between two rounds."""
+    round, merge = fragment.round, fragment.merge
+    if round is not None:
+        why = round.why(state.now_s)
+        left_s = max(0.0, round.over_s() - state.now_s)
+        who = awaited(round) or "learners"
+        return f"{why}; waiting up to {left_s:.0f} s more for {who}"
+    if merge is not None:
+        again_s = fragment.retry_at_s - state.now_s
+        late = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
+        who = enumerated([part.cut.id.learner for part in merge.parts])
+        return f"merging work from {who}{late}"
+    return "finished" if fragment.final else ""
+
+
+def awaited(round: Round) -> str:
+    """The learners that a round waits for."""
+    return enumerated(sorted(round.missing))

@@ -1,0 +1,1 @@
+"""Hands a training loop its part of the data that the learners share."""

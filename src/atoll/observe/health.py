@@ -1,0 +1,275 @@
+"""The health of a run in one word, with the reason: what `watch`, `train` and the page show first.
+
+Health is derived from the status about once a second. Little is remembered between checks: when the
+state last changed, the recent merges, and how many learners took part in them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Any
+
+from atoll.core.reasons import ENDED
+from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.roster import LIVE
+from atoll.core.syncer.state import FINISHING, TRAINING
+from atoll.tensors.settings import MergeSettings
+
+STARTING = "starting"
+HEALTHY = "healthy"
+DEGRADED = "degraded"
+STOPPED = "stopped"
+ENDING = "ending"
+FINISHED = "finished"
+STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED)
+
+WINDOW_S = 60.0
+"""Participation is measured over this window."""
+LATE_PERIODS = 2
+"""The run counts as stopped after this many periods of H steps without a merge."""
+SHORTEST_LATE_S = 10.0
+MISSED_TURNS = 4
+"""Fragments take turns. A fragment is stuck if it hasn't been merged for more than `LEFT_BEHIND_S`,
+while another one has been merged this many times.
+"""
+LEFT_BEHIND_S = 60.0
+"""Twice the time limit for a first round."""
+RISE, MIN_RISE = 1.25, 0.5
+"""Warn only if the training loss exceeds its best value by both this factor and this amount. The
+amount matters in reinforcement learning, where the loss is always close to 0."""
+NOISE_FACTOR = 3
+"""On top of that, the loss has to rise by this many times its noise. With small batches, the best
+median so far may be a fluke, and random variation would look like a rise."""
+NOISE_GROWTH = 3
+"""The noise counts as at most this many times what it was at the best loss. Otherwise a loss that
+keeps growing would excuse itself, because its noise grows with it."""
+EXPLOSION = 100
+"""A loss that diverges at once never has a good median. So also warn at this many times a learner's
+first loss, or this many times 1 if that is more."""
+LOSSES = 20
+"""Compare the median of this many consecutive losses, because a single one is mostly noise."""
+GAP, MIN_GAP, GAP_LOSSES = 4, 1.0, 5
+"""Warn if each of one learner's last `GAP_LOSSES` losses exceeds each of another's by both this
+factor and this amount."""
+
+
+@dataclass(slots=True)
+class Health:
+    """Judges a run's health. Call `look` with every new status."""
+
+    protocol: ProtocolSettings
+    _state: str = ""
+    _since_s: float = 0.0
+    _merges: int = 0
+    _merged_s: float = 0.0
+    """When the last merge was seen or, if there hasn't been one, when merging could begin."""
+    _excused_s: float = 0.0
+    """The last time that no merge could be expected, such as when no learner was training."""
+    _has_merged: bool = False
+    _rounds: deque[tuple[float, int, int]] = field(default_factory=deque)
+    """Samples of the time and the running totals of merged and live learners."""
+    _turns: list[tuple[float, list[int]]] = field(default_factory=list)
+    """For each fragment: when its last merge was seen, and all versions at that time."""
+    _losses: defaultdict[str, deque[float]] = field(
+        default_factory=lambda: defaultdict(lambda: deque(maxlen=LOSSES))
+    )
+    """Each learner's latest losses."""
+    _first: dict[str, float] = field(default_factory=dict)
+    """Each learner's first loss."""
+    _best: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """Each learner's lowest median loss so far, and the noise at that time."""
+
+    def look(self, now_s: float, status: dict[str, Any]) -> dict[str, Any]:
+        """Compute the health from the rest of the status."""
+        merged, budget = status.get("merged", 0), status.get("budget", 0)
+        self._count(now_s, status)
+        state, why = self._judge(now_s, status)
+        if state != self._state:
+            self._state, self._since_s = state, now_s
+        tokens_per_s, goes_on = _tokens_per_s(status), budget and state in (HEALTHY, DEGRADED)
+        return {
+            "state": state,
+            "why": why,
+            "for_s": now_s - self._since_s,
+            "last_merge_s": now_s - self._merged_s if self._has_merged else None,
+            "progress": min(1.0, merged / budget) if budget else 0.0,
+            "tokens_per_s": tokens_per_s,
+            "left_s": max(0, budget - merged) / tokens_per_s if tokens_per_s and goes_on else None,
+            "participation": self._participation(),
+        }
+
+    def _count(self, now_s: float, status: dict[str, Any]) -> None:
+        tally = status.get("tally", {"merges": 0, "learners_merged": 0, "learners_live": 0})
+        merges = tally["merges"]
+        # On a slow link, a learner may spend minutes downloading the model before its first step.
+        any_training = any(map(_is_training, status.get("learners", {}).values()))
+        if status["waiting"] or status.get("pause") or not any_training:
+            self._excused_s = now_s
+        could_merge = self._has_merged or any_training
+        if not self._rounds or status["phase"] not in (TRAINING, FINISHING) or not could_merge:
+            # Merges before this process started don't count.
+            self._merges, self._merged_s = merges, now_s
+        elif merges > self._merges:
+            self._merges, self._merged_s = merges, now_s
+            self._has_merged = True
+        self._rounds.append((now_s, tally["learners_merged"], tally["learners_live"]))
+        while len(self._rounds) > 2 and self._rounds[1][0] <= now_s - WINDOW_S:
+            self._rounds.popleft()
+
+    def _left_behind(self, now_s: float, status: dict[str, Any]) -> str:
+        """Describe a fragment that is stuck while others are being merged; empty if there is none.
+
+        The time since the last merge doesn't show that: with seven of eight fragments stuck, merges
+        still happen. A timeout per fragment isn't enough either, because slow learners and a long H
+        delay all fragments.
+        """
+        fragments = status.get("fragments", [])
+        versions = [each["version"] for each in fragments]
+        self._turns = self._turns or [(now_s, versions)] * len(versions)
+        stuck = []
+        for index, (seen_s, then) in enumerate(self._turns):
+            missed = max(new - old for new, old in zip(versions, then, strict=True))
+            if versions[index] != then[index]:
+                self._turns[index] = (now_s, versions)
+            elif missed >= MISSED_TURNS and now_s - seen_s > LEFT_BEHIND_S:
+                stuck.append((seen_s, index))
+        if not stuck:
+            return ""
+        since_s, oldest = min(stuck)
+        more = f" (and {len(stuck) - 1} more)" if len(stuck) > 1 else ""
+        why = fragments[oldest]["refused"] or fragments[oldest]["doing"] or "it isn't being called"
+        return f"fragment {oldest}{more} was last merged {now_s - since_s:.0f} s ago: {why}"
+
+    def _risen_loss(self, status: dict[str, Any]) -> str:
+        """A warning with advice, if the loss has risen sharply at some learners."""
+        found = []
+        for name, each in status["learners"].items():
+            loss, losses = each.get("figures", {}).get("loss"), self._losses[name]
+            if loss is not None and loss not in losses:  # it is new
+                losses.append(loss)
+                self._first.setdefault(name, loss)
+            if len(losses) == LOSSES:
+                now, first = median(losses), self._first[name]
+                noise = median([abs(each - now) for each in losses])
+                known = self._best[name] = min(self._best.get(name, (now, noise)), (now, noise))
+                best, noise = known[0], min(noise, NOISE_GROWTH * known[1])
+                if now > max(RISE * best, best + MIN_RISE + NOISE_FACTOR * noise):
+                    found.append(f"{name} rose from {best:.3g} to {now:.3g}")
+                elif now > EXPLOSION * max(1.0, abs(first)):
+                    found.append(f"{name} rose from {first:.3g} to {now:.3g}")
+        if not found:
+            return ""
+        more = f" (also rising at {len(found) - 1} more)" if len(found) > 1 else ""
+        return (
+            f"the training loss at {found[0]}{more}: check each site's learning rate and data. "
+            "`atoll rollback` restores an earlier model"
+        )
+
+    def _loss_gap(self, status: dict[str, Any]) -> str:
+        """A warning with advice, if the model suits one site's data and not another's."""
+        recent = {
+            name: [*self._losses[name]][-GAP_LOSSES:]
+            for name, each in status["learners"].items()
+            if each["state"] == LIVE and len(self._losses[name]) >= GAP_LOSSES
+        }
+        if not recent:
+            return ""
+        high, worst = max((min(losses), name) for name, losses in recent.items())
+        low, best = min((max(losses), name) for name, losses in recent.items())
+        # With shares, some data may simply be harder. It is enough if its loss has fallen.
+        is_learned = status.get("by_shares") and high < self._first[worst]
+        if high < max(GAP * low, low + MIN_GAP) or is_learned:
+            return ""
+        fix = "check its data and learning rate"
+        if not status.get("by_shares"):
+            fix = 'if its data is different, set [run] data = "unlike" and restart the syncer'
+        return f"the training loss is {high:.3g} at {worst}, but {low:.3g} at {best}: {fix}"
+
+    def _participation(self) -> float:
+        """The share of live learners whose work was merged; 1 if there was no round."""
+        (_, merged, live), (_, merged_now, live_now) = self._rounds[0], self._rounds[-1]
+        return min(1.0, (merged_now - merged) / (live_now - live)) if live_now > live else 1.0
+
+    def _judge(self, now_s: float, status: dict[str, Any]) -> tuple[str, str]:
+        phase, waiting = status["phase"], status["waiting"]
+        if phase == ENDED:
+            return FINISHED, status["why"]
+        if waiting and waiting == status["trouble"]:  # nothing can be saved
+            return STOPPED, waiting
+        if phase == FINISHING:
+            return ENDING, waiting
+        if phase != TRAINING or (waiting and not self._merges):
+            return STARTING, waiting
+        is_late = now_s - max(self._merged_s, self._excused_s) > self._late_s(status)
+        if waiting or is_late:
+            refused = next((f["refused"] for f in status.get("fragments", []) if f["refused"]), "")
+            late = "learners are training, but nothing is being merged" + (
+                refused and f": {refused}"
+            )
+            return STOPPED, "\n".join(filter(None, [waiting or late, status["degraded"]]))
+        risen = self._risen_loss(status) or self._loss_gap(status)
+        why = self._left_behind(now_s, status) or status["degraded"] or status["trouble"] or risen
+        return (DEGRADED, why) if why else (HEALTHY, status["remark"])
+
+    def _late_s(self, status: dict[str, Any]) -> float:
+        """How long the run may go without a merge."""
+        paces = sorted(each["pace_s"] for each in status["learners"].values() if _is_training(each))
+        pace_s: float = paces[min(self.protocol.quorum, len(paces)) - 1] if paces else 0.0
+        return max(SHORTEST_LATE_S, LATE_PERIODS * self.protocol.H * pace_s)
+
+
+def _is_training(learner: dict[str, Any]) -> bool:
+    return bool(learner["state"] == LIVE and learner["step"] and learner["pace_s"] > 0)
+
+
+def _tokens_per_s(status: dict[str, Any]) -> float:
+    """The combined throughput of all learners, at their current speed."""
+    return math.fsum(
+        each["tokens"] / each["step"] / each["pace_s"]
+        for each in status.get("learners", {}).values()
+        if _is_training(each)
+    )
+
+
+BUSY_SHARE = 0.8
+"""Warn if the merge threads are busy for more than this share of the time. Rounds then wait longer
+for a thread than the merge itself takes."""
+CALM_SHARE = 0.5
+"""The warning clears below this share. With a single threshold, it would flap."""
+MIN_MERGES, MAX_MERGES = 8, 64
+"""The minimum and maximum number of merges over which the load is measured."""
+
+
+class MergeLoad:
+    """Tracks whether this syncer keeps up with its merges. Call `merged` after each one.
+
+    If the mergers are nearly always busy, closed rounds have to wait for them. New versions
+    are late, and learners lose what they train in the meantime. That looks like slow learners or
+    links, so the status has to explain it.
+    """
+
+    def __init__(self) -> None:
+        self.is_too_high = False
+        """Whether the mergers have recently been busy most of the time."""
+        self._merges: deque[tuple[float, float]] = deque(maxlen=MAX_MERGES)
+        """When each merge ended, and how long it took."""
+
+    def merged(self, now_s: float, took_s: float) -> None:
+        """A merge has ended."""
+        self._merges.append((now_s, took_s))
+        (first_s, _), *others = self._merges
+        busy_s = sum(took_s for _, took_s in others)
+        limit_s = (CALM_SHARE if self.is_too_high else BUSY_SHARE) * (now_s - first_s)
+        self.is_too_high = len(others) >= MIN_MERGES and busy_s > limit_s
+
+    def advice(self, settings: MergeSettings) -> str:
+        """What is wrong, and what to do."""
+        more = "use a machine with more cores, or several with [service] ray"
+        cheaper = ' or [merge] rule = "mean"' if settings.rule != "mean" else ""
+        return (
+            f"merges are late because the syncer can't keep up: {more}. In a new run, a larger "
+            f"H{cheaper} would help"
+        )

@@ -1,0 +1,111 @@
+"""Prometheus metrics, derived from the status."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    Metric,
+    SummaryMetricFamily,
+)
+from prometheus_client.registry import Collector
+
+from atoll.observe.health import STATES
+
+PHASES = ("starting", "initialising", "training", "finishing", "ended")
+
+
+def _by(label: str, name: str, text: str, values: Mapping[str, float]) -> Metric:
+    """A gauge with one label."""
+    gauge = GaugeMetricFamily(name, text, labels=[label])
+    for key, value in values.items():
+        gauge.add_metric([key], value)
+    return gauge
+
+
+class StatusCollector(Collector):
+    """The metrics for one scrape."""
+
+    def __init__(self, status: dict[str, Any]) -> None:
+        self._status = status
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield all metrics."""
+        yield from self._service()
+        yield from self._run()
+        yield from self._learners()
+
+    def _service(self) -> Iterator[Metric]:
+        counts, memory = self._status["counts"], self._status["contributions"]
+        merges, merge_s = counts["merges"], counts["merge_s"]
+        text = "Seconds from the end of a round until its merge is saved"
+        yield SummaryMetricFamily("atoll_merge_seconds", text, merges, merge_s)
+        yield CounterMetricFamily("atoll_bytes_in", "Bytes received in uploads", counts["bytes_in"])
+        yield CounterMetricFamily("atoll_bytes_out", "Bytes sent in downloads", counts["bytes_out"])
+        yield CounterMetricFamily("atoll_snapshots", "Snapshots written", counts["snapshots"])
+        refused = CounterMetricFamily("atoll_refused", "Refusals by code", labels=["code"])
+        for code, count in sorted(counts["refused"].items()):
+            refused.add_metric([code], count)
+        yield refused
+        text = "Memory used by uploads waiting to be merged"
+        yield GaugeMetricFamily("atoll_contribution_bytes", text, memory["used_bytes"])
+        text = "Control connections"
+        yield GaugeMetricFamily("atoll_connections", text, self._status["connections"])
+        yield GaugeMetricFamily("atoll_epoch", "Epoch of this syncer", self._status["epoch"])
+        text = "1 while nothing can be merged; see /api/status"
+        yield GaugeMetricFamily("atoll_waiting", text, int(bool(self._status["waiting"])))
+        text = "1 while a learner is missing or isn't being merged; see 'degraded' in /api/status"
+        yield GaugeMetricFamily("atoll_degraded", text, int(bool(self._status["degraded"])))
+        health = self._status["health"]
+        text = "1 for the run's current state; see 'health' in /api/status for the reason"
+        yield _by("state", "atoll_health", text, {e: e == health["state"] for e in STATES})
+        if health["last_merge_s"] is not None:
+            text = "Seconds since the last merge"
+            yield GaugeMetricFamily("atoll_last_merge_seconds", text, health["last_merge_s"])
+        text = "Share of live learners that were merged, over the last minute"
+        yield GaugeMetricFamily("atoll_participation", text, health["participation"])
+        phases = {each: each == self._status["phase"] for each in PHASES}
+        yield _by("phase", "atoll_phase", "1 for the run's phase", phases)
+
+    def _run(self) -> Iterator[Metric]:
+        status = self._status
+        if "tally" not in status:
+            return
+        for name in ("live", "busy", "away"):
+            text = f"Learners that are {name}"
+            yield GaugeMetricFamily(f"atoll_learners_{name}", text, status[name])
+        text = "Sites that are connected or missing"
+        yield GaugeMetricFamily("atoll_sites_expected", text, status["expected"])
+        text = "Missing sites; see 'missing' in /api/status"
+        yield GaugeMetricFamily("atoll_sites_missing", text, len(status["missing"]))
+        for name in ("trained", "merged", "budget"):
+            text = f"Token count: {name}"
+            yield GaugeMetricFamily(f"atoll_tokens_{name}", text, status[name])
+        for name in ("items", "streams"):
+            text = f"Shared {name} that were trained on more than once"
+            count = status[f"repeated_{name}"]
+            yield CounterMetricFamily(f"atoll_repeated_{name}", text, count)
+        text = "Ranges of shared data currently leased to learners"
+        yield GaugeMetricFamily("atoll_leases_held", text, status["leases_held"])
+        text = "Current pass over the shared data"
+        yield GaugeMetricFamily("atoll_data_pass", text, status["data_pass"])
+        for name in ("merges", "thin", "solo", "abandoned"):
+            count = status["tally"][name]
+            yield CounterMetricFamily(f"atoll_rounds_{name}", f"Rounds: {name}", count)
+        versions = {str(each["fragment"]): each["version"] for each in status["fragments"]}
+        yield _by("fragment", "atoll_fragment_version", "Version", versions)
+
+    def _learners(self) -> Iterator[Metric]:
+        step = GaugeMetricFamily("atoll_learner_step", "Steps taken", labels=["learner"])
+        pace = GaugeMetricFamily("atoll_learner_step_seconds", "Step time", labels=["learner"])
+        text = "Loss, and figures from learner.show"
+        shown = GaugeMetricFamily("atoll_learner_figure", text, labels=["learner", "figure"])
+        for name, each in self._status.get("learners", {}).items():
+            step.add_metric([name], each["step"])
+            pace.add_metric([name], each["pace_s"])
+            for figure, value in each["figures"].items():
+                shown.add_metric([name, figure], value)
+        yield from (step, pace, shown)

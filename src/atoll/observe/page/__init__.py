@@ -1,0 +1,64 @@
+"""A run's page: one HTML document, which gets its data from the syncer or has it embedded.
+
+`document` combines `page.html`, `page.css`, `page.js` and the chart library uPlot into one page.
+Its Content-Security-Policy allows only these scripts, and requests to the page's own server.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import hashlib
+import re
+from dataclasses import dataclass
+from importlib import resources
+
+import msgspec
+
+from atoll.observe.page.history import Past
+
+_LINK = re.compile(r'<link rel="stylesheet" href="(.+?)">')
+_SCRIPT = re.compile(r'<script( type="module")? src="(.+?)"></script>')
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """A page, and the Content-Security-Policy that goes with it."""
+
+    html: str
+    policy: str
+
+
+@functools.cache
+def document() -> Document:
+    """The page as a syncer serves it."""
+    html = _text("page.html")
+    html = _LINK.sub(lambda found: f"<style>{_text(found[1])}</style>", html)
+    html = _SCRIPT.sub(lambda found: f"<script{found[1] or ''}>{_text(found[2])}</script>", html)
+    scripts, styles = (_hashes(html, tag) for tag in ("script", "style"))
+    policy = (
+        f"default-src 'none'; script-src {scripts}; style-src {styles}; connect-src 'self'; "
+        "img-src data:; base-uri 'none'; form-action 'none'"
+    )
+    return Document(html, f"{policy}; frame-ancestors 'none'")
+
+
+def saved(past: Past) -> str:
+    """The page with a run's data embedded, as a file that needs no syncer and no network."""
+    page = document()
+    policy = page.policy.partition("; frame-ancestors")[0]  # not allowed in <meta>
+    # A string in the data must not close the <script> element.
+    data = msgspec.json.encode(past).decode().replace("<", "\\u003c")
+    head = f'<meta http-equiv="Content-Security-Policy" content="{policy}">'
+    inside = f'<script type="application/json" id="saved">{data}</script>'
+    return page.html.replace("<head>", f"<head>{head}", 1).replace("<body>", f"<body>{inside}", 1)
+
+
+def _text(name: str) -> str:
+    return (resources.files("atoll.observe.page") / name).read_text(encoding="utf-8")
+
+
+def _hashes(html: str, tag: str) -> str:
+    inside = re.findall(rf"<{tag}[^>]*>(.*?)</{tag}>", html, re.DOTALL)
+    digests = [base64.b64encode(hashlib.sha256(each.encode()).digest()) for each in inside]
+    return " ".join(f"'sha256-{each.decode()}'" for each in digests)

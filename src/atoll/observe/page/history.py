@@ -1,0 +1,446 @@
+"""The history of a run, for its page: metrics over time, what each learner was doing, and events.
+
+A status is added about once a second, off the control thread. The history's size is bounded: the
+last few minutes are kept in full, and older samples are thinned out. The history is saved next to
+the run's log, so a restarted syncer can add to it, and a finished run's page needs no syncer.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from statistics import median
+from typing import Any, NamedTuple
+
+import msgspec
+
+from atoll.core.reasons import ENDED
+from atoll.core.syncer.roster import AWAY, BUSY, LIVE
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log import documents
+
+SAVE_EVERY_S = 10.0
+MAX_FIGURES = 2000
+RECENT_FIGURES = 600
+"""This many of the newest samples are never thinned out."""
+LONGEST_GAP_S = 60.0
+"""At most this much of a syncer's downtime counts against goodput. A longer gap probably means that
+the run was paused on purpose."""
+BRIEF_S = 5.0
+"""If merging resumes within this time, no event is recorded for the stop."""
+MAX_EVENTS = 1000
+MAX_CHANGES = 5000
+MAX_CURVES = 12
+"""With more learners than this, the page shows their median and range instead of a curve each."""
+HELD_OUT = ("eval_loss", "val_loss", "val/loss", "valid_loss", "validation_loss")
+"""What trainers call their held-out loss. They evaluate the merged model."""
+
+JUMP = 1.25
+"""If the held-out loss exceeds the best one by more than this factor, it isn't just noise."""
+
+JOINING = "joining"
+TRAINING = "training"
+TROUBLED = "troubled"
+GONE = "gone"
+FINISHED = "finished"
+
+log = logging.getLogger("atoll.syncer")
+
+
+def is_ruined(loss: float, best: float) -> bool:
+    """Whether the held-out loss is clearly worse than the best one so far."""
+    return 0 < JUMP * best < loss
+
+
+class Sample(NamedTuple):
+    """The run at one moment. Most fields are running totals, so two samples give a rate."""
+
+    at: float
+    trained: int = 0
+    merged: int = 0
+    loss: float | None = None
+    """The median of the learners' latest losses. `lowest` and `highest` give the range."""
+    lowest: float | None = None
+    highest: float | None = None
+    held_out: float | None = None
+    """The last measured held-out loss of the merged model."""
+    merged_s: float = 0.0
+    """Learner time spent on steps that were merged. `asked_s` is the total learner time."""
+    asked_s: float = 0.0
+    learners_merged: int = 0
+    """How many learners were in a merge, out of `learners_live`. Both are sums over all rounds."""
+    learners_live: int = 0
+    bytes_in: int = 0
+    bytes_out: int = 0
+    waited_s: float = 0.0
+    """How long rounds waited for slow learners, out of the `grace_s` they were allowed."""
+    grace_s: float = 0.0
+    shown: dict[str, float] = {}  # noqa: RUF012  # never changed
+    """Medians of other figures that the training loops report, by name."""
+    steps: int = 0
+    """Merged steps; 0 if the run is counted in tokens."""
+    sites: dict[str, tuple[float | None, float | None]] = {}  # noqa: RUF012  # never changed
+    """Each site's loss, and the merged model's last loss on that site's held-out data."""
+
+
+class Event(NamedTuple):
+    """Something that happened to a learner, or to the run if `learner` is empty."""
+
+    at: float
+    kind: str
+    learner: str
+    text: str
+
+
+class Activity(NamedTuple):
+    """A learner changed to the activity `doing` at time `at`."""
+
+    at: float
+    learner: str
+    doing: str
+
+
+class Lost(NamedTuple):
+    """A learner's state when it was lost, kept until that learner's work is merged again."""
+
+    at: float
+    """When it took its last step. The syncer only notices later that it is missing."""
+    incarnation: int
+    tokens: int
+    merged: int
+    token_s: float
+    """Its time per token, in seconds."""
+    is_told: bool
+    """Whether a "lost" event was recorded. There is none after a syncer restart, because learners
+    that merely lost their connection keep training."""
+
+
+class Past(msgspec.Struct):
+    """What the page gets: the current status, and what is new since its last request."""
+
+    at: float = 0.0
+    status: dict[str, Any] = {}
+    contributed: dict[str, float] = {}
+    """When each learner's work was last merged."""
+    carried: dict[str, tuple[int, int]] = {}
+    """Bytes received from and sent to each learner."""
+    figures: list[Sample] = []
+    events: list[Event] = []
+    changes: list[Activity] = []
+    lost: dict[str, Lost] = {}
+
+
+class History:
+    """Call `look` with every status. Pages get their data from `since`.
+
+    The wall clock is read once, at the start. After that, times follow the monotonic clock, so they
+    never jump, even if somebody sets the machine's clock.
+    """
+
+    def __init__(self, blobs: Blobs) -> None:
+        self.past = load_history(blobs)
+        self._blobs = blobs
+        self._wall_s = max(time.time(), self.past.at) - time.monotonic()
+        self._saved_at = self.past.at
+        self._totals: tuple[int, ...] = ()
+        self._token_s = 0.0
+        """A learner's seconds per token, averaged over the most recently merged tokens."""
+        self.held_out = self.past.figures[-1].held_out if self.past.figures else None
+        self._expected: set[str] = set()
+        """Sites that will say when they have evaluated the final model."""
+        learners = self.past.status.get("learners", {})
+        self._state = self.past.status.get("health", {}).get("state")
+        self._doing = {name: doing_of(each) for name, each in learners.items()}
+
+    def best_held_out(self) -> tuple[float, float]:
+        """The lowest held-out loss, and when it was first seen. Ignores rolled-back results."""
+        first_seen: list[Sample] = []
+        last = None
+        for each in self.past.figures:
+            # `merged` only falls after a rollback.
+            while each.merged and first_seen and first_seen[-1].merged > each.merged:
+                first_seen.pop()
+            if each.held_out is not None and each.held_out != last:
+                first_seen.append(each)
+                last = each.held_out
+        return min(((each.held_out or 0.0, each.at) for each in first_seen), default=(0.0, 0.0))
+
+    def expect(self, site: str) -> None:
+        """Note that this site will call `finish` after the run."""
+        if len(self._expected) < MAX_CURVES:
+            self._expected.add(site)
+
+    def finish(self, site: str, held_out: float | None) -> None:
+        """A site is done. `held_out` is the final model's loss on its data, if it measured that."""
+        self._expected.discard(site)
+        last = self.past.figures[-1] if self.past.figures else Sample(0.0)
+        if held_out is not None and site in last.sites:
+            sites = last.sites | {site: (last.sites[site][0], held_out)}
+            self.past.figures.append(last._replace(at=self.past.at + 0.001, sites=sites))
+
+    @property
+    def expects_more(self) -> bool:
+        """Whether a site that saw the run end may still be evaluating the final model."""
+        learners = self.past.status.get("learners", {})
+        return any(learners.get(each, {}).get("state") == FINISHED for each in [*self._expected])
+
+    def since(self, at: float) -> Past:
+        """The current status, and everything that happened after `at`."""
+        past = self.past
+        figures = [each for each in past.figures if each.at > at]
+        events = [each for each in past.events if each.at > at]
+        changes = [each for each in past.changes if each.at > at]
+        return msgspec.structs.replace(past, figures=figures, events=events, changes=changes)
+
+    def look(self, status: dict[str, Any]) -> None:
+        """Add a new status."""
+        past = self.past
+        now = round(max(self._wall_s + time.monotonic(), past.at + 0.001), 3)
+        is_over = past.status.get("phase") == ENDED
+        if is_over and status["phase"] != ENDED:
+            # The budget was raised, so the run continues, initially without learners.
+            is_over, self._doing = False, {}
+        if status["phase"] == ENDED:  # learners that leave now aren't lost
+            status = status | {"learners": at_the_end(past.status.get("learners", {}))}
+        else:
+            status = status | {"learners": with_missing(past.status, status)}
+        is_restarted = status["epoch"] != past.status.get("epoch", status["epoch"])
+        if is_restarted:
+            text = f"the syncer restarted after {now - past.at:.0f} s"
+            self._add_event(now, "restarted", "", text)
+        if "tally" in status and not is_over:  # a learner has joined
+            self._note_learners(now, status["learners"], is_restarted)
+            past.figures.append(self._figures(now, status))
+        elif past.figures and past.figures[-1].held_out != self.held_out:  # measured after the end
+            past.figures.append(past.figures[-1]._replace(at=now, held_out=self.held_out))
+        self._note_health(now, status)
+        if len(past.figures) > MAX_FIGURES:
+            past.figures = thinned(past.figures)
+        del past.events[:-MAX_EVENTS], past.changes[:-MAX_CHANGES]
+        past.at, past.status = now, status
+
+    @property
+    def needs_saving(self) -> bool:
+        """Whether it is time to save the history."""
+        return self.past.at >= self._saved_at + SAVE_EVERY_S
+
+    def save(self) -> None:
+        """Save the history next to the run's log. Failures are ignored: the run doesn't need it."""
+        self._saved_at = self.past.at
+        try:
+            documents.save(self._blobs, documents.HISTORY, msgspec.json.encode(self.past))
+        except StoreError as error:
+            log.debug("can't save the history for the run's page: %s", error)
+
+    # ------------------------------------------------------------ what happened
+
+    def _add_event(self, now: float, kind: str, learner: str, text: str) -> None:
+        self.past.events.append(Event(now, kind, learner, text))
+
+    def _note_health(self, now: float, status: dict[str, Any]) -> None:
+        """Add an event if the run's health has changed, unless it would only be noise."""
+        health = status["health"]
+        state, text = health["state"], ": ".join(filter(None, [health["state"], health["why"]]))
+        # After a syncer restart, all learners are away.
+        away = [name for name, each in status["learners"].items() if each["state"] == AWAY]
+        lost = {*self.past.lost, *away}
+        if state == "degraded" and lost and {*status["troubles"]} <= lost:
+            # The lost learners already have their own events. Add one only if merging has resumed.
+            merges_again = self._state == "stopped"
+            state, text = ("healthy", "merging again") if merges_again else (self._state, "")
+        if state == "stopped" and health["for_s"] < BRIEF_S:
+            state = self._state  # for example, all learners take a long step together
+        if state != self._state:
+            self._state = state
+            self._add_event(now, state, "", text)
+
+    def _note_learners(
+        self, now: float, learners: dict[str, dict[str, Any]], is_restarted: bool
+    ) -> None:
+        """Record what each learner is doing, and events such as "joined" and "lost".
+
+        After a syncer restart, all learners are away. That doesn't mean that they were lost,
+        so there is no event for it. What they did while there was no syncer is unknown.
+        """
+        known_at = self.past.at
+        if is_restarted:
+            silent_at = round(known_at + 0.001, 3)
+            self.past.changes += [Activity(silent_at, name, GONE) for name in self._doing]
+        before = self.past.status.get("learners", {})
+        for name in sorted({*self._doing, *learners}):
+            each, was = learners.get(name), self._doing.get(name, GONE)
+            doing = GONE if each is None else doing_of(each)
+            if doing != was or is_restarted:
+                self._doing[name] = doing
+                self.past.changes.append(Activity(now, name, doing))
+            if each is None:
+                del self._doing[name]
+                self.past.lost.pop(name, None)
+                self.past.contributed.pop(name, None)
+                self._add_event(now, "left", name, "left")
+                continue
+            known = before.get(name, {})
+            self._count_bytes(name, known, each)
+            is_new_life = each["incarnation"] != known.get("incarnation")
+            if was == GONE:
+                self._add_event(now, "joined", name, "joined")
+            elif was != AWAY and (doing == AWAY or is_new_life):
+                at = known_at if is_restarted else now
+                if was == BUSY and not is_restarted:  # it had stopped before the syncer noticed
+                    pauses = (each.at for each in self.past.changes if each[1:] == (name, BUSY))
+                    at = max(pauses, default=now)
+                self.past.lost.setdefault(name, lost_of(known, at, not is_restarted))
+                if not is_restarted:
+                    silent = f" {now - at:.0f} s after its last step" if now >= at + 1 else ""
+                    self._add_event(now, "lost", name, f"was lost{silent}")
+            if (other := each["in_place_of"]) and other != known.get("in_place_of"):
+                self._add_event(now, "joined", name, f"replaces {other}")
+            if doing != AWAY and each["merged"] > (0 if is_new_life else known["merged"]):
+                self.past.contributed[name] = now
+                lost = self.past.lost.pop(name, None)
+                if lost and (lost.is_told or lost.incarnation != each["incarnation"]):
+                    self._add_event(now, "healed", name, _healed(lost, each, now))
+
+    def _count_bytes(self, name: str, before: dict[str, Any], now: dict[str, Any]) -> None:
+        """Add a learner's new bytes to its total. The counters restart at 0 on each connection."""
+        received, sent = self.past.carried.get(name, (0, 0))
+        if now["bytes_in"] >= (since := before.get("bytes_in", 0)):
+            received -= since
+        if now["bytes_out"] >= (since := before.get("bytes_out", 0)):
+            sent -= since
+        self.past.carried[name] = (received + now["bytes_in"], sent + now["bytes_out"])
+
+    # ------------------------------------------------------------ figures
+
+    def _figures(self, now: float, status: dict[str, Any]) -> Sample:
+        last = self.past.figures[-1] if self.past.figures else Sample(now)
+        learners = status["learners"].values()
+        live = [each for each in learners if each["state"] in (LIVE, FINISHED) and each["step"]]
+        figures: dict[str, list[float]] = {}
+        for each in live:
+            for name, value in each["figures"].items():
+                figures.setdefault(name, []).append(value)
+        losses = figures.pop("loss", [])
+        sites = {}
+        for name, each in status["learners"].items() if len(learners) <= MAX_CURVES else ():
+            own = each["figures"] if each["state"] != AWAY else {}
+            held_out = next((key for key in HELD_OUT if key in own), "")
+            sites[name] = (own.get("loss"), own.get(held_out))
+            figures.pop(held_out, None)
+        tally, counts = status["tally"], status["counts"]
+        saved = (status["merged"], tally["learners_merged"], tally["learners_live"])
+        totals = (*saved, counts["bytes_in"], counts["bytes_out"])
+        before = self._totals or (*saved, 0, 0)  # a new syncer counts bytes from 0
+        self._totals = totals
+        tokens, learners_merged, learners_live, bytes_in, bytes_out = (
+            max(0, to - since) for since, to in zip(before, totals, strict=True)
+        )
+        self._token_s = merged_token_s(self.past.status, status) or self._token_s
+        asked_s = len(learners) * min(LONGEST_GAP_S, now - last.at) if status["trained"] else 0.0
+        return Sample(
+            now,
+            status["trained"],
+            status["merged"],
+            median(losses) if losses else None,
+            min(losses, default=None),
+            max(losses, default=None),
+            self.held_out,
+            last.merged_s + tokens * self._token_s,
+            last.asked_s + asked_s,
+            last.learners_merged + learners_merged,
+            last.learners_live + learners_live,
+            last.bytes_in + bytes_in,
+            last.bytes_out + bytes_out,
+            tally["waited_s"],
+            tally["grace_s"],
+            {name: median(values) for name, values in sorted(figures.items())},
+            status.get("merged_steps", 0),
+            sites,
+        )
+
+
+def doing_of(learner: dict[str, Any]) -> str:
+    """The state that the page shows. A live learner is shown as troubled if it has a problem.
+    Otherwise it is joining until its first merge, and training after that.
+    """
+    if learner["state"] != LIVE:
+        return str(learner["state"])
+    if learner["trouble"]:
+        return TROUBLED
+    return TRAINING if learner["merged"] else JOINING
+
+
+def lost_of(learner: dict[str, Any], at: float, is_told: bool) -> Lost:
+    """The last known state of a lost learner."""
+    tokens, merged = learner["tokens"], learner["merged"]
+    return Lost(at, learner["incarnation"], tokens, merged, token_s_of(learner), is_told)
+
+
+def token_s_of(learner: dict[str, Any]) -> float:
+    """A learner's time per token, in seconds."""
+    return float(learner["pace_s"] * learner["step"] / max(1, learner["tokens"]))
+
+
+def merged_token_s(before: dict[str, Any], now: dict[str, Any]) -> float:
+    """Seconds per token, averaged over the tokens merged between two statuses; 0 if none."""
+    tokens, seconds = 0, 0.0
+    for name, each in now["learners"].items():
+        known = before.get("learners", {}).get(name, {})
+        is_new_life = each["incarnation"] != known.get("incarnation")
+        risen = max(0, each["merged"] - (0 if is_new_life else known["merged"]))
+        tokens += risen
+        seconds += risen * token_s_of(each)
+    return seconds / max(1, tokens)
+
+
+def with_missing(before: dict[str, Any], now: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """The learners in a status, plus the last known state of those that it lists as missing."""
+    known: dict[str, dict[str, Any]] = before.get("learners", {})
+    learners: dict[str, dict[str, Any]] = now.get("learners", {})
+    gone = [name for name in now.get("missing", ()) if name in known and name not in learners]
+    away = {name: known[name] | {"state": AWAY, "connected": False} for name in gone}
+    return away | learners
+
+
+def _healed(lost: Lost, learner: dict[str, Any], now: float) -> str:
+    """Describe how long it took until a lost learner was merged again, and what the outage cost.
+
+    The cost is the training time lost: the time without steps, plus any unmerged work that died
+    with the process. It doesn't include work that arrives too late to be merged.
+    """
+    is_new_life = learner["incarnation"] != lost.incarnation
+    tokens: int = learner["tokens"] + (lost.merged if is_new_life else 0)
+    cost_s = round(now - lost.at - (tokens - lost.tokens) * lost.token_s)
+    if is_new_life:
+        how = f"restarted; {cost_s} s of training lost" if cost_s > 0 else "restarted"
+    else:
+        how = f"it took no steps for {cost_s} s" if cost_s > 0 else "it kept training"
+    return f"merged again after {now - lost.at:.0f} s ({how})"
+
+
+def at_the_end(learners: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Mark all learners as finished, except those that were away when the run ended."""
+    return {
+        name: each if each["state"] == AWAY else each | {"state": FINISHED}
+        for name, each in learners.items()
+    }
+
+
+def thinned(figures: list[Sample]) -> list[Sample]:
+    """Keep the recent figures, and up to half of the older ones, evenly spaced."""
+    old, recent = figures[:-RECENT_FIGURES], figures[-RECENT_FIGURES:]
+    apart_s = (old[-1].at - old[0].at) * 2 / (MAX_FIGURES - RECENT_FIGURES)
+    kept = old[:1]
+    for each in old:
+        if each.at >= kept[-1].at + apart_s:
+            kept.append(each)
+    return kept + recent
+
+
+def load_history(blobs: Blobs) -> Past:
+    """The saved history; an empty one if there is none, or if it can't be read."""
+    try:
+        return msgspec.json.decode(documents.load(blobs, documents.HISTORY), type=Past)
+    except msgspec.MsgspecError:
+        return Past()

@@ -1,0 +1,227 @@
+"""Checks the rules that a whole run has to obey, independently of its cores.
+
+`Checks.handle` gets every event from every core, along with the resulting effects and state. The
+simulator calls it live, and `atoll verify` calls it from the tapes. Tapes have no common clock, so
+`atoll verify` replays all of the syncer's tapes first, then the learners'. This means that checks
+must not depend on how the syncer's events interleave with a learner's.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Any
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core import messages as msg
+from atoll.core.ids import Cut, CutId
+from atoll.core.learner.state import OVER, LearnerState
+from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.state import Fragment, SyncerState
+
+RULES = {
+    "counted_once": "No cut or token is merged into a fragment twice.",
+    "durable_before_visible": "No learner hears of a version before it is on disk.",
+    "versions_rise_by_one": "Each version follows the one before it, and a restart loses none.",
+    "one_digest_per_version": "Every copy of a version has the same digest.",
+    "every_merge_had_its_quorum": "Each version was merged from at least K contributions.",
+    "both_sides_agree": "Learners and syncer agree on each cut's contents and fate.",
+    "epochs_rise": "The epoch increases every time a syncer starts.",
+}
+"""The rules by name, as `atoll verify` prints them."""
+MAY_BE_MERGED = ("died", "left", "replaced")
+"""If a learner drops a cut for one of these reasons, it can't know whether the cut was merged."""
+
+Place = tuple[CutId, int]
+"""A cut, and its fragment."""
+
+
+@dataclass(slots=True)
+class Checks:
+    """Call `handle` with everything that happens. `wrong` lists violations, each with its rule."""
+
+    settings: ProtocolSettings
+    wrong: list[tuple[str, str]] = field(default_factory=list)
+    num_checked: Counter[str] = field(default_factory=Counter)
+    """How often each rule was checked."""
+    has_gaps: bool = False
+    """Part of the syncer's recording is missing, so learners may mention versions it lacks."""
+    versions: dict[int, int] = field(default_factory=dict)
+    """The newest version of each fragment that is on disk."""
+    num_merges: int = 0
+    merged_in: dict[Place, int] = field(default_factory=dict)
+    """The version that a cut went into."""
+    merged_up_to: dict[tuple[str, int, int], int] = field(default_factory=dict)
+    """The last merged token, for each learner, life and fragment."""
+    _dropped: dict[Place, str] = field(default_factory=dict)
+    _cuts: dict[Place, Cut] = field(default_factory=dict)
+    _digests: dict[tuple[int, int], str] = field(default_factory=dict)
+    _orders: dict[tuple[int, int], fx.Merge] = field(default_factory=dict)
+    _epochs: dict[str, int] = field(default_factory=dict)
+
+    def begin(self, state: SyncerState) -> None:
+        """Start with the syncer's state before its first recorded event."""
+        for fragment in state.fragments:
+            self._found(fragment)
+
+    def handle(self, party: str, core: Any, event: object, effects: list[fx.Effect]) -> None:
+        """Check one event and its effects. `core` is None if its state isn't known."""
+        match event:
+            case ev.InitialStored() if event.fragment not in self.versions:
+                self._saved(event.fragment, 0, event.digest)
+            case ev.Merged():
+                self._saved(event.fragment, event.version, event.digest)
+            case ev.MergeRecovered():
+                self._recovered(event)
+            case ev.Restarted():
+                self._restarted(party, event.epoch, core)
+            case msg.News():
+                self._announced(party, event)
+        is_over = any(isinstance(effect, fx.Over) for effect in effects)
+        for effect in effects:
+            match effect:
+                case fx.Merge():
+                    self._ordered(effect)
+                case fx.Upload():
+                    self._described(effect.cut)
+                case fx.Send():
+                    self._announced(party, effect.message)
+                case fx.Forget() if not is_over:
+                    self._forgotten(effect)
+
+    def _check(self, rule: str, holds: bool, text: str) -> None:
+        self.num_checked[rule] += 1
+        if not holds:
+            self.wrong.append((rule, text))
+
+    # ------------------------------------------------------------ versions
+
+    def _saved(self, fragment: int, version: int, digest: str) -> None:
+        """A version is on disk, so the cuts that went into it now count as merged."""
+        before = self.versions.get(fragment, -1)
+        text = f"fragment {fragment} went from version {before} to {version}"
+        self._check("versions_rise_by_one", version == before + 1, text)
+        self.versions[fragment] = max(before, version)
+        self.num_merges += 1
+        self._digest(fragment, version, digest)
+        order = self._orders.pop((fragment, version), None)
+        for part in order.parts if order is not None else ():
+            self._merged(part.cut, version)
+
+    def _recovered(self, event: ev.MergeRecovered) -> None:
+        """A merge was read back from the log. A killed syncer may not have recorded it on tape."""
+        merge = event.merge
+        fragment, version = merge.fragment, merge.version
+        known = self.versions.get(fragment, -1)
+        if version > known + 1:
+            self.has_gaps = True
+            self.versions[fragment] = version - 1
+        if self._orders.get((fragment, version), merge) != merge:
+            del self._orders[fragment, version]  # superseded by an attempt that isn't on tape
+        if version > known:
+            self._saved(fragment, version, event.digest)
+        self._digest(fragment, version, event.digest)
+        for cut in (part.cut for part in merge.parts):
+            self.merged_in.setdefault((cut.id, fragment), version)
+            life = (cut.id.learner, cut.id.incarnation, fragment)
+            self.merged_up_to[life] = max(cut.end_token, self.merged_up_to.get(life, 0))
+
+    def _restarted(self, party: str, epoch: int, core: Any) -> None:
+        """After a restart, every version that was on disk must still be there."""
+        before = self._epochs.get(party, 0)
+        self._check("epochs_rise", epoch > before, f"{party}: epoch {epoch} after {before}")
+        self._epochs[party] = epoch
+        for fragment in getattr(core and core.state, "fragments", ()):
+            known = self.versions.get(fragment.number, -1)
+            text = (
+                f"fragment {fragment.number} came back with version {fragment.version}, "
+                f"but {known} was on disk"
+            )
+            self._check("versions_rise_by_one", fragment.version >= known, text)
+            self._found(fragment)
+
+    def _found(self, fragment: Fragment) -> None:
+        """Accept a version from the syncer's state, even if its merge isn't on tape."""
+        if fragment.version > self.versions.get(fragment.number, -1):
+            self.has_gaps = True
+            self.versions[fragment.number] = fragment.version
+            self._digest(fragment.number, fragment.version, fragment.digest)
+
+    def _announced(self, party: str, news: msg.News) -> None:
+        """Check the versions in news that the syncer sent or a learner received."""
+        for each in news.fragments:
+            number, version = each.fragment, each.version
+            saved = self.versions.get(number, -1)
+            text = f"{party}: version {version} of fragment {number} was announced, "
+            text += f"but only {saved} was on disk"
+            self._check("durable_before_visible", version <= saved or self.has_gaps, text)
+            self._digest(number, version, each.digest)
+
+    def _digest(self, fragment: int, version: int, digest: str) -> None:
+        known = self._digests.setdefault((fragment, version), digest)
+        text = f"version {version} of fragment {fragment} has two digests: {known} and {digest}"
+        self._check("one_digest_per_version", known == digest, text)
+
+    # ------------------------------------------------------------ cuts
+
+    def _ordered(self, order: fx.Merge) -> None:
+        self._orders[order.fragment, order.version] = order
+        quorum = 1 if self.settings.on_quorum_loss == "degrade" else self.settings.quorum
+        text = f"version {order.version} of fragment {order.fragment} was merged from "
+        text += f"{len(order.parts)} contributions, but K is {quorum}"
+        self._check("every_merge_had_its_quorum", len(order.parts) >= quorum, text)
+        for part in order.parts:
+            self._described(part.cut)
+
+    def _merged(self, cut: Cut, version: int) -> None:
+        place, life = (cut.id, cut.fragment), (cut.id.learner, cut.id.incarnation, cut.fragment)
+        known, end = self.merged_in.setdefault(place, version), self.merged_up_to.get(life, 0)
+        text = f"{cut.id} is in versions {known} and {version} of fragment {cut.fragment}"
+        self._check("counted_once", known == version, text)
+        text = f"{cut.id} starts at token {cut.first_token}, but fragment {cut.fragment} already "
+        text += f"has all tokens up to {end}"
+        self._check("counted_once", known != version or cut.first_token >= end, text)
+        self.merged_up_to[life] = max(end, cut.end_token)
+        code = self._dropped.get(place, "")
+        self._check("both_sides_agree", not code, f"{cut.id} is merged, but was dropped as {code}")
+
+    def _described(self, cut: Cut) -> None:
+        """The learner that uploads a cut and the syncer that merges it must agree on it."""
+        known = self._cuts.setdefault((cut.id, cut.fragment), cut)
+        text = f"{cut.id} was described as {known}, and as {cut}"
+        self._check("both_sides_agree", known == cut, text)
+
+    def _forgotten(self, forget: fx.Forget) -> None:
+        """A learner has heard the fate of a cut, and forgets it."""
+        place, code = (forget.cut, forget.fragment), forget.reason.code
+        version = self.merged_in.get(place)
+        if code == "merged":
+            text = f"a learner was told that {forget.cut} was merged, but no version has it"
+            self._check("both_sides_agree", version is not None or self.has_gaps, text)
+        elif code not in MAY_BE_MERGED:
+            self._dropped[place] = code
+            text = f"{forget.cut} is in version {version}, but was dropped as {code}"
+            self._check("both_sides_agree", version is None, text)
+
+
+def check_learner(state: LearnerState) -> list[str]:
+    """List the inconsistencies in a learner's state: in its tokens, versions and queues."""
+    wrong: list[str] = []
+    cuts = 0
+    for holding in state.holdings:
+        off = holding.ledger.balance(state.tokens) if state.phase != OVER else 0
+        if off:
+            wrong.append(f"the ledger of fragment {holding.number} is off by {off} tokens")
+        if holding.ledger.origin > state.tokens:
+            wrong.append(f"fragment {holding.number} counts more tokens than were trained")
+        if holding.base > holding.latest:
+            wrong.append(f"fragment {holding.number} holds a version that was never announced")
+        cuts += int(holding.cut is not None)
+    if cuts > 2:
+        wrong.append(f"{cuts} cuts are ordered for one boundary")
+    # At most two uploads are queued, plus those that the syncer wants resent.
+    wanted_again = sum(len(each.ledger.outstanding) for each in state.holdings)
+    if state.phase == "training" and len(state.transfers) + cuts > 2 + wanted_again:
+        wrong.append(f"{len(state.transfers)} uploads are queued")
+    return wrong

@@ -1,0 +1,89 @@
+"""Checks of a core's state that must hold after every event.
+
+Each check returns a list of problems, as sentences. `observe/tape/checks.py` has one more, `check_learner`.
+"""
+
+from __future__ import annotations
+
+from atoll.core.learner.state import LEAVING, OVER, LearnerState
+from atoll.core.syncer.roster import BUSY, LIVE
+from atoll.core.syncer.state import Fragment, SyncerState
+
+
+class InvariantError(AssertionError):
+    """A core is in an impossible state."""
+
+
+def require(party: str, wrong: list[str]) -> None:
+    """Raise InvariantError if a check found problems."""
+    if wrong:
+        raise InvariantError(f"{party}: " + "; ".join(wrong))
+
+
+def check_syncer(state: SyncerState) -> list[str]:
+    """Work counts once, versions rise by one, and running counts are right."""
+    wrong: list[str] = []
+    for fragment in state.fragments:
+        wrong += _check_fragment(fragment, state)
+        number, tracks = fragment.number, state.schedule.tracks.values()
+        due = len([1 for each in tracks if each.counts and each.step >= each.thresholds[number]])
+        if due != state.schedule.num_due[number]:
+            wrong.append(f"fragment {number} is due for {due} learners, but the count is wrong")
+    if state.roster.count(LIVE) != state.schedule.num_counted:
+        counted = state.schedule.num_counted
+        wrong.append(f"{state.roster.count(LIVE)} learners are live, {counted} are counted")
+    for name, member in state.roster.members.items():
+        if member.state in (LIVE, BUSY) and not member.connected:
+            wrong.append(f"{name} is {member.state} without a connection")
+    return wrong
+
+
+def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
+    """A learner has the current state of the run, or will get it with the next news.
+
+    This finds changes that weren't marked as such: see `news.py`.
+    """
+    member, heard = syncer.roster.current(learner.name, learner.incarnation), learner.heard
+    if member is None or learner.epoch != syncer.epoch or learner.phase in (LEAVING, OVER):
+        return []
+    wrong: list[str] = []
+    for fragment, holding in zip(syncer.fragments, learner.holdings, strict=True):
+        if fragment.changed > heard or fragment.version < 0:
+            continue
+        if (holding.latest, holding.digest) != (fragment.version, fragment.digest):
+            wrong.append(f"version {fragment.version} of fragment {fragment.number} is never told")
+        round = fragment.round
+        if round is not None and round.awaits(member.name) and holding.last_call < round.number:
+            wrong.append(f"the call of fragment {fragment.number} is never told")
+    return wrong + [
+        f"lease {lease.number} is never told"
+        for lease in syncer.leases.waiting(member.incarnation)
+        if 0 < lease.changed <= heard and lease.number not in learner.leases
+    ]
+
+
+def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
+    wrong: list[str] = []
+    number = fragment.number
+    if fragment.round is not None and fragment.merge is not None:
+        wrong.append(f"fragment {number} has a round and a merge at once")
+    if fragment.merge is not None and fragment.merge.version != fragment.version + 1:
+        wrong.append(f"fragment {number} would jump to version {fragment.merge.version}")
+    if fragment.version < 0 and not fragment.at_rest:
+        wrong.append(f"fragment {number} has a round before version 0")
+    for name, cut in fragment.fallback.items():
+        if name not in state.roster.members or cut.id.learner != name:
+            wrong.append(f"fragment {number} keeps a cut of a learner that is gone: {name}")
+    for name, mark in fragment.marks.items():
+        if mark.version > fragment.version or mark.learner != name:
+            wrong.append(f"fragment {number} has a mark from the future: {name}")
+    round = fragment.round
+    if round is not None:
+        if twice := fragment.fallback.keys() & round.arrived.keys():
+            wrong.append(f"fragment {number} has two cuts of {sorted(twice)}")
+        tokens = 0
+        for name in round.arrived:
+            tokens += round.expected[name]
+        if tokens != round.arrived_tokens or round.missing.keys() & round.arrived.keys():
+            wrong.append(f"the round of fragment {number} miscounts what arrived")
+    return wrong

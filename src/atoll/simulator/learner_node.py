@@ -1,0 +1,342 @@
+"""A simulated learner: its training loop, and the driver of its core."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.ids import Cut
+from atoll.core.learner.core import LearnerCore
+from atoll.core.learner.lease_reader import LeaseReader
+from atoll.core.learner.state import JOINING, LEAVING, OVER, TRAINING
+from atoll.core.syncer.leases import LEASES_AHEAD
+from atoll.simulator.network import Island
+from atoll.simulator.wire import Wire
+
+if TYPE_CHECKING:
+    from atoll.simulator.world import World
+
+RECONNECT_S = 0.5
+ITEMS_PER_STEP = 4
+"""Items of the data set that a simulated step trains on."""
+
+
+class LearnerNode:
+    """One island. If its process is killed, a new one can start under the same name."""
+
+    def __init__(self, world: World, island: Island):
+        self.world = world
+        self.island = island
+        self.name = island.name
+        self.dice = random.Random(f"messages {world.conditions.seed} {island.name}")
+        self.step_dice = random.Random(f"steps {world.conditions.seed} {island.name}")
+        self.core = LearnerCore(world.settings, island.name, world.layout)
+        self.life = 0
+        self.alive = False
+        self.frozen = False
+        self.link_up = True
+        self.stalled_until_s = 0.0
+        self.corrupt_next = ""
+        self.boast = 1
+        """The learner claims this many times the tokens that it has trained."""
+        self.connection = 0
+        self.cuts: dict[int, fx.CutOrder] = {}
+        self.installs: dict[int, fx.InstallOrder] = {}
+        self.step = 0
+        self.tokens = 0
+        self.pace_s = 0.0
+        self.waiting: list[Callable[[], None]] = []
+        self.over_code = ""
+        self.leases = LeaseReader()
+        self.repeats = 0
+        self.sizes = world.conditions.sizes
+        self.wire = Wire(lambda: self.island.link, lambda: world.clock.now_s)
+
+    # ------------------------------------------------------------ the process
+
+    def start(self) -> None:
+        """Start a new process, which joins under the island's name."""
+        assert not self.alive
+        self.life += 1
+        self.alive, self.frozen = True, False
+        self.core = LearnerCore(self.world.settings, self.name, self.world.layout)
+        self.cuts, self.installs = {}, {}
+        self.connection, self.waiting = 0, []
+        self.step = self.tokens = 0
+        self.pace_s = 0.0
+        self.over_code = ""
+        self.leases, self.repeats = LeaseReader(), 0
+        self.world.payload.start(self.name)
+        self.tell(ev.JoinAsked(f"{self.name}#{self.life}", self.world.payload.plan(self.name)))
+        self._schedule_step()
+
+    def kill(self) -> None:
+        """SIGKILL: the process is gone, with everything in its memory."""
+        if not self.alive:
+            return
+        self.alive = False
+        self.disconnect("the process is gone", told=False)
+        self.world.payload.stop(self.name)
+
+    def revive(self) -> None:
+        """Start a new process, unless there is one that takes part."""
+        if self.core.state.phase == OVER:
+            self.kill()
+        if not self.alive:
+            self.start()
+
+    def freeze(self, for_s: float) -> None:
+        """SIGSTOP, and SIGCONT after `for_s`. Everything that arrives meanwhile waits."""
+        self.frozen = True
+        life = self.life
+
+        def thaw() -> None:
+            if self.life == life and self.alive:
+                self.frozen = False
+                waiting, self.waiting = self.waiting, []
+                for action in waiting:
+                    action()
+
+        self.world.clock.after(for_s, thaw)
+
+    def stall(self, for_s: float) -> None:
+        """The loop makes no steps, but the driver keeps running."""
+        self.stalled_until_s = self.world.clock.now_s + for_s
+
+    def evaluate(self, for_s: float) -> None:
+        """The loop announces a pause."""
+        self.stall(for_s)
+        self.tell(ev.BusySince("evaluation"))
+        self.world.clock.after(for_s, lambda: self.tell(ev.BusyOver()))
+
+    def leave(self, limit_s: float = 30.0) -> None:
+        """The loop ends, and the learner leaves the run."""
+        self.tell(ev.LeaveAsked("the loop is over", limit_s))
+
+    def cut_link(self) -> None:
+        """Break the link until `mend_link`."""
+        self.link_up = False
+        self.disconnect("the link is cut", told=True)
+
+    def mend_link(self) -> None:
+        self.link_up = True
+
+    # ------------------------------------------------------------ driving the core
+
+    def tell(self, event: ev.LearnerEvent) -> None:
+        """Pass an event to the core, and carry out the effects."""
+        if not self.alive:
+            return
+        if self.frozen:
+            self.waiting.append(lambda: self.tell(event))
+            return
+        for effect in self.world.handle(self.name, self.core, event):
+            self._carry_out(effect)
+        self.world.arm(self.name, self.core, lambda: self.tell(ev.Tick()), lambda: self.life)
+
+    def _carry_out(self, effect: fx.Effect) -> None:
+        match effect:
+            case fx.Say():
+                self.world.send_up(self, effect.message)
+            case fx.CutOrder():
+                self.cuts[effect.fragment] = effect
+            case fx.InstallOrder():
+                self.installs[effect.fragment] = effect
+                if self.core.state.phase == JOINING:
+                    self._after(0.0, self._boundary)
+            case fx.Withdraw():
+                self.cuts.pop(effect.fragment, None)
+                self.installs.pop(effect.fragment, None)
+            case fx.Upload():
+                self._upload(effect.cut)
+            case fx.Fetch():
+                self._fetch(effect)
+            case fx.Forget():
+                self.world.payload.forget(self.name, effect.fragment, effect.cut.number)
+            case fx.Connect():
+                self._connect()
+            case fx.UploadInitial():
+                self._upload_initial()
+            case fx.UseLease():
+                self.leases.begin_life(self.core.state.incarnation)
+                self.leases.take(effect.lease)
+            case fx.Joined() if self.world.run.dataset_items:
+                self._after(0.0, self._ask_for_data)
+            case fx.Over():
+                self.over_code = effect.reason.code
+                link = self.island.link
+                goodbye_s = 2 * link.delay_s + link.jitter_s
+                self._after(goodbye_s, lambda: self.disconnect("left", told=False))
+            case _:
+                pass
+
+    # ------------------------------------------------------------ the training loop
+
+    def _schedule_step(self) -> None:
+        self._after(self._step_s(), self._loop)
+
+    def _step_s(self) -> float:
+        jitter = 1 + self.island.step_jitter * (2 * self.step_dice.random() - 1)
+        return self.island.step_s * jitter
+
+    def _train(self) -> int:
+        """Do an optimizer step. Returns the tokens that the learner claims for it."""
+        return self.boast * self.world.payload.step(self.name)
+
+    def _loop(self) -> None:
+        phase = self.core.state.phase
+        if phase == OVER:
+            return
+        if self.world.clock.now_s >= self.stalled_until_s:
+            if phase == TRAINING:
+                self.tokens += self._train()
+                self.step += 1
+                self._pace()
+                self._use_data()
+            if phase in (TRAINING, LEAVING):
+                self._boundary()
+        self._schedule_step()
+
+    def _pace(self) -> None:
+        self.pace_s = self.pace_s or self.island.step_s
+        self.pace_s += 0.2 * (self.island.step_s - self.pace_s)
+
+    def _use_data(self) -> None:
+        """Note which leased items the step used. If there were too few, the loop repeated some."""
+        if not self.world.run.dataset_items:
+            return
+        state = self.core.state
+        self.leases.begin_life(state.incarnation)
+        spans = self.leases.draw(ITEMS_PER_STEP)
+        self.leases.give(spans)
+        life_tokens = self.tokens - state.tokens_before
+        num_items = self.world.data.trained(self.name, state.incarnation, life_tokens, spans)
+        self.repeats += ITEMS_PER_STEP - num_items
+        for taken in self.leases.acknowledge():
+            self.tell(taken)
+
+    def _ask_for_data(self) -> None:
+        self.leases.wants = False
+        self.tell(ev.DataLow(LEASES_AHEAD))
+
+    def _boundary(self) -> None:
+        for _, install in sorted(self.installs.items()):
+            self.world.payload.install(self.name, install)
+        cuts, installs = self._cuts_due(), tuple(sorted(self.installs))
+        for fragment in cuts:
+            self.world.payload.cut(self.name, fragment, self.cuts.pop(fragment).id.number)
+        self.installs = {}
+        figures = self.world.payload.figures(self.name)
+        self.tell(ev.Boundary(self.step, self.tokens, self.pace_s, cuts, installs, figures))
+        if self.leases.wants:
+            self._ask_for_data()
+
+    def _cuts_due(self) -> tuple[int, ...]:
+        """The fragments to cut now: all that were ordered."""
+        return tuple(sorted(self.cuts))
+
+    # ------------------------------------------------------------ the network
+
+    def _connect(self) -> None:
+        if self._reaches_the_syncer and not self.connection:
+            self._after(self.island.link.delay_s, self._connected)
+        else:
+            self._after(RECONNECT_S * (1 + self.dice.random()), self._again)
+
+    @property
+    def _reaches_the_syncer(self) -> bool:
+        return self.link_up and self.world.syncer.alive
+
+    def _again(self) -> None:
+        if not self.connection and self.core.state.phase != OVER:
+            self._connect()
+
+    def _connected(self) -> None:
+        if self.connection or self.core.state.phase == OVER:
+            return
+        if not self._reaches_the_syncer:
+            self._connect()
+            return
+        self.connection = self.world.new_connection()
+        if self.island.is_guest:
+            self.world.syncer.tell(ev.Invited(self.name, is_guest=True))
+        self.tell(ev.LinkUp())
+
+    def disconnect(self, why: str, told: bool) -> None:
+        """Break the connection. The syncer notices, and the learner does if `told`."""
+        if not self.connection:
+            return
+        self.connection = 0
+        self.world.syncer.tell(ev.Disconnected(self.name, self.core.state.process, why))
+        if told and self.alive:
+            self.tell(ev.LinkDown(why))
+
+    def is_cut_off(self, connection: int) -> bool:
+        """Whether this connection is gone, so that its transfers fail."""
+        return not connection or self.connection != connection
+
+    def _upload(self, cut: Cut) -> None:
+        body = self.world.payload.upload(cut)
+        defect, self.corrupt_next = self.corrupt_next, ""
+        took_s = self.wire.send_up_s(self.sizes.contribution_bytes(cut.fragment))
+        connection = self.connection
+
+        def done() -> None:
+            if self.is_cut_off(connection):
+                self.tell(ev.UploadFailed(cut.id, "the connection broke", final=False))
+                return
+            self.world.syncer.contribute(cut, body, defect)
+            self.tell(ev.Uploaded(cut.id))
+
+        self._after(took_s, done)
+
+    def _fetch(self, order: fx.Fetch) -> None:
+        connection = self.connection
+        version = self.world.published_version(order.fragment)
+        base = -1 if order.full else self._base(order.fragment)
+        size = self.sizes.news_bytes(order.fragment, base, version) if version >= 0 else 0
+        took_s = self.wire.send_down_s(size)
+        if version >= 0:
+            self.world.payload.fetch(self.name, order.fragment, version)
+
+        def done() -> None:
+            if self.is_cut_off(connection) or version < 0:
+                why = "the connection broke"
+                self.tell(ev.FetchFailed(order.fragment, order.version, why, full=False))
+                return
+            self.tell(ev.Fetched(order.fragment, version))
+
+        self._after(took_s, done)
+
+    def _base(self, fragment: int) -> int:
+        """The newest version of a fragment that this process has."""
+        holding = self.core.state.holdings[fragment]
+        return max(holding.base, holding.fetched)
+
+    def _upload_initial(self, fragment: int = 0) -> None:
+        """Send one fragment after another. If this process dies, another one sends the rest."""
+        if fragment == self.world.settings.P:
+            self.tell(ev.InitialUploaded())
+            return
+
+        def sent() -> None:
+            self.world.syncer.initial(fragment, self.world.payload.initial(self.name, fragment))
+            self._upload_initial(fragment + 1)
+
+        self._after(self.wire.send_up_s(self.sizes.news_bytes(fragment, -1, 0)), sent)
+
+    def _after(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Run `action` after a delay, if this process still exists then."""
+        life = self.life
+
+        def run() -> None:
+            if self.alive and self.life == life:
+                if self.frozen:
+                    self.waiting.append(run)
+                else:
+                    action()
+
+        self.world.clock.after(delay_s, run)

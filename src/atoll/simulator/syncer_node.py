@@ -1,0 +1,161 @@
+"""A simulated syncer: the driver of its core, and its disk.
+
+The snapshot and the log survive `kill`. Everything else, such as contributions, is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.ids import Cut
+from atoll.core.syncer.core import SyncerCore
+
+if TYPE_CHECKING:
+    from atoll.simulator.world import World
+
+SNAPSHOT_EVERY = 20
+
+
+class SyncerNode:
+    """The syncer's core, its log on disk, and the contributions in its memory."""
+
+    name = "syncer"
+
+    def __init__(self, world: World):
+        self.world = world
+        self.alive = True
+        self.life = 0
+        self.epoch = 1
+        self.disk_full = False
+        self.core = SyncerCore(world.settings, world.run)
+        self.kept = self.core.durable()
+        self.log: list[ev.MergeRecovered | ev.RecordRecovered] = []
+        self.contributions: dict[str, bytes] = {}
+
+    # ------------------------------------------------------------ driving the core
+
+    def tell(self, event: ev.SyncerEvent) -> None:
+        """Pass an event to the core, and carry out the effects."""
+        if not self.alive:
+            return
+        for effect in self.world.handle(self.name, self.core, event):
+            self._carry_out(effect)
+        self.world.arm(self.name, self.core, lambda: self.tell(ev.Tick()), lambda: self.life)
+
+    def _carry_out(self, effect: fx.Effect) -> None:
+        match effect:
+            case fx.Send():
+                self.world.send_down(effect.message)
+            case fx.Merge():
+                self._merge(effect)
+            case fx.Persist():
+                self._persist(effect)
+            case fx.Discard():
+                self.contributions.pop(f"{effect.cut}/{effect.fragment}", None)
+            case fx.Close():
+                self.world.close(effect.learner, effect.process)
+            case _:
+                assert isinstance(effect, fx.Note | fx.Refuse), effect
+
+    def contribute(self, cut: Cut, body: bytes, defect: str) -> None:
+        """The bytes of a cut have arrived."""
+        if self.alive:
+            self.contributions.setdefault(_key(cut), body)
+            self.tell(ev.Arrived(cut, defect))
+
+    def initial(self, fragment: int, digest: str) -> None:
+        """Version 0 of a fragment has arrived. Write it to disk."""
+        if self.alive:
+            self._durable(ev.MergeRecovered(fx.Merge(fragment, 0), digest))
+            self.tell(ev.InitialStored(fragment, digest))
+
+    # ------------------------------------------------------------ the disk
+
+    def _merge(self, order: fx.Merge) -> None:
+        half_s = self.world.merge_s / 2
+
+        def durable() -> None:
+            if self.disk_full:
+                failed = ev.MergeFailed(order.fragment, order.version, "disk_full", "disk is full")
+                self.tell(failed)
+                return
+            bodies = {_key(p.cut): self.contributions.get(_key(p.cut), b"") for p in order.parts}
+            digest = self.world.payload.merge(order, bodies)
+            for part in order.parts:
+                self.contributions.pop(_key(part.cut), None)
+            self._durable(ev.MergeRecovered(order, digest))
+            found = (self.world.payload.strays, self.world.payload.cosines)
+            merged = ev.Merged(order.fragment, order.version, digest, *found)
+            self._after(half_s, lambda: self.tell(merged))
+
+        self._after(half_s, durable)
+
+    def _durable(self, version: ev.MergeRecovered) -> None:
+        self.log.append(version)
+        self._snapshot_if_due()
+
+    def _persist(self, order: fx.Persist) -> None:
+        def durable() -> None:
+            self.log.append(ev.RecordRecovered(order.number, order.kind, order.fields))
+            self._snapshot_if_due()
+            self.tell(ev.Persisted(order.number))
+
+        self._after(self.world.merge_s / 2, durable)
+
+    def _snapshot_if_due(self) -> None:
+        """Write a snapshot, and drop the entries of the log that it contains."""
+        if len(self.log) < SNAPSHOT_EVERY:
+            return
+        self.kept = state = self.core.durable()
+        self.log = [
+            each
+            for each in self.log
+            if (
+                isinstance(each, ev.RecordRecovered)
+                and (each.number in state.pending or each.number > state.record_number)
+            )
+            or (
+                isinstance(each, ev.MergeRecovered)
+                and each.merge.version > state.fragments[each.merge.fragment].version
+            )
+        ]
+
+    # ------------------------------------------------------------ the process
+
+    def kill(self) -> None:
+        """Kill the process, which breaks all connections."""
+        if self.alive:
+            self.alive = False
+            self.life += 1
+            for learner in self.world.learners.values():
+                learner.disconnect("the syncer is gone", told=True)
+
+    def start(self) -> None:
+        """Start a new process. It restores the run from disk, with the next epoch."""
+        if self.alive:
+            return
+        self.alive = True
+        self.life += 1
+        self.epoch += 1
+        self.contributions = {}
+        self.core = SyncerCore.restore(self.world.settings, self.world.run, self.kept)
+        for each in self.log:
+            self.tell(each)
+        self.tell(ev.Restarted(self.epoch))
+
+    def _after(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Run `action` after a delay, if this process still exists then."""
+        life = self.life
+
+        def run() -> None:
+            if self.life == life:
+                action()
+
+        self.world.clock.after(delay_s, run)
+
+
+def _key(cut: Cut) -> str:
+    return f"{cut.id}/{cut.fragment}"

@@ -1,0 +1,106 @@
+"""Simulates transfers of fragments: how many bytes, how long they take, and the totals.
+
+Each direction of a link transfers one body after the other, so fragments on a slow link delay each
+other. Bytes count when they are sent, even if they arrive late or never. Control messages don't
+count, because they are small and have their own connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from atoll.control.wire.protocol import KEPT_INCREMENTS
+from atoll.simulator.network import Link
+from atoll.tensors.pieces import FragmentLayout
+from atoll.tensors.settings import Codec
+from atoll.tensors.sizes import encoded_bytes
+from atoll.tensors.tiles import bytes_of, tiles_of
+
+
+@dataclass(frozen=True, slots=True)
+class BodySizes:
+    """Bytes of a contribution, an increment, a full copy and version 0, by fragment."""
+
+    up: tuple[int, ...] = ()
+    down: tuple[int, ...] = ()
+    full: tuple[int, ...] = ()
+    initial: tuple[int, ...] = ()
+    """Without these, version 0 is as large as any full copy."""
+
+    def contribution_bytes(self, fragment: int) -> int:
+        """Bytes that a learner sends for one cut."""
+        return self.up[fragment] if self.up else 0
+
+    def news_bytes(self, fragment: int, base: int, version: int) -> int:
+        """Bytes of an update from version `base` (-1: none) to `version`. As in `NextCopy`, that
+        is the increments in between, or else a full copy that a merger adds up.
+        """
+        if not self.down:
+            return 0
+        num_missing, full_bytes = version - base, self.full[fragment]
+        if base < 0:
+            return self.initial[fragment] if self.initial and version == 0 else full_bytes
+        num_bytes = num_missing * self.down[fragment]
+        are_cheaper = num_missing <= 2 or num_bytes <= full_bytes
+        return num_bytes if num_missing <= KEPT_INCREMENTS and are_cheaper else full_bytes
+
+
+def body_sizes(
+    fragments: Sequence[FragmentLayout | int], up: Codec, down: Codec, initial: Codec = "fp32"
+) -> BodySizes:
+    """The sizes of these fragments' tiles. `initial` is the model's dtype.
+
+    For a large fragment its number of values will do, because the tiles' headers and zeros hardly
+    count there.
+    """
+
+    def sizes(codec: Codec) -> tuple[int, ...]:
+        return tuple(
+            encoded_bytes(codec, each) if isinstance(each, int) else bytes_of(tiles_of(each), codec)
+            for each in fragments
+        )
+
+    return BodySizes(sizes(up), sizes(down), sizes("fp32"), sizes(initial))
+
+
+@dataclass(slots=True)
+class Lane:
+    """One direction of a link."""
+
+    bytes_s: float
+    num_bytes: int = 0
+    free_at_s: float = 0.0
+
+    def send(self, now_s: float, num_bytes: int) -> float:
+        """Send a body after those before it. Returns when its last byte is sent."""
+        begins_s = max(now_s, self.free_at_s)
+        ends_s = begins_s + (num_bytes / self.bytes_s if self.bytes_s else 0.0)
+        self.free_at_s = ends_s
+        self.num_bytes += num_bytes
+        return ends_s
+
+
+class Wire:
+    """Both directions of an island's link. Its rates may change during the run."""
+
+    def __init__(self, link: Callable[[], Link], now_s: Callable[[], float]):
+        self.link = link
+        self.now_s = now_s
+        self.up = Lane(link().up_bytes_s)
+        self.down = Lane(link().down_bytes_s)
+
+    def send_up_s(self, num_bytes: int) -> float:
+        """Send a body to the syncer. Returns the seconds until it has arrived."""
+        self.up.bytes_s = self.link().up_bytes_s
+        return self._takes_s(self.up, num_bytes)
+
+    def send_down_s(self, num_bytes: int) -> float:
+        """Send a body to the island. Returns the seconds until it has arrived."""
+        self.down.bytes_s = self.link().down_bytes_s
+        return self._takes_s(self.down, num_bytes)
+
+    def _takes_s(self, lane: Lane, num_bytes: int) -> float:
+        now_s = self.now_s()
+        link = self.link()
+        return lane.send(now_s, num_bytes) - now_s + link.delay_s + link.bulk_s

@@ -1,0 +1,161 @@
+"""A store in a bucket: S3 and compatible services, Google Cloud Storage, or Azure.
+
+    s3://bucket/run      gs://bucket/run      az://account/container/run
+
+Keys, region and endpoint come from the usual places, such as environment variables. The keys need
+permission to create, read, list and delete files in the run's folder.
+
+**A slow transfer never fails, but a stalled one does.** A download fails once no byte has arrived
+for `STALL_S`. The client doesn't show an upload's progress, so an upload gets a time limit that
+fits the speed of the earlier ones. If the time runs out while the store still answers other
+requests, the link is slower than we thought, and the upload starts again with four times as long.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import lru_cache
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any
+
+from atoll.store import BucketFailed, StoreError
+from atoll.store.interface import ANY, Body
+
+if TYPE_CHECKING:
+    from obstore.store import ObjectStore
+
+RETRY_S = 20.0
+STALL_S = 30.0
+FIRST_BYTES_PER_S = 250_000
+"""The upload speed to expect of one connection until we know better."""
+LEAST_BYTES_PER_S = 1000
+"""An upload that is even slower than this counts as stalled."""
+MARGIN = 4
+LISTING_THREADS = 16
+SCHEMES = ("s3", "gs", "az")
+
+log = logging.getLogger("atoll.store")
+
+
+class BucketBlobs:
+    """A store in a bucket. It is thread-safe, but must be opened after a fork, not before."""
+
+    look_s = 0.5
+
+    def __init__(self, address: str, store: ObjectStore | None = None) -> None:
+        self.address = address
+        self._store = _open(address, STALL_S) if store is None else store
+        self._clients = {STALL_S: self._store}
+        """By time limit, which can only be set for a whole client."""
+        self._bytes_per_s: float = FIRST_BYTES_PER_S
+
+    def create(self, name: str, body: Body) -> bool:
+        """See `Blobs`."""
+        from obstore.exceptions import AlreadyExistsError
+
+        data, limit_s = bytes(body), STALL_S
+        while limit_s * self._bytes_per_s < len(data):
+            limit_s *= MARGIN
+        while True:
+            began_s = time.monotonic()
+            try:
+                with self._errors():
+                    try:
+                        self._client(limit_s).put(name, data, mode="create", use_multipart=False)
+                    except AlreadyExistsError:
+                        return False
+            except BucketFailed:
+                if time.monotonic() < began_s + limit_s or len(data) < limit_s * LEAST_BYTES_PER_S:
+                    raise
+            else:
+                speed = len(data) / (time.monotonic() - began_s)
+                self._bytes_per_s = max(self._bytes_per_s, speed / MARGIN)
+                return True
+            if (found := self.get(name, len(data))) is not None:  # raises if the store is down
+                return found == data
+            limit_s *= MARGIN
+            self._bytes_per_s = len(data) / limit_s
+
+    def _client(self, limit_s: float) -> ObjectStore:
+        if limit_s not in self._clients:
+            self._clients[limit_s] = _open(self.address, limit_s)
+        return self._clients[limit_s]
+
+    def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
+        """See `Blobs`."""
+        with self._errors():
+            try:
+                found = self._store.get(name)
+                return b"" if found.meta["size"] > max_bytes else bytes(found.bytes())
+            except FileNotFoundError:
+                return None
+
+    def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
+        """See `Blobs`. A guest's folder with a name that the client can't read looks empty."""
+        from obstore.exceptions import BaseError
+
+        with self._errors():
+            try:
+                pages = self._store.list(folder, offset=after or None)
+                return sorted(islice((each["path"] for page in pages for each in page), most))
+            except BaseError as error:
+                if "Error performing" in str(error):  # the request failed, not its content
+                    raise
+            # A name with a tab or two slashes fails the whole listing. Guests write two levels
+            # down, such as in `in/site-a`, so list each folder at that level by itself.
+            if "/" in folder:
+                _warn_of_odd_name(f"{self.address}/{folder}")
+                return []
+            level = self._store.list_with_delimiter(folder)
+        below = [each for each in level["common_prefixes"] if f"{each}0" > after]
+        with ThreadPoolExecutor(LISTING_THREADS) as pool:
+            lists = pool.map(lambda each: self.names(each, after, most), below)
+            names = chain((each["path"] for each in level["objects"]), *lists)
+            return sorted(name for name in names if name > after)[:most]
+
+    def delete(self, names: Iterable[str]) -> None:
+        """See `Blobs`."""
+        if all_ := list(names):
+            # Some providers report files that are already gone.
+            with self._errors(), suppress(FileNotFoundError):
+                self._store.delete(all_)
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        from obstore.exceptions import BaseError
+
+        try:
+            yield
+        except (BaseError, FileNotFoundError) as error:  # the latter if there is no such bucket
+            raise BucketFailed(self.address, error) from error
+
+
+@lru_cache(maxsize=1024)  # so each folder is mentioned once
+def _warn_of_odd_name(folder: str) -> None:
+    text = "ignoring %s, where a file has a name that can't be listed: delete that folder by hand"
+    log.warning(text, folder)
+
+
+def _open(address: str, stall_s: float) -> Any:
+    try:
+        from obstore.exceptions import BaseError
+        from obstore.store import from_url
+    except ImportError as error:
+        raise StoreError(f"{address}: to use buckets, run pip install 'atoll[bucket]'") from error
+    try:
+        return from_url(
+            address,
+            client_options={
+                "allow_http": True,  # for your own server with an http:// address
+                "timeout": timedelta(days=7),  # for a whole request, and it can't be turned off
+                "read_timeout": timedelta(seconds=stall_s),
+            },
+            retry_config={"max_retries": 5, "retry_timeout": timedelta(seconds=RETRY_S)},
+        )
+    except (BaseError, ValueError) as error:
+        raise BucketFailed(address, error) from error

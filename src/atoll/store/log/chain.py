@@ -1,0 +1,187 @@
+"""Which files make up a fragment's version: a full copy, and the steps since then.
+
+    f/03/00000016-0002-000028.all.0005      tile 5 of fragment 3: all its values in version 16
+    f/03/00000017-0002-000031.step.0005     its change from version 16 to 17
+    f/03/00000017-0002-000031.step.spare0   restores any one of merger 0's tiles of that step
+
+`0002-000031` is attempt 31 of the run's second owner. A syncer may die before its log entry is
+written, and the next one may merge that version again, so only the log says which files count. It
+also has each tile's digest. A version's digest is a hash of the previous version's and of these.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from math import fsum
+
+import msgspec
+from msgspec.structs import replace
+
+from atoll.control.wire.protocol import KEPT_INCREMENTS
+
+VERSIONS = "f"
+STEP, ALL = "step", "all"
+FEW_STEPS = 2
+"""A reader that is at most this far behind always reads the steps, and never a full copy."""
+
+
+class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The files of one version: a full copy or a step. Their names begin with `name`."""
+
+    name: str
+    digest: str
+    tiles: tuple[str, ...]
+    """Each file's `tile_digest`."""
+    num_spares: int
+    num_bytes: int
+    squares: float
+    """The sum of the squared values in the files, without buffers."""
+    checksum: int = 0
+    """For a full copy: `tile_files.checksum` of the values. Readers check their own copy by it."""
+    varied: tuple[str, ...] = ()
+    """For version 0: the tensors whose values aren't all the same (`tensors/start.py`)."""
+
+    @property
+    def version(self) -> int:
+        return place_of(self.name)[1]
+
+    @property
+    def is_full(self) -> bool:
+        return self.name.endswith(ALL)
+
+    @property
+    def files(self) -> list[str]:
+        return files_of(self.name, len(self.tiles), self.num_spares)
+
+
+class Saved(msgspec.Struct, frozen=True):
+    """What one merger has written of a version. These add up, and then give a `Stored`."""
+
+    tiles: dict[int, str] = {}
+    num_bytes: int = 0
+    squares: tuple[float, ...] = ()
+    """One for each tile, so that their sum doesn't depend on the number of mergers."""
+    checksum: int = 0
+    varied: tuple[str, ...] = ()
+
+    def __add__(self, other: Saved) -> Saved:
+        return Saved(
+            self.tiles | other.tiles,
+            self.num_bytes + other.num_bytes,
+            self.squares + other.squares,
+            (self.checksum + other.checksum) % 2**32,
+            self.varied + other.varied,
+        )
+
+    def stored(self, name: str, num_mergers: int, before: Stored | None = None) -> Stored:
+        """The whole version. `before` is the version that a step follows, or the one whose values a
+        full copy has; None for version 0.
+        """
+        tiles = tuple(self.tiles[number] for number in range(len(self.tiles)))
+        digest = version_digest(before.digest if before else "", tiles)
+        if before is not None and name.endswith(ALL):
+            digest = before.digest
+        varied = () if before else tuple(sorted({*self.varied}))
+        sizes = (num_mergers, self.num_bytes, fsum(self.squares))
+        return Stored(name, digest, tiles, *sizes, self.checksum, varied)
+
+
+class Chain(msgspec.Struct, frozen=True):
+    """A fragment's newest full copy, and the steps up to its newest version.
+
+    `steps` may begin before the full copy. Learners use these to catch up, and mergers to rebuild
+    their state.
+    """
+
+    full: Stored
+    steps: tuple[Stored, ...] = ()
+
+    @property
+    def newest(self) -> Stored:
+        return self.steps[-1] if self.steps else self.full
+
+    @property
+    def version(self) -> int:
+        return self.newest.version
+
+    def after(self, version: int) -> tuple[Stored, ...] | None:
+        """The steps from this version to the newest; None if they are gone, or it doesn't exist."""
+        num_steps = self.version - version
+        if not 0 <= num_steps <= len(self.steps):
+            return None
+        return self.steps[len(self.steps) - num_steps :]
+
+    @property
+    def needed(self) -> tuple[Stored, ...]:
+        """What the newest values are made of: the full copy, and the steps after it."""
+        if (steps := self.after(self.full.version)) is None:
+            raise ValueError(f"the steps after version {self.full.version} aren't listed")
+        return (self.full, *steps)
+
+    def until(self, version: int) -> Chain:
+        """This chain as it was at a version, which mustn't be older than the full copy."""
+        return Chain(self.full, tuple(each for each in self.steps if each.version <= version))
+
+    def for_reader(self, base: int) -> Chain:
+        """Without what a reader with version `base` (-1: none) doesn't need, because a small
+        model's chain can be larger than its steps.
+        """
+        steps = self.after(base)
+        if steps is None or len(steps) > FEW_STEPS:  # it may read the full copy
+            steps = max(steps or (), self.needed[1:], key=len)
+        return Chain(replace(self.full, varied=()), steps or self.steps[-1:])
+
+    def folded(self, full: Stored) -> Chain:
+        """With a newer full copy of a version that this chain already has."""
+        if not self.full.version < full.version <= self.version:
+            return self  # a rollback came in between, or this copy is known
+        num_kept = max(KEPT_INCREMENTS, self.version - full.version)
+        return Chain(full, self.steps[-num_kept:])
+
+
+def extended(chain: Chain | None, new: Stored) -> Chain:
+    """A chain with its next version. A full one, after a rollback, starts it again."""
+    return Chain(new) if chain is None or new.is_full else Chain(chain.full, (*chain.steps, new))
+
+
+def version_name(fragment: int, version: int, epoch: int, attempt: int, form: str) -> str:
+    """How the names of a version's files begin."""
+    return f"{VERSIONS}/{fragment:02d}/{version:08d}-{epoch:04d}-{attempt:06d}.{form}"
+
+
+def place_of(name: str) -> tuple[int, int]:
+    """The fragment and the version in a name."""
+    _, fragment, file = name.split("/")
+    return int(fragment), int(file.partition("-")[0])
+
+
+def tile_name(name: str, tile: int) -> str:
+    """The file of one tile."""
+    return f"{name}.{tile:04d}"
+
+
+def spare_name(name: str, merger: int) -> str:
+    """The file from which one of a merger's tiles can be restored."""
+    return f"{name}.spare{merger}"
+
+
+def folded_name(name: str, tile: int) -> str:
+    """All values of a tile after this step. A merger computes this file when it is asked for it."""
+    return f"{name}.folded{tile:04d}"
+
+
+def files_of(name: str, num_tiles: int, num_spares: int) -> list[str]:
+    """All files of a version."""
+    tiles = [tile_name(name, tile) for tile in range(num_tiles)]
+    return [*tiles, *(spare_name(name, merger) for merger in range(num_spares))]
+
+
+def tile_digest(body: bytes | bytearray | memoryview) -> str:
+    """The first 128 bits of a file's sha256, in hex."""
+    return hashlib.sha256(body).hexdigest()[:32]
+
+
+def version_digest(previous: str, tiles: Sequence[str]) -> str:
+    """A version's digest. For version 0, `previous` is empty."""
+    return hashlib.sha256(" ".join((previous, *tiles)).encode()).hexdigest()

@@ -1,0 +1,38 @@
+"""Documents next to the log: the run's last status, its history, and the model's files.
+
+They are only used for display and export, and a run can continue without them. Files in a store
+can't be changed, so a new version of a document gets the next number, and the older ones are
+deleted.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from atoll.store import DiskFailed
+from atoll.store.interface import Blobs, Body
+from atoll.store.log.entries import number_in
+
+STATUS, HISTORY, MODEL_FILES, RUN_FILE = "status", "history", "model-files", "run-file"
+
+
+def save(blobs: Blobs, name: str, body: Body) -> None:
+    """Write a new version of a document. Raises `StoreError`."""
+    older = blobs.names(f"doc/{name}")
+    number = number_in(older[-1]) + 1 if older else 1
+    blobs.create(f"doc/{name}/{number:012d}", body)
+    blobs.delete(older)
+
+
+def load(blobs: Blobs, name: str) -> bytes:
+    """The newest version of a document. Empty if there is none, or its file can't be read.
+
+    Raises StoreError if the store can't be reached: that doesn't mean that there is no document.
+    """
+    with suppress(DiskFailed):
+        for _ in range(2):  # retry once: the file may have just been replaced and deleted
+            names = blobs.names(f"doc/{name}")
+            body = blobs.get(names[-1]) if names else None
+            if body is not None:
+                return body
+    return b""

@@ -1,0 +1,114 @@
+"""Deletes files that the run no longer needs.
+
+A restart reads the newest snapshot, or the one before it if that is damaged. The log and all
+`.step` files are therefore kept from the older of the two onwards. Older snapshots are deleted,
+except for some that the user can roll back to. These don't need the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import msgspec
+
+from atoll.store.interface import Blobs
+from atoll.store.log import LogDamaged
+from atoll.store.log.chain import VERSIONS, place_of
+from atoll.store.log.entries import entry_name, number_in
+from atoll.store.log.reader import LOG
+from atoll.store.log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, snapshot_name
+
+KEEP_LAST = 2
+"""How many of the newest snapshots to keep, along with the log from the oldest of them onwards."""
+
+
+@dataclass(frozen=True, slots=True)
+class Retention:
+    """Which snapshots to keep: the newest, and permanent ones spread evenly over the budget."""
+
+    num_permanent: int = 0
+    """How many to keep permanently. With 4, the first one after each quarter of the budget."""
+    budget: int = 1
+
+    def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
+        """Why a snapshot is kept. Empty if it isn't. `among` lists all snapshots, oldest first."""
+        why = f"the first after {kept.mark} of the budget" if kept.mark else ""
+        if kept in among[-KEEP_LAST:]:
+            why = why or "among the newest"
+        return f"{why}; undone by a rollback" if why and kept.is_undone else why
+
+    def kept(self, snapshots: Sequence[Kept]) -> tuple[Kept, ...]:
+        """Which of these snapshots to keep, oldest first."""
+        return tuple(each for each in snapshots if self.reason(each, snapshots))
+
+    def mark(self, spent_before: int, spent: int) -> str:
+        """The budget milestone just passed, such as "25%", if it calls for a permanent snapshot."""
+        if not self.budget:  # the run's length isn't known yet
+            return ""
+        before, now = (self.num_permanent * each // self.budget for each in (spent_before, spent))
+        return f"{now / self.num_permanent:.0%}" if now > before else ""
+
+
+def remove_unneeded(blobs: Blobs, newest: Snapshot, is_urgent: bool = False) -> None:
+    """Delete everything that isn't needed for a restart or by a kept snapshot.
+
+    This is safe even if the syncer hasn't yet noticed that another one has taken over. Its newest
+    snapshot is older than the new owner's, so it only deletes what the new owner doesn't need
+    either.
+
+    If it `is_urgent` because the disk is short, only the newest snapshot is kept for a restart.
+    """
+    stays = {snapshot_name(each.entry) for each in newest.kept}
+    old = [name for name in blobs.names(SNAPSHOTS) if number_in(name) < newest.entry]
+    unneeded = [name for name in old if name not in stays]
+    oldest = newest if is_urgent else _oldest_to_recover_from(blobs, newest)
+    if oldest is not None:
+        owners = {entry_name(number) for number in newest.owners}
+        entries = [name for name in blobs.names(LOG) if number_in(name) <= oldest.entry]
+        unneeded += [name for name in entries if name not in owners]
+        unneeded += _old_versions(blobs, newest, oldest)
+    blobs.delete(unneeded)
+
+
+def _oldest_to_recover_from(blobs: Blobs, newest: Snapshot) -> Snapshot | None:
+    """The oldest snapshot that a restart may need. None if we can't tell, so nothing is deleted."""
+    if len(newest.kept) < KEEP_LAST:
+        return None  # there are too few, so a restart may need the log from its beginning
+    with suppress(LogDamaged):
+        return read_snapshot(blobs, snapshot_name(newest.kept[-KEEP_LAST].entry))
+    return None
+
+
+def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]:
+    """The version files that no kept snapshot and no restart needs."""
+    used: set[str] = set()
+    for kept in newest.kept:
+        with suppress(LogDamaged):  # nobody can use that snapshot anyway
+            snapshot = read_snapshot(blobs, snapshot_name(kept.entry))
+            for chain in snapshot.chains.values() if snapshot else ():
+                used |= {each.name for each in chain.needed}
+    for chain in (*newest.chains.values(), *oldest.chains.values()):
+        used |= {each.name for each in (chain.full, *chain.steps)}
+    since = {fragment: chain.version for fragment, chain in oldest.chains.items()}
+    found = []
+    for name in blobs.names(VERSIONS):
+        try:
+            fragment, version = place_of(name)
+        except ValueError:  # not ours, such as `.nfs0001` or `.DS_Store`
+            continue
+        # Not `<=`: the run's next owner may be making a full copy of exactly that version.
+        if version < since.get(fragment, 0) and name.rpartition(".")[0] not in used:
+            found.append(name)
+    return found
+
+
+def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
+    """Free disk space: delete the older snapshots that aren't permanent, and what only they need.
+    Returns the newest snapshot, with its shorter list of kept ones.
+    """
+    kept = tuple(each for each in newest.kept if each.mark or each.entry == newest.entry)
+    newest = msgspec.structs.replace(newest, kept=kept)
+    remove_unneeded(blobs, newest, is_urgent=True)
+    return newest

@@ -1,0 +1,70 @@
+"""Snapshots: the state of a run after a given entry, so that readers can start there."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from atoll.control.wire.protocol import FORMAT
+from atoll.store.interface import Blobs
+from atoll.store.log.chain import Chain
+from atoll.store.log.entries import seal, unseal
+from atoll.tensors.settings import Merging
+
+SNAPSHOTS = "snap"
+
+
+class Kept(msgspec.Struct, frozen=True):
+    """A kept snapshot. By then, `tokens` had been merged and `spent` of the budget used.
+
+    A `mark` such as "25%" means that it is the first snapshot after that share of the budget, and
+    is kept permanently.
+    """
+
+    entry: int
+    tokens: int
+    spent: int
+    mark: str
+    written_s: float = 0.0
+    """When it was written, in seconds since 1970."""
+    num_bytes: int = 0
+    is_undone: bool = False
+    """The run was rolled back to an earlier snapshot."""
+
+
+class Snapshot(msgspec.Struct, frozen=True):
+    """The state after `entry`, whose digest is `digest`. `core` is the syncer core's state."""
+
+    entry: int
+    digest: str
+    epoch: int
+    owners: tuple[int, ...]
+    numbers: dict[str, Any]
+    merging: Merging | None
+    """Stored here because version 0, which determined it, may have been deleted by now."""
+    layout: dict[str, Any]
+    chains: dict[int, Chain]
+    """Each fragment's files. The mergers' state isn't stored: they rebuild it from the steps."""
+    core: bytes
+    kept: tuple[Kept, ...]
+    """The snapshots that are kept, oldest first. The last is this one."""
+    revoked: dict[str, int] = {}
+    """For each name, when its passes were revoked, in ms."""
+    format: int = FORMAT
+
+
+def snapshot_name(entry: int) -> str:
+    """The file name of the snapshot taken after an entry."""
+    return f"{SNAPSHOTS}/{entry:012d}"
+
+
+def read_snapshot(blobs: Blobs, name: str) -> Snapshot | None:
+    """Read a snapshot. None if it was deleted in the meantime. Raises `LogDamaged`."""
+    body = blobs.get(name)
+    return None if body is None else msgspec.json.decode(unseal(name, body)[1], type=Snapshot)
+
+
+def write_snapshot(blobs: Blobs, snapshot: Snapshot) -> None:
+    """Write a snapshot. The files that it refers to must already exist."""
+    blobs.create(snapshot_name(snapshot.entry), seal(snapshot)[1])

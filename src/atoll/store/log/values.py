@@ -1,0 +1,273 @@
+"""Reads and writes the values of a version, one tile at a time.
+
+Learners, followers, exports and mergers all read in this way, from a folder, a bucket or a merger's
+server, and so they all get the same bits. Each file is checked against its digest before use.
+
+The model's values exist only in the store, so one flipped bit there must not lose them. Each merger
+therefore adds a *spare* to the tiles that it writes for a version: the XOR of their files. If one
+of them is damaged or missing, the XOR of the spare and all the others is that file.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import fsum
+
+import torch
+from torch import Tensor
+
+from atoll.store import DiskFailed, StoreError
+from atoll.store.interface import Blobs, Body
+from atoll.store.log import TileDamaged
+from atoll.store.log.chain import (
+    FEW_STEPS,
+    Chain,
+    Saved,
+    Stored,
+    folded_name,
+    spare_name,
+    tile_digest,
+    tile_name,
+    version_digest,
+)
+from atoll.tensors.codecs import as_uint8
+from atoll.tensors.kernels import Kernels, kernels
+from atoll.tensors.merge import Measured, measured
+from atoll.tensors.published import TileUpdate, Update, Version
+from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.tile_files import TileFile, checksum, codec_in
+from atoll.tensors.tiles import HEADER_BYTES, Tile, bytes_of, file_bytes
+
+Kept = dict[int, tuple[Version, TileUpdate]]
+"""The tiles of a download that have arrived, each with the version that it leads to."""
+Get = Callable[[str, int], Body | None]
+"""Reads a file of at most this many bytes, like `Blobs.get`."""
+
+log = logging.getLogger("atoll.store")
+
+
+class CopyDiffers(ValueError):
+    """A reader's own copy isn't what was published. It has to read a full copy."""
+
+
+@dataclass(frozen=True)
+class TileReader:
+    """Reads the tiles of one fragment. Raises TileDamaged, or whatever `get` raises."""
+
+    get: Get
+    tiles: Sequence[Tile]
+    use: Kernels = field(default_factory=lambda: kernels(fast=False))
+
+    def file(self, stored: Stored, tile: Tile) -> TileFile:
+        """One file of a version, restored from its spare if necessary."""
+        name = tile_name(stored.name, tile.number)
+        try:
+            body = self.get(name, tile.file_bytes("fp32"))
+            what = "it is missing" if body is None else "its content doesn't match its digest"
+        except DiskFailed as error:  # such as a bad sector
+            body, what = None, f"it can't be read: {error.__cause__}"
+        if body is None or tile_digest(body) != stored.tiles[tile.number]:
+            body = self._restored(stored, tile)
+            if body is None or tile_digest(body) != stored.tiles[tile.number]:
+                raise TileDamaged(name, what)
+            log.warning("%s is damaged (%s), so its spare was used: check the disk", name, what)
+        return TileFile.read(body, tile)
+
+    def _restored(self, stored: Stored, tile: Tile) -> Body | None:
+        merger, spare = tile.owner(stored.num_spares), Spare()
+        others = [e for e in self.tiles if e.owner(stored.num_spares) == merger and e is not tile]
+        names = [tile_name(stored.name, each.number) for each in others]
+        most_bytes = max(each.file_bytes("fp32") for each in self.tiles)
+        for name in (spare_name(stored.name, merger), *names):
+            if not (body := self.get(name, most_bytes)):
+                return None
+            spare.add(as_uint8(body))
+        with suppress(ValueError):
+            return spare.body[: file_bytes(codec_in(bytes(spare.body[:HEADER_BYTES])), tile.size)]
+        return None
+
+    def values(self, chain: Chain, tile: Tile) -> Tensor:
+        """A tile's values in the newest version, zeros included."""
+        full, *steps = chain.needed
+        if tile.is_buffer or not steps:
+            return self.file(chain.newest if steps else full, tile).values()
+        values = self.file(full, tile).values()
+        for step in self.files(steps, tile):
+            self.use.add_(values, [(step, 1.0)])
+        return values
+
+    def files(self, steps: Sequence[Stored], tile: Tile) -> Iterator[TileFile]:
+        """The files that apply these steps. A buffer's hold values, so its last one is enough."""
+        return (self.file(step, tile) for step in (steps[-1:] if tile.is_buffer else steps))
+
+    def latest(self, chain: Chain, tile: Tile, is_served: bool) -> Tensor:
+        """Like `values`. But if the files come from a merger, it adds up the steps for us."""
+        if not (is_served and chain.needed[1:]):
+            return self.values(chain, tile)
+        name = folded_name(chain.newest.name, tile.number)
+        try:
+            return TileFile.read(self.get(name, tile.file_bytes("fp32")) or b"", tile).values()
+        except ValueError:
+            raise TileDamaged(name, "it is missing") from None
+
+
+class Download:
+    """Collects the cheapest files that give a reader a fragment's newest version. Call `read` for
+    every tile, in any order and from any threads, and then `result`. Raises CopyDiffers.
+
+    `base` is the version that the reader has. Without one, `own` may give the exact files of the
+    values that the reader began with: sites that load the same pretrained model needn't download
+    it. `kept` gets each tile as it arrives. Pass it again to resume, even with a newer chain.
+    """
+
+    def __init__(
+        self,
+        chain: Chain,
+        tiles: Sequence[Tile],
+        base: Version | None,
+        own: Callable[[], Sequence[TileFile]] | None = None,
+        is_served: bool = False,
+        kept: Kept | None = None,
+    ) -> None:
+        self._chain, self._tiles, self._is_served = chain, tiles, is_served
+        self._checksums = base.checksums if base else {}
+        self._kept = {} if kept is None else kept
+        if self._checksums.get(chain.full.version, chain.full.checksum) != chain.full.checksum:
+            raise CopyDiffers(
+                f"this machine's copy of version {chain.full.version} differs from the run's, so "
+                "it is downloaded again. If this repeats, test this machine's memory"
+            )
+        if base is not None and chain.after(base.version) is not None:
+            if self._steps_after(base) is None:
+                raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
+            for tile in tiles:
+                self._kept.setdefault(tile.number, (base, TileUpdate()))
+        first = Version(0, chain.full.digest)
+        if own and not (base or self._kept or chain.full.version) and self._is_cheap(first):
+            for number, file in enumerate(own()):
+                if tile_digest(file.body) == chain.full.tiles[number]:
+                    self._kept[number] = (first, TileUpdate(file))
+
+    def _steps_after(self, start: Version) -> Sequence[Stored] | None:
+        """The steps from a version to the newest. None if they are gone, or don't lead there."""
+        steps, digest = self._chain.after(start.version), start.digest
+        for step in steps or ():
+            digest = version_digest(digest, step.tiles)
+        return steps if digest == self._chain.newest.digest else None
+
+    def _is_cheap(self, start: Version) -> bool:
+        """Whether the steps from a version take fewer bytes than a full copy. A few always count
+        as cheaper: a merger would have to compute that copy.
+        """
+        if (steps := self._chain.after(start.version)) is None or len(steps) <= FEW_STEPS:
+            return steps is not None
+        return sum(each.num_bytes for each in steps) <= self._full_bytes(self._is_served)
+
+    def _full_bytes(self, may_fold: bool) -> int:
+        stored = sum(each.num_bytes for each in self._chain.needed)
+        return min(stored, bytes_of(self._tiles, "fp32")) if may_fold else stored
+
+    def read(self, reader: TileReader, number: int) -> None:
+        """Read one tile."""
+        chain, tile = self._chain, self._tiles[number]
+        start, found = self._kept.get(number, (None, TileUpdate()))
+        steps = self._steps_after(start) if start and self._is_cheap(start) else None
+        if steps is None and self._full_bytes(True) < self._full_bytes(False):
+            values = reader.latest(chain, tile, self._is_served)  # one file takes less memory too
+            found = TileUpdate(TileFile.of("fp32", values))
+        else:
+            if steps is None:
+                found, steps = TileUpdate(reader.file(chain.full, tile)), chain.needed[1:]
+            files = tuple(reader.files(steps, tile))
+            are_values = tile.is_buffer and files
+            found = TileUpdate(files[0]) if are_values else found.then(TileUpdate(None, files))
+        self._kept[number] = (Version(chain.version, chain.newest.digest), found)
+
+    def result(self) -> Update:
+        """All tiles."""
+        newest, kept = self._chain.newest, [self._kept[tile.number] for tile in self._tiles]
+        assert all(start.digest == newest.digest for start, _ in kept), "every tile was read"
+        tiles = [found for _, found in kept]
+        return Update(newest.version, newest.digest, tiles, checksums=self._checksums)
+
+
+class Spare:
+    """The XOR of some files. Shorter ones count as filled up with zeros."""
+
+    def __init__(self) -> None:
+        self._raw = torch.zeros(0, dtype=torch.uint8)
+
+    def add(self, raw: Tensor) -> None:
+        """Include a file's bytes."""
+        if len(raw) > len(self._raw):
+            raw, self._raw = self._raw, raw.clone()
+        self._raw[: len(raw)] ^= raw
+
+    @property
+    def body(self) -> memoryview:
+        return byte_view(self._raw)
+
+
+class TileWriter:
+    """Writes one merger's tiles of a version, from any threads. Raises StoreError."""
+
+    def __init__(self, blobs: Blobs, name: str, use: Kernels) -> None:
+        self._blobs, self._name, self._use = blobs, name, use
+        self._spare, self._lock = Spare(), threading.Lock()
+        self._saved: dict[int, Saved] = {}
+        self.steps: dict[str, TileFile] = {}
+        """The steps that were written, by name."""
+
+    @property
+    def digests(self) -> Mapping[int, str]:
+        """The tiles that were written so far."""
+        with self._lock:
+            return {number: saved.tiles[number] for number, saved in self._saved.items()}
+
+    def step(self, tile: Tile, step: Measured) -> None:
+        """Write a tile's step."""
+        self._create(name := tile_name(self._name, tile.number), step.file.body)
+        self.steps[name] = step.file
+        self._note(tile, step)
+
+    def full(self, tile: Tile, file: TileFile) -> None:
+        """Write all values of a tile. If it was written before, the first file stays."""
+        if tile.number in self._saved:
+            return
+        self._create(tile_name(self._name, tile.number), file.body)
+        values = file.values()
+        bounds = ((span.piece.name, *values[span.in_tile].aminmax()) for span in tile.spans)
+        varied = tuple(name for name, low, high in bounds if low != high)
+        self._note(tile, measured(self._use, tile, file), checksum(tile, values), varied)
+
+    def _create(self, name: str, body: memoryview) -> None:
+        # After a part of the log was lost, the next owner uses the same names as the lost one.
+        if not self._blobs.create(name, body) and self._blobs.get(name) != bytes(body):
+            raise StoreError(f"{name} is left over from an earlier attempt: try again")
+
+    def _note(self, tile: Tile, new: Measured, sum_: int = 0, varied: tuple[str, ...] = ()) -> None:
+        digest, squares = tile_digest(new.file.body), 0.0 if tile.is_buffer else fsum(new.squares)
+        saved = Saved({tile.number: digest}, len(new.file.raw), (squares,), sum_, varied)
+        with self._lock:
+            if self._saved.setdefault(tile.number, saved) is saved:
+                self._spare.add(new.file.raw)
+
+    def finish(self, merger: int) -> Saved:
+        """Write the spare, once all tiles are written."""
+        if self._saved:
+            self._create(spare_name(self._name, merger), self._spare.body)
+        return sum(self._saved.values(), Saved())
+
+
+def write_full(
+    blobs: Blobs, name: str, tiles: Sequence[Tile], values_of: Callable[[Tile], Tensor]
+) -> Saved:
+    """Write a full copy of a fragment without any mergers."""
+    writer = TileWriter(blobs, name, kernels(fast=False))
+    for tile in tiles:
+        writer.full(tile, TileFile.exact(values_of(tile)))
+    return writer.finish(0)
