@@ -37,6 +37,7 @@ from torch import Tensor, nn
 
 import atoll
 from atoll.control.access.addresses import Address
+from atoll.observe.status import Status
 from atoll.run.run_folder import RunFolder, free_port, invite_at
 from atoll.run.watcher import fetch_status
 from atoll.tensors.raw_bytes import byte_view
@@ -136,7 +137,7 @@ def run(stack: ExitStack, home: Path, asked: argparse.Namespace) -> dict[str, An
         theirs.close()
         return ours
 
-    def wait(what: str, is_there: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    def wait(what: str, is_there: Callable[[Status], object]) -> Status:
         until_s = time.monotonic() + WAIT_S
         while time.monotonic() < until_s and all(each.is_alive() for each in children):
             if (status := fetch_status(invite_at(folder))).get("fragments") and is_there(status):
@@ -145,7 +146,7 @@ def run(stack: ExitStack, home: Path, asked: argparse.Namespace) -> dict[str, An
             time.sleep(0.5)
         raise SystemExit(f"this never happened: {what}")
 
-    def all_merged(name: str, since: dict[str, Any]) -> Callable[[dict[str, Any]], bool]:
+    def all_merged(name: str, since: Status) -> Callable[[Status], bool]:
         """Whether every fragment has a newer version than then, with this learner's work."""
         before = [each["version"] for each in since["fragments"]]
         return lambda status: (

@@ -51,7 +51,7 @@ def tokens_per_s(machines: Lab, invite_file: Path) -> float:
     invite = read_invite(invite_file)
     invite = replace(invite, addresses=(Address("127.0.0.1", invite.addresses[0].port),))
 
-    def status() -> dict[str, Any]:
+    def status() -> Any:
         return machines["a"].in_network(lambda: fetch_status(invite))
 
     def num_merged() -> int:

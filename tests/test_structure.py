@@ -14,6 +14,7 @@ import sys
 import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterable
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -75,6 +76,17 @@ def test_packages_only_import_those_below_them() -> None:
         return rules.import_direction(tree, package, RANKS, PACKAGES) if package else ()
 
     assert_none(listed(sources(), rule))
+
+
+def test_modules_import_each_other_in_no_circle() -> None:
+    """Not even for types. Only the simulator's world and its nodes may name each other."""
+    names = {path: ".".join(path.relative_to(SOURCE.parent).parts)[:-3] for path in sources()}
+    imports = {
+        name.removesuffix(".__init__"): {each for _, each in rules.imported_modules(parse(path))}
+        for path, name in names.items()
+        if name != "atoll.simulator.world"
+    }
+    TopologicalSorter(imports).prepare()
 
 
 def test_core_has_no_forbidden_imports() -> None:

@@ -14,11 +14,11 @@ from atoll.control.access.addresses import Address
 from atoll.control.access.invite import invite_to, read_invite, write_invite
 from atoll.control.access.passes import new_secret
 from atoll.observe.page.history import Past
+from atoll.observe.status import save_status
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.template import run_file_text
 from atoll.run.watcher import Look, Watcher
 from atoll.store.log import documents
-from atoll.syncer.status import save_status
 from cli.served import command, served
 
 WAITING = "1 of 2 required learners are live"

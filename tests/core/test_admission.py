@@ -9,7 +9,7 @@ import pytest
 
 from atoll.core.ids import Cut, CutId, Mark
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.contributions import refusal
+from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.roster import Member, new_member
 from atoll.core.syncer.state import Fragment
 

@@ -21,7 +21,8 @@ import atoll
 import words
 from atoll.core.learner.lease_reader import LeaseReader
 from atoll.core.settings import ProtocolSettings
-from atoll.learner import DataError, Learner, batches
+from atoll.learner import DataError, Learner
+from atoll.learner.data import batches
 from atoll.learner.data.batches import Batches, DataGroup, Loop
 from atoll.learner.driver import Mailbox
 from atoll.learner.join import IslandOptions

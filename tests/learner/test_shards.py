@@ -15,7 +15,8 @@ from torch import nn
 import atoll
 import words
 from atoll.core.settings import ProtocolSettings
-from atoll.learner import DataError, Learner, shards
+from atoll.learner import DataError, Learner
+from atoll.learner.data import shards
 from atoll.learner.join import IslandOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of

@@ -11,10 +11,10 @@ import pytest
 
 import words
 from atoll.control.access.passes import Role
+from atoll.observe.status import load_status
 from atoll.store.disk import Disk
 from atoll.store.log.entries import Stopped
 from atoll.store.log.reader import blobs_of, read_run
-from atoll.syncer.status import load_status
 from syncer.client import ROOT, RUN, Client, Http, Merger, begun, serving, settings_of, until
 from syncer.processes import running, syncer
 

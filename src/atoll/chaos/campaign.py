@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -30,6 +29,7 @@ from atoll.launch.engines import EngineError
 from atoll.launch.part import Part
 from atoll.launch.session import Session
 from atoll.launch.up import Launch
+from atoll.observe.status import Status
 from atoll.run import report
 from atoll.run.progress import Progress
 from atoll.run.run_file import RunFile, to_plain
@@ -85,7 +85,7 @@ class Campaign:
     injector: Injector = field(init=False)
     _together_s: float = float("inf")
     _link_of: dict[str, int] = field(default_factory=dict)
-    _status: dict[str, Any] = field(default_factory=dict)
+    _status: Status = field(default_factory=Status)
 
     def run(self) -> Generator[Progress, None, None]:
         """Run the campaign, yielding its progress for display. Call `report` afterwards."""

@@ -11,11 +11,11 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
 
 from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck, Targets
 from atoll.chaos.kinds import SYNCER
+from atoll.observe.status import Status
 from atoll.run.report import KILL
 
 PATIENCE_S = 90.0
@@ -24,7 +24,7 @@ TICK_S = 0.05
 STOP_S = 60.0
 
 
-def versions_in(status: dict[str, Any]) -> list[int]:
+def versions_in(status: Status) -> list[int]:
     """The version of each fragment, from the syncer's status. Empty if none are listed."""
     return [each["version"] for each in status.get("fragments", [])]
 
@@ -60,7 +60,7 @@ class Injector:
         """Whether all faults have been injected and have ended."""
         return self._thread is not None and not self._thread.is_alive()
 
-    def look(self, status: dict[str, Any]) -> None:
+    def look(self, status: Status) -> None:
         """Note which targets have recovered. `status` is empty if the syncer didn't answer."""
         now_s, learners = self.clock(), status.get("learners", {})
         for name, member in learners.items():
@@ -72,7 +72,7 @@ class Injector:
                 each.back_s = now_s
                 self.say(each.who, f"is back, {now_s - each.done_s:.1f} s after {each.fault.kind}")
 
-    def _has_recovered(self, struck: Struck, status: dict[str, Any]) -> bool:
+    def _has_recovered(self, struck: Struck, status: Status) -> bool:
         """The syncer has recovered once it merges again. A learner has recovered once P merges
         (P = number of fragments) have followed the fault, and recent ones include its work.
 

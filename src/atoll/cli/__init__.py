@@ -34,30 +34,41 @@ from rich.markup import escape
 from atoll import __version__
 from atoll.cli.output import print_json
 
-COMMANDS: Final[dict[str, str]] = {
-    "demo": "Train on three learners, kill one, and watch the run heal.",
-    "up": "Start a whole run: on this machine, over SSH, on Slurm, Kubernetes, Ray or in clouds.",
-    "logs": "Show what a site or the syncer of `atoll up` has printed.",
-    "down": "End a run, fetch its model, and remove everything that `atoll up` has made.",
-    "init": "Prepare a run: run file, certificates, invite.",
-    "syncer": "Start a run's syncer.",
-    "run": "Make a training command one site of a run, without changing it.",
-    "learner": "Train a built-in model as one learner of a run.",
-    "watch": "Show how a run is doing, and what to do if something is wrong.",
-    "export": "Save the merged model in a folder that from_pretrained can load.",
-    "stop": "End a run early.",
-    "invite": "Write an invite for a single learner.",
-    "revoke": "Remove a learner, and cancel its invites.",
-    "retire": "Tell a run that a site won't come back.",
-    "rollback": "Return to an earlier snapshot of the model.",
-    "move": "Move a run into a bucket or a shared folder.",
-    "rm": "Delete a run: its folder, and its files in a bucket.",
-    "plan": "Suggest settings for a run on several machines, and estimate its cost.",
-    "doctor": "Check whether this machine is ready.",
-    "verify": "Check a run's recordings for wrong decisions and double-counted work.",
-    "chaos": "Break a run on purpose, and check that it recovers.",
+GROUPS: Final[dict[str, dict[str, str]]] = {
+    "Start here": {
+        "demo": "Train on three learners, kill one, and watch the run heal.",
+        "up": "Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.",
+        "watch": "Show how a run is doing, and what to do if something is wrong.",
+        "logs": "Show what a site or the syncer of `atoll up` has printed.",
+        "down": "End a run, fetch its model, and remove everything that `atoll up` has made.",
+    },
+    "Start each part yourself": {
+        "init": "Prepare a run: run file, certificates, invite.",
+        "syncer": "Start a run's syncer.",
+        "run": "Make a training command one site of a run, without changing it.",
+        "invite": "Write an invite for a single learner.",
+        "stop": "End a run early.",
+        "export": "Save the merged model in a folder that from_pretrained can load.",
+    },
+    "Before a run": {
+        "plan": "Suggest settings for a run on several machines, and estimate its cost.",
+        "doctor": "Check whether this machine is ready.",
+    },
+    "When something goes wrong": {
+        "retire": "Tell a run that a site won't come back.",
+        "revoke": "Remove a learner, and cancel its invites.",
+        "rollback": "Return to an earlier snapshot of the model.",
+        "move": "Move a run into a bucket or a shared folder.",
+        "rm": "Delete a run: its folder, and its files in a bucket.",
+    },
+    "To test Atoll itself": {
+        "learner": "Train a built-in model as one learner of a run.",
+        "chaos": "Break a run on purpose, and check that it recovers.",
+        "verify": "Check a run's recordings for wrong decisions and double-counted work.",
+    },
 }
 """Every command and its line in `atoll --help`, in the order shown there."""
+COMMANDS: Final = {name: line for group in GROUPS.values() for name, line in group.items()}
 HIDDEN: Final = ("part",)
 """Commands that only Atoll itself calls."""
 OTHER_FOLDER = "use a folder that you can write to"
@@ -119,9 +130,11 @@ def build_app(arguments: Sequence[str]) -> typer.Typer:
     named = next((each for each in arguments if each in (*COMMANDS, *HIDDEN)), "")
     if named in HIDDEN:
         app.command(named, hidden=True)(load(named))
-    for name, line in COMMANDS.items():
-        function = load(name) if name == named else _not_loaded
-        app.command(name, short_help=line, help=_help_of(function))(function)
+    for group, commands in GROUPS.items():
+        for name, line in commands.items():
+            function = load(name) if name == named else _not_loaded
+            text = _help_of(function)
+            app.command(name, short_help=line, help=text, rich_help_panel=group)(function)
     return app
 
 

@@ -6,11 +6,11 @@ The syncer computes all of this and sends it as `health`. This module only forma
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from rich.text import Text
 
 from atoll.cli.quantities import mega, short_count, short_duration
+from atoll.observe.status import Status
 from atoll.store.places import address_of, is_bucket
 
 COLOURS = {"healthy": "green", "finished": "green", "degraded": "yellow", "stopped": "bold red"}
@@ -18,7 +18,7 @@ MAX_SITES = 16
 """`--json` has the others."""
 
 
-def headline(status: dict[str, Any]) -> str:
+def headline(status: Status) -> str:
     """The one-line summary, such as "degraded for 3 min, 24%, 2 h 10 min left: ..."."""
     health = status["health"]
     if health["state"] == "finished":
@@ -35,7 +35,7 @@ def headline(status: dict[str, Any]) -> str:
     return f"{text}: {health['why']}" if health["why"] else text
 
 
-def summary(status: dict[str, Any]) -> str:
+def summary(status: Status) -> str:
     """For a run that has ended: tokens, time, and if it ended early, the reason."""
     merged, budget, unit, times = status["merged"], status["budget"], "tokens", status["times"]
     if status.get("budget_steps"):
@@ -52,12 +52,12 @@ def summary(status: dict[str, Any]) -> str:
     return text if is_whole else f"{text}, {status['health']['why']}"
 
 
-def share_merged(status: dict[str, Any]) -> str:
+def share_merged(status: Status) -> str:
     """The share of the trained tokens that was merged. The rest was late, overwritten or lost."""
     return f"{min(1.0, status['merged'] / max(1, status['trained'])):.0%}"
 
 
-def data_seen(status: dict[str, Any]) -> list[str]:
+def data_seen(status: Status) -> list[str]:
     """How much of each site's own data is in the model, a line for each of the first sites."""
     seen, lines = status.get("seen", {}), []
     whole = sum(each["counted"] for each in seen.values())
@@ -70,7 +70,7 @@ def data_seen(status: dict[str, Any]) -> list[str]:
     return lines
 
 
-def figures(status: dict[str, Any]) -> list[str]:
+def figures(status: Status) -> list[str]:
     """Learners and merges, then tokens and traffic, in lines of up to 80 columns."""
     if "tally" not in status:
         return []

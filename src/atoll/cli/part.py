@@ -20,10 +20,10 @@ from atoll.control.access.site import MISTAKE, TOLD_TO_STOP
 from atoll.core.reasons import ENDED
 from atoll.launch.keeper import LOOK_S, keep_site
 from atoll.launch.part import SETTINGS, Part, part_in
+from atoll.observe.status import load_status
 from atoll.run.run_folder import RunFolder
 from atoll.run.sites import HERE
 from atoll.store import StoreError
-from atoll.syncer.status import load_status
 
 
 def part(

@@ -14,12 +14,12 @@ from atoll.cli.headline import data_seen, headline, next_step
 from atoll.cli.output import log_to_stderr
 from atoll.control.access.addresses import parse_address, refuse_plain_listener
 from atoll.core.settings import SettingsError
+from atoll.observe.status import Status, load_status
 from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status
 from atoll.store import StoreError
 from atoll.syncer.standby import SILENCE_S
-from atoll.syncer.status import load_status
 
 
 def syncer(
@@ -89,7 +89,7 @@ def syncer(
     options = folder.syncer_options(run, new=not standby and folder.is_new)
     process_options = ProcessOptions(as_json, takeover_after if standby else 0.0, watch_stdin)
     code = serve_run(replace(run.syncer, service=service), options, process_options)
-    kept = {}
+    kept = Status()
     with suppress(StoreError):  # the exit code matters more than the last line
         kept = load_status(folder.blobs())
     if kept.get("phase") == "ended" and not as_json:

@@ -23,6 +23,7 @@ from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
 from atoll.core.settings import SettingsError
 from atoll.observe.page import saved
+from atoll.observe.status import LearnerStatus, Status
 from atoll.run.run_file import parse, read_run_file
 from atoll.run.run_folder import RunFolder
 from atoll.run.watcher import Look, Watcher, history_of, page_address, watcher_at
@@ -156,8 +157,8 @@ def summary(look: Look, run: str) -> dict[str, Any]:
         "merging": str(status.get("merging", "")),
         "counting": str(status.get("counting", "")),
         "seen": status.get("seen", {}),
-        **{key: int(status.get(key, 0)) for key in ("trained", "merged", "budget")},
-        **{key: int(status.get(key, 0)) for key in ("registered", "live", "busy", "away")},
+        **{key: status.get(key, 0) for key in ("trained", "merged", "budget")},
+        **{key: status.get(key, 0) for key in ("registered", "live", "busy", "away")},
         "merges": int(tally.get("merges", 0)),
         "thin": int(tally.get("thin", 0)),
         "repeated_items": int(status.get("repeated_items", 0)),
@@ -169,7 +170,7 @@ def summary(look: Look, run: str) -> dict[str, Any]:
     }
 
 
-def _learner(each: dict[str, Any]) -> dict[str, Any]:
+def _learner(each: LearnerStatus) -> dict[str, Any]:
     """A learner's status without `merged`, which also counts overwritten and lost work."""
     plain = {key: value for key, value in each.items() if key != "merged"}
     return plain | {"tokens_since_merge": each["tokens"] - each["merged"]}
@@ -204,7 +205,7 @@ def view(look: Look, run: str) -> Group:
     return Group(*parts)
 
 
-def _learners(status: dict[str, Any]) -> Table:
+def _learners(status: Status) -> Table:
     num_fragments = len(status["fragments"])
     table = Table(box=None, pad_edge=False)
     for heading in ("learner", "state", "step", "tokens", "s/step", "loss", "merged in"):

@@ -12,6 +12,6 @@ its tunnel (`keeper.py`). `down.py` undoes all that.
            └ python       imports a trainer, which gets Atoll's callback      `hooks.py`
                           or steps an optimizer, which is found with its model   `any_loop.py`
 
-The learner and the supervisor talk past the launchers between them (`control/access/site.py`). A command
-either joins the run or is stopped: it never goes on training alone.
+The learner and the supervisor talk past the launchers between them (`control/access/site.py`). A
+command either joins the run or is stopped: it never goes on training alone.
 """

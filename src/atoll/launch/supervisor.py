@@ -31,10 +31,10 @@ from atoll.control.access.invite import Invite
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING
 from atoll.observe.page.history import HELD_OUT
+from atoll.observe.status import load_status
 from atoll.run.watcher import announce_final_loss, fetch_status, tell_final_loss
 from atoll.store import StoreError
 from atoll.store.places import store_at
-from atoll.syncer.status import load_status
 
 HEALTHY_S = 60.0
 """A command that has trained for this long works, whatever ends it later."""

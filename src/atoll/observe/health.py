@@ -10,12 +10,12 @@ import math
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from statistics import median
-from typing import Any
 
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.roster import LIVE
 from atoll.core.syncer.state import FINISHING, TRAINING
+from atoll.observe.status import HealthStatus, LearnerStatus, Status
 from atoll.tensors.settings import MergeSettings
 
 STARTING = "starting"
@@ -82,7 +82,7 @@ class Health:
     _best: dict[str, tuple[float, float]] = field(default_factory=dict)
     """Each learner's lowest median loss so far, and the noise at that time."""
 
-    def look(self, now_s: float, status: dict[str, Any]) -> dict[str, Any]:
+    def look(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
         merged, budget = status.get("merged", 0), status.get("budget", 0)
         self._count(now_s, status)
@@ -101,7 +101,7 @@ class Health:
             "participation": self._participation(),
         }
 
-    def _count(self, now_s: float, status: dict[str, Any]) -> None:
+    def _count(self, now_s: float, status: Status) -> None:
         tally = status.get("tally", {"merges": 0, "learners_merged": 0, "learners_live": 0})
         merges = tally["merges"]
         # On a slow link, a learner may spend minutes downloading the model before its first step.
@@ -119,7 +119,7 @@ class Health:
         while len(self._rounds) > 2 and self._rounds[1][0] <= now_s - WINDOW_S:
             self._rounds.popleft()
 
-    def _left_behind(self, now_s: float, status: dict[str, Any]) -> str:
+    def _left_behind(self, now_s: float, status: Status) -> str:
         """Describe a fragment that is stuck while others are being merged; empty if there is none.
 
         The time since the last merge doesn't show that: with seven of eight fragments stuck, merges
@@ -143,7 +143,7 @@ class Health:
         why = fragments[oldest]["refused"] or fragments[oldest]["doing"] or "it isn't being called"
         return f"fragment {oldest}{more} was last merged {now_s - since_s:.0f} s ago: {why}"
 
-    def _risen_loss(self, status: dict[str, Any]) -> str:
+    def _risen_loss(self, status: Status) -> str:
         """A warning with advice, if the loss has risen sharply at some learners."""
         found = []
         for name, each in status["learners"].items():
@@ -168,7 +168,7 @@ class Health:
             "`atoll rollback` restores an earlier model"
         )
 
-    def _loss_gap(self, status: dict[str, Any]) -> str:
+    def _loss_gap(self, status: Status) -> str:
         """A warning with advice, if the model suits one site's data and not another's."""
         recent = {
             name: [*self._losses[name]][-GAP_LOSSES:]
@@ -193,7 +193,7 @@ class Health:
         (_, merged, live), (_, merged_now, live_now) = self._rounds[0], self._rounds[-1]
         return min(1.0, (merged_now - merged) / (live_now - live)) if live_now > live else 1.0
 
-    def _judge(self, now_s: float, status: dict[str, Any]) -> tuple[str, str]:
+    def _judge(self, now_s: float, status: Status) -> tuple[str, str]:
         phase, waiting = status["phase"], status["waiting"]
         if phase == ENDED:
             return FINISHED, status["why"]
@@ -214,18 +214,18 @@ class Health:
         why = self._left_behind(now_s, status) or status["degraded"] or status["trouble"] or risen
         return (DEGRADED, why) if why else (HEALTHY, status["remark"])
 
-    def _late_s(self, status: dict[str, Any]) -> float:
+    def _late_s(self, status: Status) -> float:
         """How long the run may go without a merge."""
         paces = sorted(each["pace_s"] for each in status["learners"].values() if _is_training(each))
         pace_s: float = paces[min(self.protocol.quorum, len(paces)) - 1] if paces else 0.0
         return max(SHORTEST_LATE_S, LATE_PERIODS * self.protocol.H * pace_s)
 
 
-def _is_training(learner: dict[str, Any]) -> bool:
+def _is_training(learner: LearnerStatus) -> bool:
     return bool(learner["state"] == LIVE and learner["step"] and learner["pace_s"] > 0)
 
 
-def _tokens_per_s(status: dict[str, Any]) -> float:
+def _tokens_per_s(status: Status) -> float:
     """The combined throughput of all learners, at their current speed."""
     return math.fsum(
         each["tokens"] / each["step"] / each["pace_s"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -14,6 +13,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from atoll.observe.health import STATES
+from atoll.observe.status import Status
 
 PHASES = ("starting", "initialising", "training", "finishing", "ended")
 
@@ -29,7 +29,7 @@ def _by(label: str, name: str, text: str, values: Mapping[str, float]) -> Metric
 class StatusCollector(Collector):
     """The metrics for one scrape."""
 
-    def __init__(self, status: dict[str, Any]) -> None:
+    def __init__(self, status: Status) -> None:
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
@@ -81,12 +81,12 @@ class StatusCollector(Collector):
         yield GaugeMetricFamily("atoll_sites_expected", text, status["expected"])
         text = "Missing sites; see 'missing' in /api/status"
         yield GaugeMetricFamily("atoll_sites_missing", text, len(status["missing"]))
-        for name in ("trained", "merged", "budget"):
-            text = f"Token count: {name}"
-            yield GaugeMetricFamily(f"atoll_tokens_{name}", text, status[name])
-        for name in ("items", "streams"):
+        tokens = status["trained"], status["merged"], status["budget"]
+        for name, count in zip(("trained", "merged", "budget"), tokens, strict=True):
+            yield GaugeMetricFamily(f"atoll_tokens_{name}", f"Token count: {name}", count)
+        repeated = {"items": status["repeated_items"], "streams": status["repeated_streams"]}
+        for name, count in repeated.items():
             text = f"Shared {name} that were trained on more than once"
-            count = status[f"repeated_{name}"]
             yield CounterMetricFamily(f"atoll_repeated_{name}", text, count)
         text = "Ranges of shared data currently leased to learners"
         yield GaugeMetricFamily("atoll_leases_held", text, status["leases_held"])

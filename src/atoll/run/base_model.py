@@ -20,7 +20,7 @@ from torch import Tensor
 
 from atoll.core.settings import SettingsError
 from atoll.tensors.describe import digest
-from atoll.tensors.layout import QUANTIZED
+from atoll.tensors.pieces import QUANTIZED
 
 FIX = (
     "Use --base with the folder or Hub name of the model that the learners loaded, or --partial "

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any
+
+from atoll.observe.status import HealthStatus, Status
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +23,7 @@ class Progress:
 
     doing: str = ""
     """The current startup stage. It is shown until the syncer answers."""
-    status: dict[str, Any] = field(default_factory=dict)
+    status: Status = field(default_factory=Status)
     running: int = 0
     loss: float = math.nan
     """The held-out loss of the merged model, when last measured."""
@@ -39,10 +40,9 @@ class Progress:
         return int(self.status.get("trained", 0))
 
     @property
-    def health(self) -> dict[str, Any]:
+    def health(self) -> HealthStatus:
         """The run's health, from the syncer's status. Empty at the beginning."""
-        health: dict[str, Any] = self.status.get("health", {})
-        return health
+        return self.status.get("health", {})
 
     @property
     def share(self) -> float:

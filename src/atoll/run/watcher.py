@@ -13,7 +13,7 @@ import time
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from urllib.parse import quote
 
 import msgspec
@@ -35,6 +35,7 @@ from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.links.letters import OLD_TICKET
 from atoll.observe.page.history import SAVE_EVERY_S, Past, load_history
+from atoll.observe.status import Status, load_status
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
@@ -42,7 +43,6 @@ from atoll.store.log import OtherRun
 from atoll.store.log.identity import check_run
 from atoll.store.log.reader import is_being_written
 from atoll.store.places import store_at
-from atoll.syncer.status import load_status
 
 STATUS_S = 2.0
 LETTER_S = 5.0
@@ -69,7 +69,7 @@ class Look:
     `why` is the reason.
     """
 
-    status: dict[str, Any]
+    status: Status
     why: str = ""
     silent_s: float = 0.0
     is_store_at_fault: bool = False
@@ -88,7 +88,7 @@ class Watcher:
     invite: Invite
     blobs: Blobs | None = None
     """The store with the run's log, if this machine can read it."""
-    _last: dict[str, Any] = field(default_factory=dict)
+    _last: Status = field(default_factory=Status)
     _silent_since_s: float = -1.0
     _written_at: float = 0.0
     """When the syncer last wrote its status, by its own clock."""
@@ -99,7 +99,7 @@ class Watcher:
         if self.blobs is None and self.invite.store:
             self.blobs = store_at(self.invite.store)
 
-    def ask(self, path: str) -> tuple[dict[str, Any], str]:
+    def ask(self, path: str) -> tuple[Any, str]:
         """Get a JSON document from the syncer. On failure, returns an empty one and the reason.
 
         Raises StoreError.
@@ -113,7 +113,7 @@ class Watcher:
                 raise
             return {}, str(error)  # another run's syncer may have taken over the address
 
-    def _status_in_store(self) -> tuple[dict[str, Any], str]:
+    def _status_in_store(self) -> tuple[Status, str]:
         """Read the status that the syncer saves in the store every few seconds, if it is recent."""
         assert self.blobs is not None, "a run in a store can be read"
         check_run(self.blobs, self.invite.run_id)
@@ -130,7 +130,7 @@ class Watcher:
             return past.status, ""
         return {}, "its syncer hasn't written anything for a while"
 
-    def _final_status(self) -> dict[str, Any]:
+    def _final_status(self) -> Status:
         """The final status, if the run has ended and its log can be read."""
         kept = {} if self.blobs is None else load_status(self.blobs)
         return kept if kept.get("phase") == "ended" else {}
@@ -246,17 +246,16 @@ def _order(invite: Invite, path: str, action: str) -> None:
         )
 
 
-def fetch_status(invite: Invite) -> dict[str, Any]:
+def fetch_status(invite: Invite) -> Status:
     """The syncer's status; empty if it doesn't answer."""
     try:
-        return _ask(invite, "GET", STATUS)[0]
+        return cast(Status, _ask(invite, "GET", STATUS)[0])
     except RefusedHereError:
-        return {}
+        status: Status = {}
+        return status
 
 
-def _ask(
-    invite: Invite, method: str, path: str, limit_s: float = STATUS_S
-) -> tuple[dict[str, Any], str]:
+def _ask(invite: Invite, method: str, path: str, limit_s: float = STATUS_S) -> tuple[Any, str]:
     """Try each address in turn. If none answers, returns an empty document and the reasons."""
     endpoint, request, whys = endpoint_of(invite), Request(method, path), []
     for address in invite.addresses or [None]:  # a run in a store has none

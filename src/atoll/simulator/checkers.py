@@ -1,4 +1,4 @@
-"""Checks that a simulated run trains every item of its data. `observe/tape/checks.py` has other checks."""
+"""Checks that a simulated run trains every item of its data."""
 
 from __future__ import annotations
 

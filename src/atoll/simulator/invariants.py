@@ -1,6 +1,7 @@
 """Checks of a core's state that must hold after every event.
 
-Each check returns a list of problems, as sentences. `observe/tape/checks.py` has one more, `check_learner`.
+Each check returns a list of problems, as sentences. `observe/tape/checks.py` has one more,
+`check_learner`.
 """
 
 from __future__ import annotations

@@ -7,10 +7,10 @@ saved with the run's history. The time in which no syncer ran is charged at the 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 from atoll.core.reasons import ENDED
+from atoll.observe.status import Status
 from atoll.syncer.settings import ServiceSettings
 
 HOUR_S = 3600.0
@@ -26,7 +26,7 @@ class Bill:
         """Everything but the traffic of this process."""
         self._at_s = time.monotonic()
 
-    def resume(self, status: Mapping[str, Any], saved_at: float) -> None:
+    def resume(self, status: Status, saved_at: float) -> None:
         """Continue from a saved status. `saved_at` is in seconds since 1970."""
         down_s = max(0.0, time.time() - saved_at)
         self._so_far = status.get("cost", 0.0) + status.get("price_per_hour", 0.0) * down_s / HOUR_S

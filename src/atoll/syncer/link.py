@@ -5,24 +5,15 @@ Everything here runs on the control thread.
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from atoll.control.access.passes import Pass
-from atoll.control.wire.frames import decode
 from atoll.core.messages import Standing
 from atoll.syncer import Refusal
-from atoll.syncer.allowance import BYTE_S, CHEAP_S, COSTLY_S, Budget
-
-if TYPE_CHECKING:  # it imports this module
-    from atoll.syncer.driver import SyncerDriver
 
 REFUSED = 1008
 GOING_AWAY = 1001
-PENALTY = 10
-"""A message is charged this many times the CPU time that it took to decode."""
 
 
 class Link(ABC):
@@ -44,18 +35,6 @@ class Link(ABC):
     @abstractmethod
     def close(self, code: int, reason: str) -> None:
         """Send what is waiting, then close with this reason. The driver hears of it in `gone`."""
-
-
-async def hear(driver: SyncerDriver, link: Link, frame: str, budget: Budget) -> None:
-    """Pass a learner's message to the driver, and charge for it. Raises WireError."""
-    began_s = time.thread_time()
-    standing = decode(frame, Standing)
-    took_s = time.thread_time() - began_s
-    driver.context.control.ask(driver.heard, link, standing)
-    # Incarnation 0 means a request to join, which is more work for the syncer.
-    price_s = CHEAP_S if standing.incarnation else COSTLY_S
-    num_bytes = len(frame.encode()) if link.pass_.is_guest else 0
-    await budget.spend(max(price_s, PENALTY * took_s, BYTE_S * num_bytes))
 
 
 class LinkBook(dict[tuple[str, str], Link]):

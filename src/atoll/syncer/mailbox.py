@@ -53,7 +53,8 @@ from atoll.syncer import Refusal
 from atoll.syncer.allowance import COSTLY_S, Budget
 from atoll.syncer.commands import Call, Command, PassChecks, Result, price_of
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.link import GOING_AWAY, Link, hear
+from atoll.syncer.hearing import hear
+from atoll.syncer.link import GOING_AWAY, Link
 
 SILENT_S = 30.0
 """A process that waits for no answer, and hasn't written for this long, is forgotten."""

@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any
 
 import msgspec
 from aiohttp import web
@@ -42,6 +41,7 @@ from atoll.core.syncer.state import INITIAL
 from atoll.observe.metrics import StatusCollector
 from atoll.observe.page import document as page_document
 from atoll.observe.page.history import History
+from atoll.observe.status import Status
 from atoll.store import StoreError
 from atoll.syncer import Refusal
 from atoll.syncer.authorize import HEALTH, PAGE
@@ -85,7 +85,7 @@ class Pages:
         self._control = driver.context.control
         self._files = SavedFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
-        self._looking: Future[dict[str, Any]] | None = None
+        self._looking: Future[Status] | None = None
         self._next_s: dict[tuple[str, str], float] = {}
         """By path and sender: when the next large body is allowed; infinite during an upload."""
 
@@ -128,7 +128,7 @@ class Pages:
         plain = await self._status() | {"events": self._history.past.events[-NEWEST_EVENTS:]}
         return Result(body=msgspec.json.encode(plain))
 
-    async def _status(self) -> dict[str, Any]:
+    async def _status(self) -> Status:
         """The status. Concurrent requests share a result, so that they don't delay decisions."""
         if self._looking is None or self._looking.done():
             self._looking = self._control.ask(status_of, self._driver)

@@ -30,6 +30,7 @@ from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.pool import MergerPool, PoolOptions
 from atoll.observe.health import DEGRADED, STOPPED
 from atoll.observe.page.history import History
+from atoll.observe.status import HealthStatus, load_status
 from atoll.store.disk import Disk
 from atoll.store.folder import FolderBlobs
 from atoll.store.interface import Blobs
@@ -51,7 +52,7 @@ from atoll.syncer.pages import Pages
 from atoll.syncer.recovery import layout_refusal, recover
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.status import load_status, status_of
+from atoll.syncer.status import status_of
 from atoll.syncer.threads import ControlThread, LogThread, Workers
 from atoll.syncer.transfers import TransferDesk
 from atoll.tensors import Layout
@@ -223,7 +224,7 @@ class SyncerService:
             documents.save(blobs, documents.RUN_FILE, options.run_file.encode())
         times = load_status(blobs).get("times", {})
         snapshot = recovered.snapshot if recovered else None
-        self.driver = SyncerDriver(context, times, snapshot, self._start_mergers)
+        self.driver = SyncerDriver(context, times, snapshot, self._start_mergers, status_of)
         self._transfers = TransferDesk(self.driver, options.secret, self._connections)
         control.start(self.driver.next_deadline_s, self.driver.tick)
         if found:
@@ -335,7 +336,7 @@ class SyncerService:
             for place in self.driver.uploads.forget_idle(time.monotonic() - idle_s):
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
 
-    def _log_health(self, health: dict[str, Any]) -> None:
+    def _log_health(self, health: HealthStatus) -> None:
         """Log a problem if it persists, and again when it ends."""
         state, why = health["state"], health["why"]
         wrong = state in (DEGRADED, STOPPED)

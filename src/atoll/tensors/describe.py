@@ -26,8 +26,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from atoll.tensors.canonical_names import canonical_names
-from atoll.tensors.layout import QUANTIZED
-from atoll.tensors.pieces import Kind, TensorSpec
+from atoll.tensors.pieces import QUANTIZED, Kind, TensorSpec
 from atoll.tensors.raw_bytes import byte_view
 
 DIGEST_SLICE_NUMEL = 1 << 20

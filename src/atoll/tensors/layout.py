@@ -19,15 +19,13 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, cast, get_args
 
 from atoll.tensors.partition import partition
-from atoll.tensors.pieces import FragmentLayout, Piece, Strategy, TensorSpec
+from atoll.tensors.pieces import QUANTIZED, FragmentLayout, Piece, Strategy, TensorSpec
 from atoll.tensors.tiles import ALIGN, TILE_NUMEL, Tile, tiles_of
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
 MAX_LANES = 8
-QUANTIZED = "quantized"
-"""Stands in for a frozen tensor's digest, and matches any other digest."""
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,8 @@ from typing import Literal, get_args
 Kind = Literal["matrix", "vector", "embedding"]
 Strategy = Literal["balanced", "layer", "strided"]
 STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
+QUANTIZED = "quantized"
+"""Stands in for a frozen tensor's digest, and matches any other digest."""
 LARGEST_KERNEL = 16
 """A 3-D tensor is a stack of matrices if its last two dimensions both exceed this. Otherwise it is
 taken to be a convolution kernel.

@@ -23,12 +23,13 @@ It applies these rules in order:
 
 So a trusted learner that sends nonsense only changes the model by about its share.
 
-If the sites' data is unlike (`core/syncer/shares.py`), honest work does oppose that of the others. Rule 3
-is then off, and rule 5 only applies to work that is still too strong after the core has scaled it.
+If the sites' data is unlike (`core/syncer/shares.py`), honest work does oppose that of the others.
+Rule 3 is then off, and rule 5 only applies to work that is still too strong after the core has
+scaled it.
 
 These rules handle accidents, and only trusted learners take part in them. **Guests**
-(`core/syncer/guests.py`) may lie on purpose, and in any number. So each is compared with the trusted work
-in its merge, and with nothing else:
+(`core/syncer/guests.py`) may lie on purpose, and in any number. So each is compared with the
+trusted work in its merge, and with nothing else:
 
 * Its work is scaled down to the strength of the trusted work, and until no value changes more than
   twice as much as their largest. In a large fragment, that strength could ruin a few weights.

@@ -1,7 +1,6 @@
-"""Whether a cut may be merged, how much it weighs, and how it is scaled.
+"""Whether a cut is plausible, how much it weighs, and how it is scaled.
 
-**Whether**: `refusal` and `why_implausible` return the reason for rejecting a cut, or `ADMISSIBLE`.
-Both run when a cut arrives. `refusal` also runs when a cut is announced, and when its round closes.
+**Plausible**: `why_implausible` returns the reason for rejecting a cut, or `ADMISSIBLE`.
 
 **Weight** = tokens * (tokens / steps), for at most H steps, as in the paper: how much was trained,
 times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
@@ -27,17 +26,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from atoll.core.arithmetic import median
 from atoll.core.effects import Contribution
 from atoll.core.ids import Cut
-from atoll.core.reasons import LIFE_OVER, Reason
+from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.roster import Member
-
-if TYPE_CHECKING:  # it imports this module
-    from atoll.core.syncer.state import Fragment
 
 ADMISSIBLE = Reason("", "")
 MANY_ROUNDS = 6
@@ -64,48 +59,6 @@ versus one, or long texts versus short ones. Beyond that, the learner must have 
 """
 UNDOUBTED_STEPS = 1000
 """A learner may always claim this many steps, because a small model takes them in seconds."""
-
-
-def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -> Reason:
-    """Why this cut cannot be merged into the next version; `ADMISSIBLE` when it can."""
-    good = 0 <= cut.first_token < cut.end_token < BEYOND_COUNT and 0 < cut.steps <= cut.at_step
-    if not good or min(cut.base, cut.call) < 0 or cut.id.number <= 0:
-        return Reason("malformed", f"the counters of {cut.id} contradict each other")
-    if cut.id.incarnation != member.incarnation:
-        return Reason(LIFE_OVER, f"{cut.id} is from before this learner rejoined")
-    if fragment.final:
-        return Reason("closed", f"fragment {fragment.number} is finished")
-    version, staleness = fragment.version, fragment.version - cut.base
-    if staleness < 0:
-        text = f"its base {cut.base} was never published; the newest version is {version}"
-        return Reason("unknown_base", text)
-    if cut.call > fragment.round_number:
-        return Reason("unknown_round", f"round {cut.call} was never called")
-    mark, through = fragment.marks.get(cut.id.learner), member.through[fragment.number]
-    if mark is not None and mark.incarnation == cut.id.incarnation:
-        if cut.id.number <= mark.cut:
-            return Reason("counted", f"version {mark.version} has {cut.id} or a newer cut")
-        if cut.base < mark.version:
-            # The learner took this cut before installing the version that contains its previous
-            # one, so it repeats that work.
-            text = f"version {mark.version} already has some of its work: its base is {cut.base}"
-            return Reason("counted", text)
-    if cut.first_token < through:
-        return Reason("counted", f"work up to token {through} was already merged or dropped")
-    if staleness > s.max_staleness:
-        text = f"it came too late, after {staleness} more merges of this fragment"
-        return Reason("stale", text)
-    # Being one version behind is normal: the learner missed a single round. But a long cut on an
-    # even older base would pull the model back to where it was long ago.
-    if staleness > 1 and cut.steps > s.age_limit_steps:
-        text = (
-            f"its {cut.steps} steps came too late, after {staleness} more merges of this fragment"
-        )
-        return Reason("too_old", text)
-    # The learner is told that the cut was dropped, and resends the work in a later cut.
-    if cut.id.number <= member.dropped[fragment.number]:
-        return Reason("dropped", f"{cut.id} or a newer cut was already dropped")
-    return ADMISSIBLE
 
 
 def usual_step(live: list[Member]) -> tuple[float, float]:

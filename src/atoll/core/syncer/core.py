@@ -15,13 +15,14 @@ fragment.
      2.6 s  version 8 is computed, and on disk                  event `Merged`, `Rounds.merged`
             tell a and b that it includes their cuts            `_publish`, `_send_news`
 
-Meanwhile a and b keep training, and other fragments are in other stages. `learner/core.py` shows this
-round from a's side.
+Meanwhile a and b keep training, and other fragments are in other stages. `learner/core.py` shows
+this round from a's side.
 
 **The parts of the core**, each explained in its file:
 
     rounds.py    rounds as above        with schedule.py (what is due), quorum.py (how long a round
-                                        waits), contributions.py (what is merged, and its weight)
+                                        waits), admission.py (what is merged), contributions.py (its
+                                        weight)
     members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
                                         claims are believed)
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
@@ -46,7 +47,7 @@ from __future__ import annotations
 
 import copy
 import math
-from typing import Any, assert_never
+from typing import assert_never
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
@@ -64,7 +65,7 @@ from atoll.core.syncer.phases import Phases
 from atoll.core.syncer.roster import AWAY, LIVE, Member
 from atoll.core.syncer.rounds import Rounds
 from atoll.core.syncer.state import FINISHING, SyncerState, check_restored, new_state
-from atoll.core.syncer.status import status_of
+from atoll.core.syncer.status import CoreStatus, status_of
 
 NEWS = Reason("news", "what it has not heard yet")
 
@@ -136,7 +137,7 @@ class SyncerCore:
         """A core that continues from a snapshot."""
         return cls(settings, run, state=copy.deepcopy(state))
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> CoreStatus:
         """The run's human-readable status."""
         return status_of(self.state, self.settings, self.run)
 

@@ -35,7 +35,7 @@ from __future__ import annotations
 from atoll.core import messages as msg
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.contributions import refusal
+from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.roster import Member
 from atoll.core.syncer.state import INITIAL, Fragment, SyncerState
 

@@ -15,7 +15,7 @@ c, so version 5 has the work of a and b. A moment later, c's cut 30 arrives. It 
     or c sends cut 31 for round 13           cut 31 has all the work of cut 30, which is dropped as
                                              "replaced"
 
-**Whether a cut may be merged** (`refusal` in `contributions.py`) is checked three times: when the
+**Whether a cut may be merged** (`admission.py`) is checked three times: when the
 learner announces the cut (to avoid a wasted upload), when the cut arrives, and when its round
 closes. New versions can change the answer in between.
 
@@ -36,11 +36,11 @@ from atoll.core.messages import WANTED
 from atoll.core.reasons import ENDED, LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import guests, shares
+from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import STRAY, enumerated, sentence
 from atoll.core.syncer.contributions import (
     budget_spent,
     capped_sum,
-    refusal,
     usual_step,
     weight_of,
     why_implausible,

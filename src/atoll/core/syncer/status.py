@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import TypedDict
 
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED
@@ -16,7 +16,39 @@ from atoll.core.syncer.roster import AWAY, BUSY, LIVE
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, SyncerState
 
 
-def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> dict[str, Any]:
+class CoreStatus(TypedDict, total=False):
+    """What the syncer's core knows about a run. `observe/status.py` adds the rest."""
+
+    run: str
+    epoch: int
+    phase: str
+    why: str
+    """Why the run is ending."""
+    waiting: str
+    pause: str
+    remark: str
+    registered: int
+    live: int
+    busy: int
+    away: int
+    trained: int
+    merged: int
+    budget: int
+    merged_steps: int
+    budget_steps: int
+    receipt: str
+    counting: str
+    """Whether work counts by tokens or by shares, and why."""
+    by_shares: bool
+    seen: dict[str, dict[str, float]]
+    """See `shares.seen`."""
+    leases_held: int
+    repeated_items: int
+    repeated_streams: int
+    data_pass: int
+
+
+def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """What a person or a status page wants to know, as plain values."""
     roster, book = state.roster, state.leases
     pause = _pause(state, settings)

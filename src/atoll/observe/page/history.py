@@ -10,12 +10,13 @@ from __future__ import annotations
 import logging
 import time
 from statistics import median
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.roster import AWAY, BUSY, LIVE
+from atoll.observe.status import LearnerStatus, Status
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log import documents
@@ -120,7 +121,7 @@ class Past(msgspec.Struct):
     """What the page gets: the current status, and what is new since its last request."""
 
     at: float = 0.0
-    status: dict[str, Any] = {}
+    status: Status = {}
     contributed: dict[str, float] = {}
     """When each learner's work was last merged."""
     carried: dict[str, tuple[int, int]] = {}
@@ -150,7 +151,7 @@ class History:
         self._expected: set[str] = set()
         """Sites that will say when they have evaluated the final model."""
         learners = self.past.status.get("learners", {})
-        self._state = self.past.status.get("health", {}).get("state")
+        self._state = self.past.status.get("health", {}).get("state", "")
         self._doing = {name: doing_of(each) for name, each in learners.items()}
 
     def best_held_out(self) -> tuple[float, float]:
@@ -193,7 +194,7 @@ class History:
         changes = [each for each in past.changes if each.at > at]
         return msgspec.structs.replace(past, figures=figures, events=events, changes=changes)
 
-    def look(self, status: dict[str, Any]) -> None:
+    def look(self, status: Status) -> None:
         """Add a new status."""
         past = self.past
         now = round(max(self._wall_s + time.monotonic(), past.at + 0.001), 3)
@@ -238,7 +239,7 @@ class History:
     def _add_event(self, now: float, kind: str, learner: str, text: str) -> None:
         self.past.events.append(Event(now, kind, learner, text))
 
-    def _note_health(self, now: float, status: dict[str, Any]) -> None:
+    def _note_health(self, now: float, status: Status) -> None:
         """Add an event if the run's health has changed, unless it would only be noise."""
         health = status["health"]
         state, text = health["state"], ": ".join(filter(None, [health["state"], health["why"]]))
@@ -256,7 +257,7 @@ class History:
             self._add_event(now, state, "", text)
 
     def _note_learners(
-        self, now: float, learners: dict[str, dict[str, Any]], is_restarted: bool
+        self, now: float, learners: dict[str, LearnerStatus], is_restarted: bool
     ) -> None:
         """Record what each learner is doing, and events such as "joined" and "lost".
 
@@ -302,7 +303,7 @@ class History:
                 if lost and (lost.is_told or lost.incarnation != each["incarnation"]):
                     self._add_event(now, "healed", name, _healed(lost, each, now))
 
-    def _count_bytes(self, name: str, before: dict[str, Any], now: dict[str, Any]) -> None:
+    def _count_bytes(self, name: str, before: LearnerStatus, now: LearnerStatus) -> None:
         """Add a learner's new bytes to its total. The counters restart at 0 on each connection."""
         received, sent = self.past.carried.get(name, (0, 0))
         if now["bytes_in"] >= (since := before.get("bytes_in", 0)):
@@ -313,7 +314,7 @@ class History:
 
     # ------------------------------------------------------------ figures
 
-    def _figures(self, now: float, status: dict[str, Any]) -> Sample:
+    def _figures(self, now: float, status: Status) -> Sample:
         last = self.past.figures[-1] if self.past.figures else Sample(now)
         learners = status["learners"].values()
         live = [each for each in learners if each["state"] in (LIVE, FINISHED) and each["step"]]
@@ -360,7 +361,7 @@ class History:
         )
 
 
-def doing_of(learner: dict[str, Any]) -> str:
+def doing_of(learner: LearnerStatus) -> str:
     """The state that the page shows. A live learner is shown as troubled if it has a problem.
     Otherwise it is joining until its first merge, and training after that.
     """
@@ -371,18 +372,18 @@ def doing_of(learner: dict[str, Any]) -> str:
     return TRAINING if learner["merged"] else JOINING
 
 
-def lost_of(learner: dict[str, Any], at: float, is_told: bool) -> Lost:
+def lost_of(learner: LearnerStatus, at: float, is_told: bool) -> Lost:
     """The last known state of a lost learner."""
     tokens, merged = learner["tokens"], learner["merged"]
     return Lost(at, learner["incarnation"], tokens, merged, token_s_of(learner), is_told)
 
 
-def token_s_of(learner: dict[str, Any]) -> float:
+def token_s_of(learner: LearnerStatus) -> float:
     """A learner's time per token, in seconds."""
     return float(learner["pace_s"] * learner["step"] / max(1, learner["tokens"]))
 
 
-def merged_token_s(before: dict[str, Any], now: dict[str, Any]) -> float:
+def merged_token_s(before: Status, now: Status) -> float:
     """Seconds per token, averaged over the tokens merged between two statuses; 0 if none."""
     tokens, seconds = 0, 0.0
     for name, each in now["learners"].items():
@@ -394,16 +395,16 @@ def merged_token_s(before: dict[str, Any], now: dict[str, Any]) -> float:
     return seconds / max(1, tokens)
 
 
-def with_missing(before: dict[str, Any], now: dict[str, Any]) -> dict[str, dict[str, Any]]:
+def with_missing(before: Status, now: Status) -> dict[str, LearnerStatus]:
     """The learners in a status, plus the last known state of those that it lists as missing."""
-    known: dict[str, dict[str, Any]] = before.get("learners", {})
-    learners: dict[str, dict[str, Any]] = now.get("learners", {})
+    known = before.get("learners", {})
+    learners = now.get("learners", {})
     gone = [name for name in now.get("missing", ()) if name in known and name not in learners]
-    away = {name: known[name] | {"state": AWAY, "connected": False} for name in gone}
-    return away | learners
+    away: LearnerStatus = {"state": AWAY, "connected": False}
+    return {name: known[name] | away for name in gone} | learners
 
 
-def _healed(lost: Lost, learner: dict[str, Any], now: float) -> str:
+def _healed(lost: Lost, learner: LearnerStatus, now: float) -> str:
     """Describe how long it took until a lost learner was merged again, and what the outage cost.
 
     The cost is the training time lost: the time without steps, plus any unmerged work that died
@@ -419,7 +420,7 @@ def _healed(lost: Lost, learner: dict[str, Any], now: float) -> str:
     return f"merged again after {now - lost.at:.0f} s ({how})"
 
 
-def at_the_end(learners: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+def at_the_end(learners: dict[str, LearnerStatus]) -> dict[str, LearnerStatus]:
     """Mark all learners as finished, except those that were away when the run ended."""
     return {
         name: each if each["state"] == AWAY else each | {"state": FINISHED}

@@ -1,0 +1,114 @@
+"""The status of a run: what `/api/status`, the page, the metrics and `atoll watch` all show.
+
+`syncer/status.py` fills it in. It is plain JSON, so its types are typed dictionaries. Before a run
+has a model, most keys are missing, and without a syncer or a saved status, all of them.
+
+Whenever the phase changes, it is saved next to the run's log, to be read while no syncer runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypedDict, cast
+
+import msgspec
+
+from atoll.core.syncer.status import CoreStatus
+from atoll.store.interface import Blobs
+from atoll.store.log import documents
+
+
+class HealthStatus(TypedDict, total=False):
+    """The verdict of `health.py`."""
+
+    state: str
+    why: str
+    for_s: float
+    last_merge_s: float | None
+    progress: float
+    tokens_per_s: float
+    left_s: float | None
+    participation: float
+
+
+class FragmentStatus(TypedDict):
+    """One fragment."""
+
+    fragment: int
+    version: int
+    digest: str
+    merged_tokens: int
+    waiting_cuts: int
+    doing: str
+    refused: Any
+
+
+class LearnerStatus(TypedDict, total=False):
+    """One learner."""
+
+    incarnation: int
+    process: str
+    in_place_of: str
+    state: str
+    connected: bool
+    step: int
+    tokens: int
+    merged: int
+    pace_s: float
+    figures: Mapping[str, float]
+    """The loss, and whatever the loop shows."""
+    arrive_s: float
+    fetch_s: float
+    bytes_in: int
+    bytes_out: int
+    merged_in: int
+    trouble: str
+
+
+class Status(CoreStatus, total=False):
+    """A whole run."""
+
+    version: str
+    health: HealthStatus
+    learners: dict[str, LearnerStatus]
+    fragments: list[FragmentStatus]
+    trouble: str
+    """Why the syncer can't write."""
+    degraded: str
+    troubles: dict[str, str]
+    """What is wrong with each site that has a problem."""
+    missing: list[str]
+    expected: int
+    merged_in: dict[str, int]
+    """For each learner, how many fragments have its work in their newest version."""
+    participation: float
+    tally: dict[str, Any]
+    counts: dict[str, Any]
+    connections: int
+    contributions: dict[str, int]
+    layout: str
+    merging: str
+    entry: int
+    notes: list[str]
+    events: list[tuple[float, str, str, str]]
+    """The page's latest events: when, their kind, who, and what."""
+    now_s: float
+    times: dict[str, float]
+    """When each phase began."""
+    wall_times: dict[str, float]
+    cost: float
+    price_per_hour: float
+
+
+def save_status(blobs: Blobs, status: Status) -> None:
+    """Save the status next to the run's log. Raises StoreError."""
+    documents.save(blobs, documents.STATUS, msgspec.json.encode(status))
+
+
+def load_status(blobs: Blobs) -> Status:
+    """The last saved status; empty if there is none, or it can't be read."""
+    try:
+        body = documents.load(blobs, documents.STATUS)
+        return cast(Status, msgspec.json.decode(body, type=dict[str, Any]))
+    except msgspec.DecodeError:
+        return {}
