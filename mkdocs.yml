@@ -65,6 +65,7 @@ plugins:
 nav:
   - Guide:
       - Start: README.md
+      - Start a whole run: docs/up.md
       - Your trainer: docs/trainers.md
       - Your loop: docs/your-loop.md
       - How it works: docs/method.md
@@ -72,7 +73,6 @@ nav:
       - Sites with their own data: docs/own-data.md
       - Several GPUs per site: docs/islands.md
       - Several machines:
-          - Start a whole run: docs/up.md
           - By hand: docs/several-sites.md
           - Without a server: docs/without-a-server.md
           - Planning: docs/planning.md

@@ -185,6 +185,7 @@ def test_snippets_in_the_docs_run(
     folder = RunFolder(tmp_path / "mine")
     with served(run_file, folder.root):
         shutil.copy(folder.invite, "run.invite")
+        monkeypatch.setenv("ATOLL_INVITE", "run.invite")  # as `atoll up` does
         names = given()
         for block in (each for each in SNIPPETS if each.page == page):
             if "transformers" in block.text and find_spec("transformers") is None:
