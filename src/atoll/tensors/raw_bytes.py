@@ -21,16 +21,16 @@ assert sys.byteorder == "little", "payloads and digests are defined over little-
 
 GRAIN_BYTES = 1 << 18
 """Files of at least this size get their own mapping, which is a multiple of it."""
-KEPT_MAPPINGS, LARGEST_KEPT_BYTES = 8, 5 << 20
-"""Fresh pages are slow, so a few mappings are used again. The size is that of a tile in int4."""
+KEPT_MAPPINGS, LARGEST_KEPT_BYTES = 512, 5 << 20
+"""Fresh pages are slow, so mappings are used again. The size is that of a tile in int4."""
 WIPE_ON_FORK = 18
 """Linux's MADV_WIPEONFORK."""
 
 _unused = deque[mmap.mmap](maxlen=KEPT_MAPPINGS)
 
 
-def fresh_bytes(num_bytes: int) -> Tensor:
-    """Uninitialised memory for a file.
+def fresh_bytes(num_bytes: int, is_common: bool = True) -> Tensor:
+    """Uninitialised memory for a file. If such files are common, it is kept for the next one.
 
     Files are made by one thread and freed by another. With malloc, each thread would keep as much
     as it has ever held. Mergers tell malloc to use one heap instead (`merger/process.py`).
@@ -44,7 +44,7 @@ def fresh_bytes(num_bytes: int) -> Tensor:
         memory = found
     memory = _mapped(size) if memory is None else memory
     array = np.frombuffer(memory, np.uint8, num_bytes)
-    if size <= LARGEST_KEPT_BYTES:
+    if is_common and size <= LARGEST_KEPT_BYTES:
         weakref.finalize(array, _unused.append, memory)
     return torch.from_numpy(array)
 

@@ -29,7 +29,7 @@ class TileFile:
     @classmethod
     def empty(cls, codec: Codec, size: int) -> TileFile:
         """A file whose values still have to be written."""
-        raw = fresh_bytes(file_bytes(codec, size))
+        raw = fresh_bytes(file_bytes(codec, size), is_common=codec in ("int4", "int8"))
         byte_view(raw)[:HEADER_BYTES] = MAGIC + codec.encode()
         return cls(codec, size, raw)
 

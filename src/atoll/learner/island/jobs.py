@@ -137,7 +137,7 @@ class _Task:
     header: JobHeader
     job: Job | None
     room: Room | None = None
-    updates: Sequence[TileUpdate] = ()
+    updates: list[TileUpdate] = field(default_factory=list)
     events: Sequence[Event] = ()
 
 

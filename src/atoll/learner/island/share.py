@@ -150,10 +150,14 @@ class Share:
                         else:
                             target.copy_(new[part.here])
 
-    def advance(self, fragment: int, updates: Sequence[TileUpdate]) -> int:
-        """Become the next version. Returns this process's part of its `tile_files.checksum`."""
+    def advance(self, fragment: int, updates: list[TileUpdate]) -> int:
+        """Become the next version. Returns this process's part of its `tile_files.checksum`.
+
+        This empties `updates`, so that a full copy is freed as the share fills up.
+        """
         total = 0
-        for (_, values, windows), (full, steps) in zip(self._each(fragment), updates, strict=True):
+        for _, values, windows in self._each(fragment):
+            full, steps = updates.pop(0)
             for at, parts in windows:
                 window = values[at] if full is None else values[at].copy_(_decoded(full, at))
                 self._use.add_(window, [(step, 1.0) for step in steps], at.start)
