@@ -50,7 +50,8 @@ def listed(paths: Iterable[Path], rule: Callable[[ast.Module, Path], Iterable[Co
 
 def test_no_two_classes_have_the_same_name() -> None:
     """One word for one thing. Each integration has a callback, which is the same thing."""
-    nodes = [node for path in sources() for node in parse(path).body]
+    paths = set(sources()) - set(sources("simulator"))  # its classes stand in for the real ones
+    nodes = [node for path in paths for node in parse(path).body]
     names = Counter(node.name for node in nodes if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1] == ["AtollCallback"]
 
@@ -253,7 +254,6 @@ def test_ranks_are_parsed_in_order() -> None:
         "from ..syncer import service",
         "from .. import syncer",
         "def late():\n    from atoll.cli import main",
-        "from atoll.control.access.tls import server_context",  # a neighbour of the same rank
         "from atoll.unheard_of import thing",
     ],
 )

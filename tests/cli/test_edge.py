@@ -29,6 +29,7 @@ def run(monkeypatch: pytest.MonkeyPatch, error: BaseException, *options: str) ->
         raise error
 
     monkeypatch.setitem(cli.COMMANDS, "fails", "Fails.")
+    monkeypatch.setitem(cli.GROUPS, "Tests", {"fails": "Fails."})
     monkeypatch.setattr(cli, "load", lambda name: fails)
     try:
         return cli.main(["fails", *options])

@@ -231,12 +231,12 @@ def test_syncer_keeps_its_state_without_learners(story: Story) -> None:
 def test_clock_jumps_do_not_affect_decisions() -> None:
     """Decisions use the monotonic clock. The wall clock is only for display."""
     allowed = {
-        "access/passes.py": "when a pass was made",
+        "control/access/passes.py": "when a pass was made",
         "cli/invite.py": "when it ends",
-        "run_log/snapshots.py": "shown",
+        "store/log/snapshots.py": "shown",
         "syncer/snapshots.py": "shown: when it was written",
         "syncer/revocations.py": "a pass ends on a day; the syncer's own clock decides",
-        "access/tls.py": "certificates are valid from a day before they were made",
+        "control/access/tls.py": "certificates are valid from a day before they were made",
         "cli/demo.py": "the name of a folder",
         "cli/export.py": "shown",
         "learner/run_terms.py": "shown",

@@ -76,7 +76,7 @@ def up(
     as_json: JsonLines = False,
     opens: Opens = False,
 ) -> None:
-    """Start a whole run: on this machine, over SSH, on Slurm, Kubernetes, Ray or in clouds.
+    """Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.
 
     For example: atoll up --site ssh://me@box --site slurm://me@login/gpu -- trl sft --config
     sft.yaml

@@ -185,7 +185,7 @@ def test_a_ledger_that_loses_a_token_is_found(
 ) -> None:
     drop = FragmentLedger._drop
     monkeypatch.setattr(FragmentLedger, "_drop", lambda s, code, n: drop(s, code, max(0, n - 1)))
-    monkeypatch.setattr("simulator.world.check_learner", lambda _: [])
+    monkeypatch.setattr("atoll.simulator.world.check_learner", lambda _: [])
     stormy_run(tmp_path, seed=22, receipt="overwrite")
     report = verify(tmp_path)
     assert report.failed == [LEDGER] and "tokens" in wrong(report)[LEDGER]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import time
 from statistics import median
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -52,6 +52,12 @@ log = logging.getLogger("atoll.syncer")
 def is_ruined(loss: float, best: float) -> bool:
     """Whether the held-out loss is clearly worse than the best one so far."""
     return 0 < JUMP * best < loss
+
+
+if TYPE_CHECKING:
+    UncheckedStatus = Status
+else:  # a history from another version is still worth reading
+    UncheckedStatus = dict[str, Any]
 
 
 class Sample(NamedTuple):
@@ -121,7 +127,7 @@ class Past(msgspec.Struct):
     """What the page gets: the current status, and what is new since its last request."""
 
     at: float = 0.0
-    status: Status = {}
+    status: UncheckedStatus = {}
     contributed: dict[str, float] = {}
     """When each learner's work was last merged."""
     carried: dict[str, tuple[int, int]] = {}
