@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
+import queue
 import socket
 import threading
 from collections.abc import Iterator, Sequence
@@ -26,6 +27,8 @@ HEAD = "node:__internal_head__"
 CLIENT_PORT = 10001
 LITTLE = 0.001
 """An amount of a resource that only says where to run."""
+TRIES, ANSWER_S = 3, 45.0
+"""How often to ask the head for a session, and how long to wait each time."""
 
 
 class Ray(Engine):
@@ -70,7 +73,24 @@ class Ray(Engine):
             return ray.init("auto", namespace=f"atoll-{self.run}", **quiet)
         socket.create_connection((self._host, int(self._port)), CONNECT_S).close()  # fails sooner
         address = f"ray://{self._host}:{self._port}"
-        return ray.init(address, namespace=f"atoll-{self.run}", allow_multiple=True, **quiet)
+        answers = queue.SimpleQueue[Any]()
+
+        def connect() -> None:
+            try:
+                answers.put(
+                    ray.init(address, namespace=f"atoll-{self.run}", allow_multiple=True, **quiet)
+                )
+            except Exception as error:  # noqa: BLE001  # top of the thread: it is raised below
+                answers.put(error)
+
+        # Now and then the head fails to start its server for a client, which then hangs for ever.
+        for _ in range(TRIES):
+            threading.Thread(target=connect, daemon=True).start()
+            with suppress(queue.Empty):
+                if isinstance(answer := answers.get(timeout=ANSWER_S), Exception):
+                    raise answer
+                return answer
+        raise TimeoutError(f"{address} didn't answer within {TRIES * ANSWER_S:g} s")
 
     def close(self) -> None:
         context, self._context = self._context, None

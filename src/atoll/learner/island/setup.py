@@ -68,5 +68,5 @@ def _check_memory(needed_bytes: int, num_processes: int) -> None:
         raise ValueError(
             f"{socket.gethostname()} has too little memory: Atoll needs {needed_bytes / 1e9:.1f} "
             f"GB for {who} there, mostly for the model in fp32, and {free_bytes / 1e9:.1f} GB are "
-            "free. Ask for more (with Slurm, --mem), use more machines, or train adapters"
+            "free. Give the job more, use more machines, or train adapters"
         )
