@@ -17,8 +17,8 @@ OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]+")
 
 def options() -> Iterator[str]:
     """The options of all commands."""
-    yield "--help"
-    for name in cli.COMMANDS:
+    yield from ("--help", "--version")
+    for name in (*cli.COMMANDS, *cli.HIDDEN):
         app = typer.Typer()
         app.command()(cli.load(name))
         for parameter in typer.main.get_command(app).params:
@@ -28,6 +28,8 @@ def options() -> Iterator[str]:
 def test_messages_name_only_options_that_exist() -> None:
     known = {*options(), "--head", "--config"}  # of `ray start` and `trl sft`
     for path in SOURCE.rglob("*.py"):
+        if path.parent.name == "engines" and path.name != "__init__.py":
+            continue  # they write scripts for other programs
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             text = node.value if isinstance(node, ast.Constant) else ""
             if isinstance(text, str) and " " in text and "python -m" not in text:

@@ -18,6 +18,7 @@ from torch.distributed.fsdp import fully_shard
 import atoll
 import pretend_gpu
 from atoll.learner import checkpoint
+from atoll.learner.island import devices
 from atoll.tensors import sizes
 
 WIDTH = 16
@@ -46,6 +47,8 @@ def main() -> None:
     removed = WAITS.keys() & options
     for name in removed:
         setattr(WAITS[name][0], name, WAITS[name][1])
+    if removed:
+        devices.POLL_S = 0.3  # or a background thread may see a copy end before the next step
     if "WORLD_SIZE" in os.environ:
         device = f"cuda:{os.environ['RANK']}"
         torch.cuda.set_device(device)

@@ -200,7 +200,10 @@ class Transport(ABC):
         update = self.fetch(own, layout, fragment, base, at_least)
         if base is not None and base.version == update.version:
             return base
-        return Published.after(update, layout.tiles[fragment], base)
+        found = Published.after(update, layout.tiles[fragment], base)
+        if update.checksum not in (None, found.checksums[found.version]):
+            raise BadCopyError(f"version {found.version} has the wrong checksum")
+        return found
 
     def fetch(
         self,

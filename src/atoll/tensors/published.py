@@ -55,11 +55,13 @@ class Update(Version):
     """A downloaded version, still encoded."""
 
     tiles: Sequence[TileUpdate]
+    checksum: int | None = None
+    """That of its values, if the run has a snapshot of this very version."""
 
     def then(self, later: Update) -> Update:
         """Both updates in one."""
         tiles = [mine.then(theirs) for mine, theirs in zip(self.tiles, later.tiles, strict=True)]
-        return Update(later.version, later.digest, tiles, checksums=later.checksums)
+        return Update(later.version, later.digest, tiles, later.checksum, checksums=later.checksums)
 
 
 @dataclass(frozen=True)

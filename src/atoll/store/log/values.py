@@ -192,7 +192,9 @@ class Download:
         newest, kept = self._chain.newest, [self._kept[tile.number] for tile in self._tiles]
         assert all(start.digest == newest.digest for start, _ in kept), "every tile was read"
         tiles = [found for _, found in kept]
-        return Update(newest.version, newest.digest, tiles, checksums=self._checksums)
+        full = self._chain.full
+        expected = full.checksum if full.version == newest.version else None
+        return Update(newest.version, newest.digest, tiles, expected, checksums=self._checksums)
 
 
 class Spare:
