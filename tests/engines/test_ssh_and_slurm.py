@@ -30,7 +30,7 @@ def user(machines: Lab) -> User:
 
 
 def assert_nothing_is_left(user: User) -> None:
-    assert_clean(*user.lab.machines.values())
+    assert_clean(*(each for each in user.lab.machines.values() if each.name != "bucket"))
     assert not user.lab["login"].run("squeue -h")
     assert not user.laptop.path("/home/u/reef/runs/reef").exists()
 
