@@ -33,7 +33,7 @@ class BodySizes:
         return self.up[fragment] if self.up else 0
 
     def news_bytes(self, fragment: int, base: int, version: int) -> int:
-        """Bytes of an update from version `base` (-1: none) to `version`. As in `NextCopy`, that
+        """Bytes of an update from version `base` (-1: none) to `version`. As in `Download`, that
         is the increments in between, or else a full copy that a merger adds up.
         """
         if not self.down:
