@@ -23,9 +23,9 @@ from atoll.core import messages as msg
 from atoll.core.learner.state import LearnerState
 from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.roster import LIVE
+from atoll.demo.report import KILL, Report
 from atoll.observe.tape.read import Tape, Tapes, read_tapes
 from atoll.observe.tape.verify import played
-from atoll.run.report import KILL, Report
 
 Life = tuple[str, int]
 """Learner and incarnation."""
@@ -135,16 +135,20 @@ def measure(tapes: Tapes, began_s: float, storm_s: float) -> Measured:
                     if event.step:
                         measured.stepped_s.setdefault(life, at_s)
                 case ev.MergeRecovered():
-                    for cut in (part.cut for part in event.merge.parts):
+                    for cut in (part.cut for part in event.merge.contributions):
                         life = (cut.id.learner, cut.id.incarnation)
                         measured.merged_up_to(life, cut.fragment, cut.end_token)
                 case ev.Merged() if order := orders.pop((event.fragment, event.version), None):
-                    for cut in (part.cut for part in order.parts):
+                    for cut in (part.cut for part in order.contributions):
                         life = (cut.id.learner, cut.id.incarnation)
                         measured.merged_up_to(life, cut.fragment, cut.end_token, cut.first_token)
                     if at_s >= storm_s and isinstance(core, SyncerCore):
                         roster = core.state.roster
-                        here = (len(roster.everybody()), roster.count(LIVE), len(order.parts))
+                        here = (
+                            len(roster.everybody()),
+                            roster.count(LIVE),
+                            len(order.contributions),
+                        )
                         measured.rounds.append(Round(at_s, *here))
             for effect in entry.effects:
                 if isinstance(effect, fx.Merge):
@@ -268,12 +272,12 @@ def costs_of(campaign: Campaign, report: Report) -> tuple[Costs, Measured]:
     """The costs of a finished campaign."""
     tapes = read_tapes(campaign.session.folder.tapes)
     measured = measure(tapes, campaign.session.launch.began_s, campaign.begun_s)
-    run_file, struck = campaign.run_file, campaign.injector.struck
+    file, struck = campaign.file, campaign.injector.struck
     end_s = min(campaign.begun_s + 60 * campaign.minutes, campaign.ended_s)
     window, wall_s = (round(campaign.begun_s, 2), round(end_s, 2)), end_s - campaign.begun_s
     step_s = mean_step_s(campaign.root)
-    pace = Pace(run_file.local.learners, run_file.train.step_tokens, step_s)
-    at_pace = replace(pace, step_s=run_file.local.min_step_s)
+    pace = Pace(file.local.learners, file.train.step_tokens, step_s)
+    at_pace = replace(pace, step_s=file.local.min_step_s)
     merged_tokens = measured.merged_in(window)
     costs = Costs(
         report,

@@ -11,6 +11,7 @@ import os
 import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,12 @@ class Life:
         """Values from `from_s` seconds after the first look."""
         first_s = self.looks[0][0]
         return [(at_s, used[resource]) for at_s, used in self.looks if at_s >= first_s + from_s]
+
+    def memory_mb(self) -> list[float]:
+        """The median of every five minutes. It shows whether growth levels off."""
+        first_s = self.looks[0][0]
+        windows = groupby(self.looks, lambda look: (look[0] - first_s) // 300)
+        return [round(statistics.median(u["rss_mb"] for _, u in each), 1) for _, each in windows]
 
     def slopes(self) -> dict[str, float]:
         """The growth of each resource per hour."""
@@ -96,6 +103,7 @@ class Growth:
             "roles": {role: self._role(role) for role in sorted({*self._roles()})},
             "long_lives": [
                 {"name": each.name, "minutes": round(each.lasted_s / 60, 1), **each.slopes()}
+                | {"memory_mb": each.memory_mb()}
                 for each in long
             ],
             "processes": describe(self.processes),
@@ -149,6 +157,7 @@ def show(report: dict[str, Any]) -> None:
     for life in report["long_lives"]:
         slopes = ", ".join(f"{name} {life[name]:+g}" for name in RESOURCES)
         print(f"  {life['name']}, {life['minutes']:g} minutes: {slopes} per hour")
+        print("    MB, every five minutes:", *life["memory_mb"])
     files = report["state_files"]
     print(f"  files of the state {files['first_half']:g} -> {files['second_half']:g} at most")
     for name, is_met in report["limits"].items():

@@ -11,7 +11,7 @@ from _costs import Costs, Measured, Pace, Round
 
 from atoll.chaos.campaign import Campaign
 from atoll.chaos.kinds import KINDS, Group
-from atoll.run.report import Fault
+from atoll.demo.report import Fault
 
 COLOURS: dict[Group, str] = {
     "kill": "#c0392b",
@@ -71,7 +71,7 @@ def _goodput(
     axis: Any, campaign: Campaign, costs: Costs, found: Measured, without: float | None
 ) -> None:
     begin_s, end_s = costs.window_s
-    run = campaign.run_file
+    run = campaign.file
     pace = Pace(run.local.learners, run.train.step_tokens, costs.step_s)
     num_bins = max(1, int((end_s - begin_s) / BIN_S))
     edges = [begin_s + (end_s - begin_s) * n / num_bins for n in range(num_bins + 1)]

@@ -23,7 +23,7 @@ from _syncer import busy_cores_s
 from atoll.chaos.campaign import Campaign
 from atoll.chaos.fault_plan import FaultPlan, StormSettings, faults_of, read_plan
 from atoll.cli.up import show_run
-from atoll.run.run_file import RunFile, read_run_file
+from atoll.demo.file import DemoFile, read_demo_file
 
 ROOT = Path(__file__).resolve().parents[1]
 BUSY = 0.60
@@ -78,11 +78,11 @@ class Storms:
         self.good: dict[str, bool] = {}
         self.growth: dict[str, dict[str, Any]] = {}
 
-    def run(self, name: str, plan: FaultPlan, run: RunFile, without: float | None = None) -> Costs:
+    def run(self, name: str, plan: FaultPlan, run: DemoFile, without: float | None = None) -> Costs:
         """Run one campaign. The one with the name `WITHOUT` has no faults."""
         return self._keep(name, campaign_of(self._folder_of(name), plan, run, without))
 
-    def run_at_once(self, storms: Mapping[str, FaultPlan], run: RunFile) -> dict[str, Costs]:
+    def run_at_once(self, storms: Mapping[str, FaultPlan], run: DemoFile) -> dict[str, Costs]:
         """Run several campaigns at the same time, each with its own log."""
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(len(storms), mp_context=context) as pool:
@@ -116,10 +116,9 @@ class Storms:
             shutil.rmtree(self.folder, ignore_errors=True)
 
 
-def campaign_of(folder: Path, plan: FaultPlan, run: RunFile, without: float | None = None) -> Ran:
+def campaign_of(folder: Path, plan: FaultPlan, run: DemoFile, without: float | None = None) -> Ran:
     """Run a campaign, and measure it."""
-    names = [f"island-{number}" for number in range(run.local.learners)]
-    faults = [] if folder.name == WITHOUT else faults_of(plan, names)
+    faults = [] if folder.name == WITHOUT else faults_of(plan, run.names)
     busy, growth = Busy(), Growth()
 
     def look(campaign: Campaign) -> None:
@@ -134,7 +133,7 @@ def campaign_of(folder: Path, plan: FaultPlan, run: RunFile, without: float | No
     return Ran(costs, busy.share(machine()["cores"]), growth.report())
 
 
-def _logged_campaign(folder: Path, plan: FaultPlan, run: RunFile) -> Ran:
+def _logged_campaign(folder: Path, plan: FaultPlan, run: DemoFile) -> Ran:
     log = folder.with_suffix(".log")
     log.parent.mkdir(parents=True, exist_ok=True)
     print(f"{folder.name}: running, see {log}", flush=True)
@@ -144,10 +143,10 @@ def _logged_campaign(folder: Path, plan: FaultPlan, run: RunFile) -> Ran:
     return campaign_of(folder, plan, run)
 
 
-def plan_of(name: str, minutes: float) -> tuple[FaultPlan, RunFile]:
+def plan_of(name: str, minutes: float) -> tuple[FaultPlan, DemoFile]:
     """Read a plan from `configs/storms`, with its run file, and change its length."""
     plan = replace(read_plan(STORMS / name), minutes=minutes)
-    return plan, read_run_file(STORMS / plan.run)
+    return plan, read_demo_file(STORMS / plan.run)
 
 
 def only(plan: FaultPlan, mix: dict[str, float]) -> FaultPlan:

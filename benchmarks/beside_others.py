@@ -130,7 +130,7 @@ def coordinator(method: str, end: End, home: Path, run_steps: int) -> list[str]:
     """The command that runs beside the first site, if the method needs one."""
     if method == OURS:
         atoll = sys.executable, "-m", "atoll"
-        options = "--preset", "own", "--address", ADDRESSES[0], "--steps", run_steps
+        options = "--address", ADDRESSES[0], "--steps", run_steps
         init = end.command(*atoll, "init", home / "run", *options)
         subprocess.run(init, check=True, stdout=subprocess.DEVNULL)
         return end.command(*atoll, "syncer", home / "run")

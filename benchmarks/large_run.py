@@ -110,7 +110,7 @@ def command(*arguments: object) -> list[str]:
 def new_run(folder: Path, s3: bool = False) -> None:
     port = free_port()
     where = ["--at", "s3://runs"] if s3 else ["--address", f"127.0.0.1:{port}"]
-    init = command("init", folder, "--preset", "own", "--steps", 10**6, *where)
+    init = command("init", folder, "--steps", 10**6, *where)
     subprocess.run(init, check=True, stdout=subprocess.DEVNULL)
     if not s3:  # a run on this machine alone has no TLS, so make its keys again
         for path in (*(folder / "keys").iterdir(), RunFolder(folder).invite):

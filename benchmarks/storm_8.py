@@ -1,7 +1,8 @@
 """What does killing a learner cost? Storms with eight learners: only kills, and all other faults.
 
-Both storms have 125 faults per hour for half an hour. They run at the same time as a run without
-faults, so that all three share the same machine.
+Both storms have 125 faults per hour for an hour. They run at the same time as a run without
+faults, so that all three share the same machine. A shorter run would take the history of the run's
+page for a leak: it fills up in 33 minutes.
 
 With only kills, goodput should be within a point of `1 - rate * (restart + lost) / M`, times the
 goodput without faults. `restart` is the measured time from a kill to the first step afterwards, and
@@ -11,7 +12,7 @@ otherwise the results mostly show that the machine is too slow.
 The exit code is 0 only if every fault heals and no long-lived process exceeds the limits in
 `_growth.py`.
 
-    python benchmarks/storm_8.py [--minutes 30] [--dir FOLDER]
+    python benchmarks/storm_8.py [--minutes 60] [--dir FOLDER]
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ WITHIN = 0.01
 
 
 def main() -> int:
-    arguments = options(__doc__ or "", 30.0)
+    arguments = options(__doc__ or "", 60.0)
     plan, run = plan_of("storm-8.toml", arguments.minutes)
     others = {name: kind.share for name, kind in KINDS.items() if name != "kill"}
     storms = Storms(arguments)

@@ -77,7 +77,7 @@ def with_up(machines: Lab) -> float:
 
 def by_hand(machines: Lab) -> float:
     a, b = machines["a"], machines["b"]
-    a.run(f"{ACTIVATE}; atoll init reef --preset own {STEPS} --address a:7420")
+    a.run(f"{ACTIVATE}; atoll init reef {STEPS} --address a:7420")
     a.run(f"{ACTIVATE}; setsid atoll syncer reef >syncer.log 2>&1 &")
     b.write("reef/run.invite", a.run("cat reef/run.invite"))
     for each in (a, b):

@@ -1,6 +1,6 @@
 """A JAX loop and a PyTorch loop train one model together.
 
-atoll init reef --preset own --learners 2 --tokens 200000
+atoll init reef --learners 2 --tokens 200000
 atoll syncer reef
 python examples/own_loop.py --invite reef/run.invite --name torch
 python examples/jax_loop.py --invite reef/run.invite --name jax

@@ -3,7 +3,7 @@
 It has gradient accumulation, clipping, a learning-rate schedule, a DataLoader with workers,
 evaluation and checkpoints. Comments with "atoll:" mark what differs from training alone.
 
-atoll init shakespeare --preset own --learners 2 --tokens 2000000
+atoll init shakespeare --learners 2 --tokens 2000000
 atoll syncer shakespeare
 python examples/nanogpt_like.py --invite shakespeare/run.invite --name site-a --text input.txt
 """

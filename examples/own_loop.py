@@ -1,6 +1,6 @@
 """A PyTorch loop as one learner of a run. Atoll needs only the lines with `learner`.
 
-atoll init reef --preset own --learners 2 --tokens 200000
+atoll init reef --learners 2 --tokens 200000
 atoll syncer reef
 python examples/own_loop.py --invite reef/run.invite --name site-a      # and again as site-b
 """

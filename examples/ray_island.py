@@ -1,6 +1,6 @@
 """A Ray Train job whose workers together form one learner. Ray restarts them if they fail.
 
-atoll init reef --preset own --learners 2 --tokens 200000
+atoll init reef --learners 2 --tokens 200000
 atoll syncer reef
 python examples/ray_island.py --invite reef/run.invite --name site-a     # on each Ray cluster
 """

@@ -1,6 +1,6 @@
 """Several processes as one learner: each runs the same loop as `own_loop.py`.
 
-atoll init reef --preset own --learners 3 --tokens 6000000
+atoll init reef --learners 3 --tokens 6000000
 atoll syncer reef
 
 export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1  # otherwise restarted processes may hang

@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).resolve().parent.parent
 DIST = ROOT / "dist"
 PYTHONS = ("python3.11", "python3.12", "python3.13")
-FILES = ("observe/page/page.html", "cli/demo.toml", "py.typed")
+FILES = ("observe/page/page.html", "demo/demo.toml", "py.typed")
 """Some files that aren't Python, and are easily forgotten in a package."""
 
 

@@ -22,7 +22,7 @@ from torchft.manager import Manager
 from torchft.process_group import ProcessGroupGloo
 
 from atoll.core.order import EpochOrder
-from atoll.run.run_file import RunFile, read_run_file
+from atoll.demo.file import DemoFile, read_demo_file
 from atoll.train.data import load_batch, load_sources
 from atoll.train.model import build_model
 from atoll.train.step import build_optimizer, train_step
@@ -31,7 +31,7 @@ LIMIT = timedelta(seconds=60)
 """torchft's own default for every wait."""
 
 
-def train(run: RunFile, replica: int, out: Any) -> None:
+def train(run: DemoFile, replica: int, out: Any) -> None:
     """Train until the process is killed."""
     torch.set_num_threads(1)
     model = build_model(run.train.model, run.train.seed)
@@ -75,7 +75,7 @@ def train(run: RunFile, replica: int, out: Any) -> None:
 
 
 def main() -> None:
-    run, replica = read_run_file(Path(sys.argv[1])), int(sys.argv[2])
+    run, replica = read_demo_file(Path(sys.argv[1])), int(sys.argv[2])
     init_process_group("gloo")
     with Path(sys.argv[3]).open("a", encoding="utf-8", buffering=1) as out:
         train(run, replica, out)

@@ -37,8 +37,8 @@ from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck
 from atoll.core.effects import Merge
 from atoll.core.events import Boundary, Merged
+from atoll.demo.file import read_demo_file
 from atoll.observe.tape.read import Tapes, read_tapes
-from atoll.run.run_file import read_run_file, write_resolved
 from atoll.run.run_folder import free_port
 from common import write_results
 
@@ -80,7 +80,7 @@ def main() -> int:
             "torchft": of_torchft(python, home, arguments.kills),
             "atoll": of_atoll(home / "atoll", arguments.kills),
         }
-    run = read_run_file(RUN_FILE)
+    run = read_demo_file(RUN_FILE)
     settings = {"H": run.syncer.protocol.H, "min_step_s": run.local.min_step_s, "replicas": 2}
     report = {
         "machine": machine(),
@@ -110,8 +110,6 @@ def spread(seconds: Iterable[float]) -> str:
 
 def of_torchft(python: Path, home: Path, num_kills: int) -> list[Kill]:
     """Kill replica 1 several times. Replica 0 survives."""
-    resolved = home / "run.toml"
-    write_resolved(resolved, read_run_file(RUN_FILE))
     port = free_port()
     lighthouse = [str(python.with_name("torchft_lighthouse")), "--min_replicas", "1"]
     lighthouse += ["--bind", f"127.0.0.1:{port}", "--join_timeout_ms", "10000"]
@@ -119,7 +117,7 @@ def of_torchft(python: Path, home: Path, num_kills: int) -> list[Kill]:
     environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     lines = [home / f"replica-{number}.jsonl" for number in range(2)]
     with started(lighthouse, home / "lighthouse.log", environment):
-        commands = [torchrun(python, resolved, number, lines[number]) for number in range(2)]
+        commands = [torchrun(python, RUN_FILE, number, lines[number]) for number in range(2)]
         logs = [home / f"replica-{number}.log" for number in range(2)]
         with (
             started(commands[0], logs[0], environment),
@@ -184,7 +182,7 @@ def records(lines: Path) -> list[dict[str, Any]]:
 
 def of_atoll(folder: Path, num_kills: int) -> list[Kill]:
     """Kill a learner of `atoll up` as often, at the same intervals."""
-    run = read_run_file(RUN_FILE)
+    run = read_demo_file(RUN_FILE)
     faults = [
         PlannedFault(SETTLE_S + n * (SETTLE_S + BETWEEN_S), "kill", "island-1")
         for n in range(num_kills)
@@ -211,7 +209,7 @@ def first_merges_of(tapes: Tapes, began_s: float) -> dict[Life, dict[int, float]
     for clock_s, entry in tapes.of_syncer():
         at_s, event = clock_s - began_s, entry.event
         if isinstance(event, Merged):
-            for part in orders.pop((event.fragment, event.version)).parts:
+            for part in orders.pop((event.fragment, event.version)).contributions:
                 life = (part.cut.id.learner, part.cut.id.incarnation)
                 merges.setdefault(life, {}).setdefault(event.fragment, at_s)
         for effect in entry.effects:

@@ -28,9 +28,10 @@ def parser_of(doc: str | None) -> argparse.ArgumentParser:
 
 
 def write_results(study: str, results: Mapping[str, Any]) -> None:
-    """Write the results of a study to `results/`."""
+    """Write to the study's file in `results/`. Its other entries stay."""
     path = HERE / "results" / f"{study}.json"
-    path.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+    kept = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+    path.write_text(json.dumps({**kept, **results}, indent=1) + "\n", encoding="utf-8")
     print(f"written to {path.relative_to(HERE.parent)}")
 
 

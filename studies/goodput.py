@@ -61,7 +61,7 @@ def main() -> None:
     elif arguments.constants:
         rows = other_constants(arguments.seed)
         if arguments.write:
-            write_results("goodput_constants", {"rows": rows})
+            write_results("goodput", {"search": rows})
     else:
         found = grid(arguments.days, arguments.seed)
         if arguments.write:

@@ -73,7 +73,7 @@ class MergeResult:
     """The next state, and what `trust.Verdict` says about the contributions."""
 
     state: FragmentState
-    strays: tuple[str, ...] = ()
+    outliers: tuple[str, ...] = ()
     cosines: tuple[tuple[str, float], ...] = ()
 
 
@@ -127,7 +127,7 @@ class FragmentMerger:
         verdict = judge(self._number, self.fragment.numel, claims, sums, self._history, outer)
         guests = [each.is_guest for each in claims]
         merged = self._step(state, sent, verdict, guests, self.settings.rule)
-        return MergeResult(merged, verdict.strays, verdict.cosines)
+        return MergeResult(merged, verdict.outliers, verdict.cosines)
 
     def apply(self, state: FragmentState, delta: Tensor) -> FragmentState:
         """Take the outer step with work that is already averaged."""
@@ -181,7 +181,7 @@ def mergers_of(
 def receive_(
     theta: Tensor, rule: str, published: Tensor, base: Tensor | None, accepted: Tensor | None
 ) -> None:
-    """Install a version in fp32 values, as a learner does (`learner/island/share.py`)."""
+    """Install a version in fp32 values, as a learner does (`learner/island/shard.py`)."""
     if rule == "set":
         theta.copy_(published)
         return

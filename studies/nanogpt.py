@@ -70,7 +70,7 @@ def main() -> None:
             print(f"{sites} x {options.steps} steps: {row}", flush=True)
     if options.write:
         figures = {"steps": options.steps, "validation_loss": losses}
-        write_results(f"nanogpt-{options.model}", figures)
+        write_results("nanogpt", {options.model: figures})
 
 
 @dataclass(frozen=True)

@@ -94,13 +94,13 @@ class Seen:
             for sooner, later in itertools.pairwise(times)
         ]
         num = len(self.merges)
-        on_time = [sum(p.cut.call == m.round for p in m.parts) / M for m in self.merges]
+        on_time = [sum(p.cut.call == m.round for p in m.contributions) / M for m in self.merges]
         merged, dropped = self.work
         return {
-            "participation": mean(len(m.parts) / M for m in self.merges),
+            "participation": mean(len(m.contributions) / M for m in self.merges),
             "on_time": mean(on_time),
             "effective_H": mean(gaps) / STEP_S,
-            "solo": sum(len(m.parts) == 1 for m in self.merges) / num,
+            "solo": sum(len(m.contributions) == 1 for m in self.merges) / num,
             "slow_rounds": sum(took_s > H * STEP_S for took_s in self.took_s) / num,
             "thin": sum(m.thin for m in self.merges) / num,
             "work_merged": merged / (merged + dropped),

@@ -96,7 +96,7 @@ def finish(process: subprocess.Popen[bytes]) -> None:
 
 
 def train_together(home: Path, sites: list[str]) -> None:
-    finish(start(f"atoll init tuned --address 127.0.0.1:{free_port()} --preset own", home))
+    finish(start(f"atoll init tuned --address 127.0.0.1:{free_port()}", home))
     with ExitStack() as stack:
         commands = {"": "atoll syncer tuned"}
         for name in sites:

@@ -200,10 +200,12 @@ class OwnData(Payload):
         return {"loss": self.dice.gauss(4.0 if is_high else 0.5, 0.1)}
 
     def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
-        ours = [part for part in order.parts if part.cut.id.learner in self.trusted]
+        ours = [part for part in order.contributions if part.cut.id.learner in self.trusted]
         cosine = -0.3 if self.sign == "cosine" else 0.0
         self.cosines = tuple((part.cut.id.learner, cosine) for part in ours if len(ours) > 1)
-        assert all(0 <= part.counts <= 1 for part in order.parts), "steps count more than once"
+        assert all(0 <= part.counts <= 1 for part in order.contributions), (
+            "steps count more than once"
+        )
         assert all(0 <= p.scale / len(ours) <= 1 + 1e-9 for p in ours), "work is amplified"
         # Only the data of sites that have joined can be compared.
         present = {key.lstrip("#") for key, _ in order.leads} & {*self.counted}

@@ -23,7 +23,7 @@ PAGE = HERE / "README.md"
 
 def main() -> int:
     """Replace everything between the marks."""
-    rows = Results(HERE / "results").rows()
+    rows = Results().rows()
     cases = cases_of(rows)
     page = PAGE.read_text(encoding="utf-8")
     parts = {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any, Literal
 
 from atoll.syncer.settings import SyncerSettings, settings_from
 
+RESULTS = Path(__file__).resolve().parents[1] / "results" / "finetuning.jsonl"
 Method = Literal["untrained", "together", "merged", "alone"]
 
 
@@ -126,29 +126,22 @@ class Row:
 
 
 class Results:
-    """A folder with a JSON file for every finished run."""
+    """A file with a line of JSON for every finished run."""
 
-    def __init__(self, folder: Path):
-        self.folder = folder
+    def __init__(self, path: Path = RESULTS):
+        self.path = path
 
     def has(self, run: Run) -> bool:
-        return self._file(run).exists()
+        return any(row.run.name == run.name for row in self.rows())
 
     def save(self, row: Row) -> None:
-        """Store a result. The file only appears when it is complete."""
-        self.folder.mkdir(parents=True, exist_ok=True)
-        file = self._file(row.run)
-        fresh = file.with_suffix(".new")
-        fresh.write_text(json.dumps(asdict(row), indent=1, allow_nan=True) + "\n", encoding="utf-8")
-        os.replace(fresh, file)  # noqa: PTH105
+        with self.path.open("ab", buffering=0) as stream:
+            stream.write(f"{json.dumps(asdict(row))}\n".encode())
 
     def rows(self) -> list[Row]:
         """All stored results."""
-        files = sorted(self.folder.glob("*.json"))
-        return [_row(json.loads(file.read_text(encoding="utf-8"))) for file in files]
-
-    def _file(self, run: Run) -> Path:
-        return self.folder / f"{run.name}.json"
+        lines = self.path.read_text(encoding="utf-8").splitlines() if self.path.exists() else []
+        return [_row(json.loads(line)) for line in lines]
 
 
 def _row(plain: dict[str, Any]) -> Row:

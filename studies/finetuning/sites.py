@@ -166,7 +166,7 @@ class Training:
                 part.weight,
                 part.scale,
             )
-            for part in order.parts
+            for part in order.contributions
         ]
         merger = self.mergers[order.fragment]
         self.states[order.fragment] = merger.merge(self.states[order.fragment], parts).state

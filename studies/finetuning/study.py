@@ -30,7 +30,6 @@ from finetuning.runs import Results, Row, Run
 from finetuning.sites import FINAL_WINDOWS, GLANCE_WINDOWS, Training
 
 HERE = Path(__file__).resolve().parent
-RESULTS = HERE / "results"
 UNFINISHED = HERE.parents[1] / "runs" / "finetuning"
 SAVE_EVERY_S = 300.0
 SAVE_SHARE = 0.05
@@ -40,7 +39,7 @@ SAVE_SHARE = 0.05
 def main() -> int:
     """Do the runs that are missing, or list them."""
     arguments = _arguments()
-    results = Results(RESULTS)
+    results = Results()
     for run in QUEUE:
         if results.has(run):
             continue

@@ -224,11 +224,11 @@ class Sites(Payload):
                 part.cut.steps / period,
                 has_share=bool(order.leads),
             )
-            for part in order.parts
+            for part in order.contributions
         ]
         self.mergers[order.fragment].settings = self.merging.settings
         merged = self.mergers[order.fragment].merge(self.states[order.fragment], parts)
         self.states[order.fragment] = merged.state
-        self.strays = tuple(name.partition(".")[0] for name in merged.strays)
+        self.outliers = tuple(name.partition(".")[0] for name in merged.outliers)
         self.cosines = merged.cosines
         return super().merge(order, contributions)

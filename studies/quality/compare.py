@@ -1,4 +1,4 @@
-"""Compares methods with the model, data and settings of a run file, in virtual time.
+"""Compares methods with the model, data and settings of a demo file, in virtual time.
 
     python studies/quality/compare.py configs/laptop.toml --tokens 100000
     python studies/quality/compare.py RUN.toml --methods decoupled,decoupled-mean --seeds 3
@@ -11,20 +11,19 @@ from __future__ import annotations
 
 import argparse
 import sys
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from atoll.run.run_file import parse, read_run_file
-from atoll.run.template import OWN, PORT, run_file_text
-from atoll.tensors.settings import SUITING, OuterSettings
+from atoll.demo.file import read_demo_file
+from atoll.run.run_file import parse
+from atoll.tensors.settings import OUTER_FOR_RULE, OuterSettings
 from configuration import changed
 from table import markdown, rows
 from training import Look, TrainingResult, TrainingSettings
-from trial import ResultFolder, Trial, Workbench
+from trial import ResultFile, Trial, Workbench
 
-MEAN = SUITING["mean"][0]
+MEAN = OUTER_FOR_RULE["mean"][0]
 
 
 def with_merge(run: TrainingSettings, outer: OuterSettings) -> TrainingSettings:
@@ -33,9 +32,8 @@ def with_merge(run: TrainingSettings, outer: OuterSettings) -> TrainingSettings:
 
 
 def as_in_the_paper(run: TrainingSettings) -> TrainingSettings:
-    """The same run with the settings that `atoll init --recipe paper` writes."""
-    text = run_file_text("paper", PORT, "127.0.0.1", run.protocol.M, OWN, recipe="paper")
-    paper = parse(tomllib.loads(text)).syncer
+    """The same run with `recipe = "paper"`."""
+    paper = parse({"recipe": "paper", "run": {"run": "paper"}, "protocol": {"M": run.protocol.M}})
     return replace(run, protocol=paper.protocol, merge=paper.merge, uplink=paper.uplink)
 
 
@@ -78,7 +76,7 @@ def main() -> None:
         for name in names
     }
     found: dict[str, dict[int, TrainingResult]] = {name: {} for name in names}
-    for done in Workbench(ResultFolder(arguments.dir), show).do(list(trials.values())):
+    for done in Workbench(ResultFile(arguments.results), show).do(list(trials.values())):
         for (name, seed), trial in trials.items():
             if trial.key == done.trial.key:
                 found[name][seed] = done.result
@@ -95,7 +93,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--methods", default="data-parallel,diloco,decoupled")
     parser.add_argument("--tokens", type=int, default=0, help="0: the run file's budget")
     parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--dir", type=Path, default=Path("runs/compare"))
+    parser.add_argument("--results", type=Path, default=Path("runs/compare.jsonl"))
     arguments = parser.parse_args()
     for name in arguments.methods.split(","):
         if name not in METHODS:
@@ -105,7 +103,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def settings_of(run_file: Path, tokens: int) -> TrainingSettings:
     """The study's settings for a run file. Here `batch_size` is that of all learners together."""
-    run = read_run_file(run_file)
+    run = read_demo_file(run_file)
     syncer = run.syncer
     train = replace(
         run.train,

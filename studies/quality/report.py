@@ -19,10 +19,10 @@ from typing import Any
 from table import Row, Table, half_interval, markdown, paired_difference, rows
 from tables import REFERENCE, TABLES
 from training import TrainingResult
-from trial import ResultFolder
+from trial import ResultFile
 
 HERE = Path(__file__).resolve().parent
-RESULTS = HERE / "results"
+RESULTS = HERE.parent / "results" / "quality.jsonl"
 PAGE = HERE / "README.md"
 LINES = (
     ("headline", "M = ", "Atoll"),
@@ -38,33 +38,33 @@ Results = Mapping[str, Mapping[int, TrainingResult]]
 
 def main() -> int:
     """Write all tables and the chart."""
-    folder = ResultFolder(RESULTS)
+    stored = ResultFile(RESULTS)
     page = PAGE.read_text(encoding="utf-8")
     for name in TABLES:
         mark = re.compile(rf"(<!-- table {name} -->\n).*?(<!-- end -->)", re.DOTALL)
         if not mark.search(page):
             print(f"README.md has no mark <!-- table {name} -->: table left out", file=sys.stderr)
             continue
-        text = _text(folder, name).replace("\\", r"\\")
+        text = _text(stored, name).replace("\\", r"\\")
         page = mark.sub(rf"\g<1>{text}\g<2>", page)
     PAGE.write_text(page, encoding="utf-8")
-    _charts(folder)
+    _charts(stored)
     return 0
 
 
-def results_of(folder: ResultFolder, table: Table) -> dict[str, dict[int, TrainingResult]]:
+def results_of(stored: ResultFile, table: Table) -> dict[str, dict[int, TrainingResult]]:
     """The stored results of a table, by row and seed."""
     found: dict[str, dict[int, TrainingResult]] = {}
     for label, trial in table.rows.items():
-        kept = {seed: folder.find(trial.with_seed(seed)) for seed in table.seeds or SEEDS}
+        kept = {seed: stored.find(trial.with_seed(seed)) for seed in table.seeds or SEEDS}
         found[label] = {seed: each.result for seed, each in kept.items() if each is not None}
     return found
 
 
-def _text(folder: ResultFolder, name: str) -> str:
+def _text(stored: ResultFile, name: str) -> str:
     command = f"`python studies/quality/study.py --table {name} --seeds 5`"
     table = TABLES[name]()
-    results = results_of(folder, table)
+    results = results_of(stored, table)
     found = rows(results, table.references)
     if not found:
         return f"\nNot measured yet. {command}\n\n"
@@ -90,8 +90,8 @@ def is_at_an_edge(table: Table, found: Sequence[Row]) -> bool:
 # ---------------------------------------------------------------- charts
 
 
-def _charts(folder: ResultFolder) -> None:
-    tables = {name: results_of(folder, TABLES[name]()) for name, _, _ in LINES}
+def _charts(stored: ResultFile) -> None:
+    tables = {name: results_of(stored, TABLES[name]()) for name, _, _ in LINES}
     _gap_over_learners(tables, HERE / "headline.png")
 
 

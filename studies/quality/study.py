@@ -4,7 +4,7 @@
     python studies/quality/study.py --queue          # all tables by priority
     python studies/quality/report.py                 # write the stored results into README.md
 
-It first prints how long a table will take. Several processes may work on the same folder.
+It first prints how long a table will take. Several processes may work on the same file.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from pathlib import Path
 from table import Table
 from tables import QUEUE, TABLES, names
 from training import Look
-from trial import ResultFolder, Trial, Workbench
+from trial import ResultFile, Trial, Workbench
 
-RESULTS = Path(__file__).resolve().parent / "results"
+RESULTS = Path(__file__).resolve().parents[1] / "results" / "quality.jsonl"
 TOKENS_S = 36_000.0
 """Tokens per second on one core, with `REFERENCE_PARAMS` parameters. Only for the estimate."""
 REFERENCE_PARAMS = 357_024
@@ -28,17 +28,17 @@ REFERENCE_PARAMS = 357_024
 def main() -> int:
     """Do one table, or the whole queue."""
     arguments = _arguments()
-    folder = ResultFolder(arguments.results)
+    stored = ResultFile(arguments.results)
     work = list(QUEUE) if arguments.queue else [(arguments.table, arguments.seeds)]
     for name, num_seeds in work:
-        do(TABLES[name](), num_seeds, folder, arguments.dry)
+        do(TABLES[name](), num_seeds, stored, arguments.dry)
     return 0
 
 
-def do(table: Table, num_seeds: int, folder: ResultFolder, dry: bool) -> None:
+def do(table: Table, num_seeds: int, stored: ResultFile, dry: bool) -> None:
     """Print what a table costs, then do all trials that are missing."""
     trials = table.trials(num_seeds)
-    missing = [trial for trial in trials if folder.find(trial) is None]
+    missing = [trial for trial in trials if stored.find(trial) is None]
     minutes = sum(expected_s(trial) for trial in missing) / 60
     say(
         f"{table.name}: {len(table.rows)} rows x {len(trials) // len(table.rows)} seeds, "
@@ -47,7 +47,7 @@ def do(table: Table, num_seeds: int, folder: ResultFolder, dry: bool) -> None:
     )
     if dry:
         return
-    bench = Workbench(folder, _show)
+    bench = Workbench(stored, _show)
     labels = table.labels(trials)
     for done in bench.do(trials):
         if done.fresh:

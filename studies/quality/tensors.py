@@ -246,13 +246,13 @@ class TensorPayload(Payload):
                 part.scale,
                 is_guest=part.is_guest,
             )
-            for part in order.parts
+            for part in order.contributions
         ]
-        for part in order.parts:
+        for part in order.contributions:
             self.merged[order.fragment] += self.trained_in.pop(name_of(part.cut))
         merged = self.mergers[order.fragment].merge(self.states[order.fragment], parts)
         self._keep(order.fragment, merged.state)
-        self.strays = tuple(name.partition(".")[0] for name in merged.strays)
+        self.outliers = tuple(name.partition(".")[0] for name in merged.outliers)
         return merged.state.published.digest
 
     def published(self) -> nn.Module:

@@ -1,8 +1,7 @@
 """A trial is one run of one method. This module does trials, and stores their results.
 
-A result is a JSON file with all settings, named after the method and a key made from the settings.
-Several processes may work on one folder: a process claims a trial before it starts. If the process
-is gone, its claim no longer counts.
+A result is a line of JSON with all settings, and a key made from them. Several processes may work
+on one file: each claims a trial first. If the process is gone, its claim no longer counts.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ ADDED: Mapping[str, Any] = {
 With that value they are left out of the key, so that the old results still count."""
 
 GONE: Mapping[str, Mapping[str, Any]] = {
-    "data": {"token_dtype": "uint16"},
+    "data": {"token_dtype": "uint16", "leases": True},
     "step": {"num_micro_batches": 1},
 }
 """Settings that no longer exist, but that are part of the keys of stored results."""
@@ -154,33 +153,26 @@ class Kept:
     machine: str
 
 
-class ResultFolder:
-    """A folder with a file per result."""
+class ResultFile:
+    """A file with a line per result."""
 
     def __init__(self, path: Path):
         self.path = path
 
     def find(self, trial: Trial) -> Kept | None:
         """The result of this trial, or None."""
-        return self.read(self.file_of(trial))
+        lines = self.path.read_text(encoding="utf-8").splitlines() if self.path.exists() else []
+        key = trial.key
+        for plain in (json.loads(line) for line in lines if key in line):
+            result = msgspec.convert(plain["result"], TrainingResult)
+            return Kept(plain["settings"], result, plain["took_s"], plain["machine"])
+        return None
 
-    def file_of(self, trial: Trial) -> Path:
-        return self.path / f"{trial.method}-{trial.key}.json"
-
-    @staticmethod
-    def read(file: Path) -> Kept | None:
-        """Read a result, or None if the file doesn't exist."""
-        try:
-            plain = json.loads(file.read_text(encoding="utf-8"))
-        except FileNotFoundError:
-            return None
-        result = msgspec.convert(plain["result"], TrainingResult)
-        return Kept(plain["settings"], result, plain["took_s"], plain["machine"])
-
-    def save(self, trial: Trial, result: TrainingResult, took_s: float, machine: str) -> Path:
-        """Store a result. The file only appears when it is complete."""
-        self.path.mkdir(parents=True, exist_ok=True)
+    def save(self, trial: Trial, result: TrainingResult, took_s: float, machine: str) -> None:
+        """Add a result. It takes a single write, so lines of several processes don't mix."""
+        self.path.parent.mkdir(parents=True, exist_ok=True)
         plain = {
+            "key": trial.key,
             "numbers": NUMBERS,
             "atoll": __version__,
             "machine": machine,
@@ -188,18 +180,12 @@ class ResultFolder:
             "settings": trial.plain(),
             "result": asdict(result),
         }
-        file = self.file_of(trial)
-        fresh = file.with_suffix(f".{os.getpid()}.new")
-        with fresh.open("w", encoding="utf-8") as stream:
-            stream.write(json.dumps(plain, indent=1, allow_nan=False) + "\n")
-            stream.flush()
-            os.fsync(stream.fileno())
-        fresh.replace(file)
-        return file
+        with self.path.open("ab", buffering=0) as stream:
+            stream.write(f"{json.dumps(plain, allow_nan=False)}\n".encode())
 
     def claim(self, trial: Trial) -> bool:
         """Claim a trial. Returns False if another running process has claimed it."""
-        self.path.mkdir(parents=True, exist_ok=True)
+        self.path.parent.mkdir(parents=True, exist_ok=True)
         file = self._claim_of(trial)
         while True:
             try:
@@ -216,7 +202,7 @@ class ResultFolder:
         self._claim_of(trial).unlink(missing_ok=True)
 
     def _claim_of(self, trial: Trial) -> Path:
-        return self.file_of(trial).with_suffix(".claim")
+        return self.path.with_name(f"{trial.key}.claim")
 
 
 def _is_running(claim: Path) -> bool:
@@ -249,8 +235,8 @@ class Done:
 class Workbench:
     """Does trials on one core, and loads their data only once."""
 
-    def __init__(self, folder: ResultFolder, report: Report = lambda trial, look: None):
-        self.folder = folder
+    def __init__(self, stored: ResultFile, report: Report = lambda trial, look: None):
+        self.stored = stored
         self.report = report
         self._sources: dict[tuple[DataSettings, int], Sources] = {}
 
@@ -262,23 +248,23 @@ class Workbench:
         """
         torch.set_num_threads(1)
         for trial in trials:
-            kept = self.folder.find(trial)
+            kept = self.stored.find(trial)
             if kept is not None:
                 yield Done(trial, kept.result, kept.took_s, fresh=False)
-            elif self.folder.claim(trial):
+            elif self.stored.claim(trial):
                 try:
                     yield self._one(trial)
                 except TrainingStalled as error:
                     print(f"{trial.method}, seed {trial.seed}: {error}", file=sys.stderr)
                 finally:
-                    self.folder.release(trial)
+                    self.stored.release(trial)
 
     def _one(self, trial: Trial) -> Done:
         began_s = time.monotonic()
         for each in trial.run(self._sources_of(trial)):
             if isinstance(each, TrainingResult):
                 took_s = time.monotonic() - began_s
-                self.folder.save(trial, each, took_s, machine())
+                self.stored.save(trial, each, took_s, machine())
                 return Done(trial, each, took_s, fresh=True)
             self.report(trial, each)
         raise AssertionError("the last thing that a trial yields is its result")

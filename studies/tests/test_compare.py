@@ -42,17 +42,17 @@ max_megabytes = 0.2
 def test_second_comparison_uses_the_stored_results(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run_file, folder = tmp_path / "small.toml", tmp_path / "results"
+    run_file, results = tmp_path / "small.toml", tmp_path / "results.jsonl"
     run_file.write_text(RUN)
-    call = ["compare", str(run_file), "--seeds", "2", "--dir", str(folder)]
+    call = ["compare", str(run_file), "--seeds", "2", "--results", str(results)]
     methods = ["--methods", "data-parallel,diloco-same-merge,decoupled"]
     monkeypatch.setattr(sys, "argv", [*call, *methods])
     compare.main()
     table = capsys.readouterr().out
     names = [line.split("|")[1].strip() for line in table.splitlines()[2:]]
     assert names == ["data-parallel", "diloco-same-merge", "decoupled"]
-    files = {file: file.stat().st_mtime_ns for file in folder.iterdir()}
-    assert len(files) == 6
+    stored = results.read_text()
+    assert stored.count("\n") == 6
     compare.main()
     assert capsys.readouterr().out == table
-    assert {file: file.stat().st_mtime_ns for file in files} == files
+    assert results.read_text() == stored

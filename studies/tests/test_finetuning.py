@@ -123,7 +123,7 @@ def test_killed_run_continues_from_its_checkpoint(
         assert whole.loss < whole.looks[0].loss
     assert not list(tmp_path.iterdir()), "a run that is done leaves nothing behind"
 
-    results = Results(tmp_path)
+    results = Results(tmp_path / "results.jsonl")
     results.save(whole)
     assert results.has(run)
     assert results.rows() == [whole]

@@ -11,23 +11,23 @@ import study
 import tables
 from atoll.run.run_file import parse
 from training import Look, TrainingResult
-from trial import ResultFolder, Trial
+from trial import ResultFile, Trial
 
 
 def result(loss: float) -> TrainingResult:
     return TrainingResult((Look(10, 9, 1.0, loss),), 10, 9, 1.0, 0.9, 1.0, 5, 6, 3)
 
 
-def keep(folder: ResultFolder, trials: dict[Trial, float]) -> None:
+def keep(stored: ResultFile, trials: dict[Trial, float]) -> None:
     for trial, loss in trials.items():
-        folder.save(trial, result(loss), 1.0, "here")
+        stored.save(trial, result(loss), 1.0, "here")
 
 
 def test_rows_have_the_defaults_of_a_run_file() -> None:
     found = tables.headline().rows["M = 8"].training
     defaults = parse({"run": {"run": "x", "budget_tokens": 1}, "protocol": {"M": 8}})
-    assert (found.protocol, found.merge) == (defaults.syncer.protocol, defaults.syncer.merge)
-    assert found.uplink == defaults.syncer.uplink
+    assert (found.protocol, found.merge) == (defaults.protocol, defaults.merge)
+    assert found.uplink == defaults.uplink
     assert found.train.optimizer.beta2 == defaults.train.optimizer.beta2
 
 
@@ -46,33 +46,33 @@ def test_the_queue_names_tables_that_exist() -> None:
 def test_cost_leaves_out_finished_trials(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder = ResultFolder(tmp_path)
+    stored = ResultFile(tmp_path / "results.jsonl")
     table = tables.rates()
-    study.do(table, 2, folder, dry=True)
+    study.do(table, 2, stored, dry=True)
     first = capsys.readouterr().out
     assert "10 trials to do, 20.5 million tokens" in first
-    keep(folder, {table.trials(1)[0]: 1.0})
-    study.do(table, 2, folder, dry=True)
+    keep(stored, {table.trials(1)[0]: 1.0})
+    study.do(table, 2, stored, dry=True)
     assert "9 trials to do" in capsys.readouterr().out
 
 
 def test_report_pairs_seeds_and_marks_unclear_differences(tmp_path: Path) -> None:
-    folder = ResultFolder(tmp_path)
+    stored = ResultFile(tmp_path / "results.jsonl")
     table = tables.rates()
     low, middle = table.rows["lr 0.001"], table.rows["lr 0.002"]
-    keep(folder, {low.with_seed(seed): 1.0 for seed in table.seeds})
-    keep(folder, {middle.with_seed(100): 1.02, middle.with_seed(101): 0.99})
-    text = report._text(folder, "rates")
+    keep(stored, {low.with_seed(seed): 1.0 for seed in table.seeds})
+    keep(stored, {middle.with_seed(100): 1.02, middle.with_seed(101): 0.99})
+    text = report._text(stored, "rates")
     assert "| lr 0.002 | 1.0050 | +0.50 % ± 19.06, not resolved | 2 |" in text
     assert "Not measured yet: lr 0.0014, lr 0.0028, lr 0.004." in text
     assert "edge" not in text, "nothing is known of the others"
 
 
 def test_sweep_with_its_best_value_at_the_edge_is_marked(tmp_path: Path) -> None:
-    folder = ResultFolder(tmp_path)
+    stored = ResultFile(tmp_path / "results.jsonl")
     for place, trial in enumerate(tables.rates().rows.values()):
-        keep(folder, {trial.with_seed(100): 1.0 + 0.1 * place})
-    assert "The best row is at an edge of what was tried." in report._text(folder, "rates")
+        keep(stored, {trial.with_seed(100): 1.0 + 0.1 * place})
+    assert "The best row is at an edge of what was tried." in report._text(stored, "rates")
 
 
 def test_rows_are_compared_within_their_group() -> None:
@@ -91,6 +91,6 @@ def test_the_page_has_a_place_for_every_table() -> None:
 
 def test_stored_results_are_found_by_the_settings_of_today() -> None:
     """If this fails, a setting was added or renamed: add it to `trial.ADDED`."""
-    folder = ResultFolder(report.RESULTS)
+    stored = ResultFile(report.RESULTS)
     trial = tables.rates().rows["lr 0.002"].with_seed(100)
-    assert folder.find(trial) is not None
+    assert stored.find(trial) is not None

@@ -13,7 +13,7 @@ import pytest
 
 from compare import METHODS
 from tiny_training import settings
-from trial import ResultFolder, Trial, Workbench
+from trial import ResultFile, Trial, Workbench
 
 pytestmark = pytest.mark.heavy
 
@@ -23,9 +23,9 @@ def trials() -> list[Trial]:
 
 
 def test_finished_trial_is_not_repeated(tmp_path: Path) -> None:
-    folder = ResultFolder(tmp_path)
-    first = list(Workbench(folder).do(trials()[:1]))
-    both = list(Workbench(folder).do(trials()))
+    stored = ResultFile(tmp_path / "results.jsonl")
+    first = list(Workbench(stored).do(trials()[:1]))
+    both = list(Workbench(stored).do(trials()))
     assert [done.fresh for done in first] == [True]
     assert [done.fresh for done in both] == [False, True]
     assert both[0].result == first[0].result
@@ -39,34 +39,34 @@ def test_interrupted_trial_leaves_nothing_and_is_repeated(tmp_path: Path) -> Non
     def stop(*_: object) -> None:
         raise Stop
 
-    folder = ResultFolder(tmp_path)
+    stored = ResultFile(tmp_path / "results.jsonl")
     with pytest.raises(Stop):
-        list(Workbench(folder, stop).do(trials()[:1]))
+        list(Workbench(stored, stop).do(trials()[:1]))
     assert list(tmp_path.iterdir()) == []
-    assert [done.fresh for done in Workbench(folder).do(trials()[:1])] == [True]
+    assert [done.fresh for done in Workbench(stored).do(trials()[:1])] == [True]
 
 
 def test_a_result_reads_back_with_its_settings(tmp_path: Path) -> None:
-    folder, (trial, _) = ResultFolder(tmp_path), trials()
-    (done,) = Workbench(folder).do([trial])
-    kept = folder.find(trial)
+    stored, (trial, _) = ResultFile(tmp_path / "results.jsonl"), trials()
+    (done,) = Workbench(stored).do([trial])
+    kept = stored.find(trial)
     assert kept is not None
     assert kept.result == done.result
     assert kept.settings == trial.plain()
-    json.loads(folder.file_of(trial).read_text(), parse_constant=pytest.fail)
+    json.loads(stored.path.read_text(), parse_constant=pytest.fail)
 
 
 def test_trial_claimed_by_another_process_is_skipped(tmp_path: Path) -> None:
-    folder, (trial, _) = ResultFolder(tmp_path), trials()
-    folder.claim(trial)
+    stored, (trial, _) = ResultFile(tmp_path / "results.jsonl"), trials()
+    stored.claim(trial)
     claim = next(tmp_path.glob("*.claim"))
     other = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     try:
         claim.write_text(str(other.pid))
-        assert list(Workbench(folder).do([trial])) == []
+        assert list(Workbench(stored).do([trial])) == []
     finally:
         other.communicate(b"\n", timeout=20)
-    assert len(list(Workbench(folder).do([trial]))) == 1
+    assert len(list(Workbench(stored).do([trial]))) == 1
 
 
 def test_the_key_depends_on_every_setting_that_matters() -> None:
@@ -96,7 +96,7 @@ def test_every_method_is_a_trial_of_its_own() -> None:
 
 
 def test_old_claim_with_our_process_id_is_taken_again(tmp_path: Path) -> None:
-    folder, (trial, _) = ResultFolder(tmp_path), trials()
-    assert folder.claim(trial)
+    stored, (trial, _) = ResultFile(tmp_path / "results.jsonl"), trials()
+    assert stored.claim(trial)
     assert next(tmp_path.glob("*.claim")).read_text() == str(os.getpid())
-    assert folder.claim(trial)
+    assert stored.claim(trial)

@@ -12,8 +12,8 @@ import pytest
 
 from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck
+from atoll.demo.report import Fault, heal
 from atoll.observe.tape.read import read_tapes
-from atoll.run.report import Fault, heal
 from atoll.simulator.world import World
 from observe.tape.recorded import stormy_run
 

@@ -18,7 +18,7 @@ from atoll.chaos.fault_plan import (
 )
 from atoll.chaos.kinds import KINDS, SYNCER
 from atoll.core.settings import SettingsError
-from atoll.run.run_file import read_run_file
+from atoll.demo.file import read_demo_file
 
 STORMS = Path(__file__).resolve().parents[2] / "configs" / "storms"
 PLANS = sorted(STORMS.glob("*.toml"))
@@ -28,15 +28,15 @@ LEARNERS = [f"island-{number}" for number in range(8)]
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.name)
 def test_all_plans_of_the_project_are_valid(path: Path) -> None:
     plan = read_plan(path)
-    run = read_run_file(path.parent / plan.run)
-    names = [f"island-{number}" for number in range(run.local.learners)]
+    run = read_demo_file(path.parent / plan.run)
+    names = run.names
     faults = faults_of(plan, names)
     assert faults and {fault.who for fault in faults} <= {SYNCER, *names}
     assert run.local.min_step_s > 0, "steps are paced, or the figures mean nothing"
 
 
 def test_budget_lasts_until_the_last_fault_can_heal() -> None:
-    run = read_run_file(STORMS / "micro-3.toml")
+    run = read_demo_file(STORMS / "micro-3.toml")
     slow = replace(run, local=replace(run.local, min_step_s=3.0))
     steps = run_for(slow, minutes=10.0).syncer.run.budget_tokens / run.train.step_tokens
     warm_s = WARM_ROUNDS * run.syncer.protocol.H * 3.0

@@ -13,8 +13,9 @@ from pathlib import Path
 import forked
 from atoll.cli import main
 from atoll.control.access.addresses import Address, parse_address
-from atoll.run.run_file import RunFile, read_run_file
+from atoll.run.run_file import read_run_file
 from atoll.run.run_folder import RunFolder
+from atoll.syncer.settings import SyncerSettings
 
 SRC = Path(__file__).resolve().parents[2] / "src"
 LIMIT_S = 120.0
@@ -40,12 +41,12 @@ def command(*arguments: object) -> int:
 def prepare(run_file: Path, folder: RunFolder) -> None:
     """Make the folder for a run file, as `atoll init` does, for learners on this machine."""
     run = read_run_file(run_file)
-    service = run.syncer.service
+    service = run.service
     standby = [parse_address(service.standby)] if service.standby else []
     folder.admit(run.name, [Address("127.0.0.1", service.port), *standby], has_tls=False)
 
 
-def begun(folder: RunFolder, run: RunFile) -> RunFile:
+def begun(folder: RunFolder, run: SyncerSettings) -> SyncerSettings:
     """Make the folder for a run as its first syncer leaves it."""
     folder.admit(run.name, [Address("127.0.0.1", 1)], has_tls=False)
     folder.begin(run)

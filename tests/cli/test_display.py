@@ -10,8 +10,8 @@ from rich.console import Console
 
 from atoll.cli.display import show_report, view
 from atoll.core.syncer.causes import MISSING, sentence
+from atoll.demo.report import Fault, Report
 from atoll.run.progress import Progress
-from atoll.run.report import Fault, Report
 
 STATUS: dict[str, Any] = {
     "phase": "training",

@@ -20,9 +20,9 @@ from atoll.control.access.invite import invite_to, write_invite
 from atoll.control.access.passes import new_secret
 from atoll.control.wire.model_files import ModelFiles
 from atoll.core.settings import SettingsError
+from atoll.demo.file import parse_demo
 from atoll.run.export import Exported, write_model
 from atoll.run.parameters import Parameters
-from atoll.run.run_file import RunFile, parse, read_run_file
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.train.data import load_sources
@@ -54,8 +54,7 @@ preset = "tiny"
 [local]
 learners = 1
 """
-OWN = parse(tomllib.loads(RUN.replace('[train.model]\npreset = "tiny"\n', "")))
-"""A run for own training loops."""
+TRAIN = parse_demo(tomllib.loads(RUN)).train
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +62,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, A
     """The folder of a finished run, and its report."""
     home = tmp_path_factory.mktemp("trained")
     (home / "small.toml").write_text(RUN)
-    done = atoll("up", home / "small.toml", "--dir", home / "run", "--json")
+    done = atoll("demo", home / "small.toml", "--dir", home / "run", "--json")
     assert done.returncode == 0, done.stderr
     return home / "run", json.loads(done.stdout.splitlines()[-1])
 
@@ -72,10 +71,10 @@ def export(*options: object) -> int:
     return command("export", *options)
 
 
-def loss_of(tensors: dict[str, torch.Tensor], run: RunFile) -> float:
-    model = Decoder(run.train.model)
+def loss_of(tensors: dict[str, torch.Tensor]) -> float:
+    model = Decoder(TRAIN.model)
     model.load_state_dict(tensors, strict=False)
-    train = run.train
+    train = TRAIN
     sources = load_sources(train.data, train.model.context)
     return evaluate(
         model, sources.held_out, train.num_evaluation_batches, train.batch_size, train.step
@@ -89,21 +88,19 @@ def test_export_works_without_a_syncer(trained, tmp_path, capsys):
     assert export(run_dir, "--out", out, "--json") == 0
     document = json.loads(capsys.readouterr().out)
     assert (
-        document["source"] == "store"
-        and document["loader"] == "AutoModelForCausalLM.from_pretrained"
+        document["source"] == "store" and document["loader"] == "LlamaForCausalLM.from_pretrained"
     )
     assert min(document["versions"]) >= 1
     assert len({each.stat().st_mode for each in out.iterdir()}) == 1, "others can read the weights"
-    run = read_run_file(run_dir / "run.toml")
-    tensors, expected = load_file(out / "model.safetensors"), dict(_named(run))
+    tensors, expected = load_file(out / "model.safetensors"), dict(_named())
     assert {name: each.shape for name, each in tensors.items()} == expected
-    assert loss_of(tensors, run) == pytest.approx(report["loss_last"], abs=1e-4)
-    assert json.loads((out / "config.json").read_text()) == to_hf_config(run.train.model)
+    assert loss_of(tensors) == pytest.approx(report["loss_last"], abs=1e-4)
+    assert json.loads((out / "config.json").read_text()) == to_hf_config(TRAIN.model)
     assert list(tmp_path.iterdir()) == [out], "nothing is left beside it"
 
 
-def _named(run: RunFile) -> list[tuple[str, torch.Size]]:
-    model = build_model(run.train.model, 0)
+def _named() -> list[tuple[str, torch.Size]]:
+    model = build_model(TRAIN.model, 0)
     return [(name, each.shape) for name, each in model.named_parameters()]
 
 
@@ -156,7 +153,7 @@ def test_snapshot_is_listed_and_exported(trained, tmp_path, capsys):
 
 def _snapshot(run_dir: Path, number: int, out: Path) -> float:
     assert export(run_dir, "--snapshot", number, "--out", out, "--json") == 0
-    return loss_of(load_file(out / "model.safetensors"), read_run_file(run_dir / "run.toml"))
+    return loss_of(load_file(out / "model.safetensors"))
 
 
 def test_snapshot_can_be_exported_although_the_log_is_damaged(trained, tmp_path):
@@ -205,7 +202,7 @@ def test_own_model_keeps_its_tensor_names(tmp_path):
     own = {f"body.{number}.weight": torch.randn(6, 3) for number in range(8)}
     layout = Layout.from_tensors(own, 8, "layer")
     parameters = Parameters("mine", layout, own, (3,) * 8, "syncer", ModelFiles())
-    assert write_model(tmp_path / "model", parameters, OWN) == Exported("")
+    assert write_model(tmp_path / "model", parameters) == Exported("")
     assert sorted(_files(tmp_path / "model")) == ["README.md", "atoll.json", "model.safetensors"]
     loaded = load_file(tmp_path / "model/model.safetensors")
     assert all(torch.equal(loaded[name], tensor) for name, tensor in own.items())
@@ -228,7 +225,7 @@ def test_library_model_is_exported_with_its_files_and_tensor_names(tmp_path):
     ):
         out, files = tmp_path / loader, ModelFiles(texts, names, base="some/model")
         parameters = Parameters("mine", layout, own, (3,), "syncer", files)
-        assert write_model(out, parameters, OWN).loader == f"{loader}.from_pretrained"
+        assert write_model(out, parameters).loader == f"{loader}.from_pretrained"
         assert loader in (out / "README.md").read_text()
         config = "base_config.json" if texts is ADAPTER else "config.json"
         assert (out / config).read_text() == texts["config.json"]
@@ -247,14 +244,14 @@ def test_own_model_with_frozen_tensors_is_partial_until_its_base_is_given(tmp_pa
     model.bfloat16()[0].weight.requires_grad_(False)
     layout = Layout.from_module(model, 1)
     found = Parameters("reef", layout, tensors_of(model), (1,), "store", ModelFiles())
-    assert write_model(tmp_path / "part", found, OWN).is_partial
+    assert write_model(tmp_path / "part", found).is_partial
     assert [each.name for each in tmp_path.glob("part/*.safe*")] == ["trained_only.safetensors"]
-    write_model(tmp_path / "whole", found, OWN, str(tmp_path / "base.safetensors"))
+    write_model(tmp_path / "whole", found, str(tmp_path / "base.safetensors"))
     loaded = load_file(tmp_path / "whole/model.safetensors")
     torch.testing.assert_close(loaded, dict(model.state_dict()), rtol=0, atol=0)
     save_file({"0.weight": model[0].weight * 1.01}, tmp_path / "base.safetensors")
     with pytest.raises(SettingsError, match=r"has other values for them, such as 0\.weight"):
-        write_model(tmp_path / "wrong", found, OWN, str(tmp_path))
+        write_model(tmp_path / "wrong", found, str(tmp_path))
     assert not (tmp_path / "wrong").exists()
 
 
@@ -272,7 +269,7 @@ def test_large_model_is_written_in_shards_without_being_held_in_memory(tmp_path,
     own = {f"body.{number}.weight": torch.randn(10, 10) for number in range(10)}
     layout = Layout.from_tensors(own, 2)
     found = Parameters("reef", layout, OnDemand(own), (1, 1), "store", ModelFiles())
-    write_model(tmp_path / "model", found, OWN)
+    write_model(tmp_path / "model", found)
     index = json.loads((tmp_path / "model/model.safetensors.index.json").read_text())["weight_map"]
     assert len(alive) == 10 and index["body.9.weight"] == "model-00004-of-00004.safetensors"
     for name, tensor in own.items():
@@ -286,10 +283,9 @@ def test_transformers_loads_the_export_and_gets_equal_logits(trained, tmp_path):
     run_dir, _ = trained
     out = tmp_path / "model"
     assert export(run_dir, "--out", out) == 0
-    run = read_run_file(run_dir / "run.toml")
     ids = torch.tensor([list(b"def double(x):\n")])
     theirs = transformers.AutoModelForCausalLM.from_pretrained(out)
-    ours = Decoder(run.train.model)
+    ours = Decoder(TRAIN.model)
     ours.load_state_dict(load_file(out / "model.safetensors"), strict=False)
     with torch.no_grad():
         assert torch.allclose(theirs(ids).logits, ours(ids)[0], atol=1e-4)
@@ -317,5 +313,5 @@ def test_export_to_a_full_disk_says_so_and_leaves_nothing(tmp_path: Path) -> Non
         "reef", Layout.from_module(model, 1), tensors_of(model), (1,), "store", ModelFiles()
     )
     with pytest.raises(SettingsError, match="use another --out"), no_room():
-        write_model(tmp_path / "model", found, OWN)
+        write_model(tmp_path / "model", found)
     assert not any(tmp_path.iterdir())

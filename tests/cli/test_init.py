@@ -13,9 +13,10 @@ from atoll.control.access.addresses import Address
 from atoll.control.access.invite import read_invite, read_secret
 from atoll.control.access.passes import presented
 from atoll.control.access.tls import client_context, server_context
-from atoll.run.run_file import parse, read_run_file
+from atoll.run.run_file import parse, read_run_file, to_plain
 from atoll.run.run_folder import RunFolder, free_port
-from atoll.run.template import BUDGETS, run_file_text
+from atoll.run.template import run_file_text
+from atoll.syncer.settings import RECIPES
 from cli.served import atoll, command, served
 
 
@@ -32,10 +33,10 @@ def test_init_makes_all_files_and_prints_the_next_commands(tmp_path, capsys):
     assert init(folder, "--address", "syncer.example.org", "--learners", 4) == 0
     said = capsys.readouterr().out
     assert f"atoll syncer {folder}\n" in said
-    assert "  atoll learner --invite run.invite --name site-a\n" in said
+    assert "  atoll run --invite run.invite --name site-a -- " in said
     run = read_run_file(folder / "reef.toml")
-    assert (run.name, run.syncer.protocol.M, run.local.learners) == ("reef", 4, 4)
-    assert (run.syncer.service.host, run.syncer.service.port) == ("0.0.0.0", 7420)
+    assert (run.name, run.protocol.M) == ("reef", 4)
+    assert (run.service.host, run.service.port) == ("0.0.0.0", 7420)
     secrets = [folder / "run.invite", *(folder / "keys").iterdir()]
     assert len(secrets) == 4 and {mode(path) for path in secrets} == {0o600}
     assert list(tmp_path.iterdir()) == [folder], "nothing is left beside it"
@@ -51,20 +52,11 @@ def test_invite_trusts_the_new_certificate(tmp_path):
     assert presented(invite.pass_.authorization, secret) == invite.pass_
 
 
-def test_run_for_own_loops_has_no_model_and_shows_the_code(tmp_path, capsys):
-    folder = tmp_path / "reef"
-    assert init(folder, "--preset", "own", "--tokens", 5000) == 0
-    said = capsys.readouterr().out
-    assert f"atoll run --invite {folder}/run.invite --name site-a -- " in said
-    assert "atoll learner" not in said and "atoll up" not in said
-    assert not read_run_file(folder / "reef.toml").names_model
-
-
 def test_json_is_one_document(tmp_path, capsys):
-    assert init(tmp_path / "reef", "--address", "localhost:7", "--preset", "small", "--json") == 0
+    assert init(tmp_path / "reef", "--address", "localhost:7", "--json") == 0
     document = json.loads(capsys.readouterr().out)
     assert document["run"] == "reef" and document["tls"] is False
-    assert list(document["next"]) == ["syncer", "learner", "watch", "export", "up"]
+    assert list(document["next"]) == ["syncer", "watch", "export"]
     assert not read_invite(tmp_path / "reef/run.invite").has_tls
 
 
@@ -83,7 +75,6 @@ def test_nothing_is_overwritten(tmp_path, capsys):
         (["--address", "a_b c"], "isn't an IP address or a host name"),
         (["--address", "x:99999"], "port 99999 is too high: the highest is 65535"),
         (["--learners", "0"], "1 or more"),
-        (["--preset", "huge"], "tiny, micro, small"),
         (["--tokens", "-1"], "'--tokens'"),
         (["--tokens", 10**20], "atoll: a budget of"),
         (["--tokens", "5", "--steps", "5"], "use only one of them"),
@@ -106,9 +97,9 @@ def test_empty_folder_may_exist(tmp_path):
     assert read_invite(tmp_path / "reef/run.invite").addresses == (Address("::1", 7420),)
 
 
-@pytest.mark.parametrize("preset", list(BUDGETS))
-def test_commented_settings_are_the_defaults(preset):
-    text = run_file_text("reef", 7420, "127.0.0.1", 2, preset)
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_commented_settings_are_the_defaults(recipe):
+    text = run_file_text("reef", 7420, "127.0.0.1", 2, recipe=recipe)
     spelled = re.sub(r"(?m)^# (\w+ = )", r"\1", text)
     assert spelled.count("\n# ") < text.count("\n# ")
     assert parse(tomllib.loads(spelled)) == parse(tomllib.loads(text))
@@ -116,12 +107,13 @@ def test_commented_settings_are_the_defaults(preset):
 
 def test_the_papers_recipe_has_every_setting_that_the_paper_states(tmp_path, capsys):
     assert init(tmp_path / "reef", "--learners", "8", "--recipe", "paper") == 0
-    settings = read_run_file(tmp_path / "reef/reef.toml").syncer
+    settings = read_run_file(tmp_path / "reef/reef.toml")
     protocol, merge = settings.protocol, settings.merge
     assert (protocol.P, protocol.period_steps(0), protocol.H, protocol.tau) == (24, 24, 24, 2)
     assert (protocol.K, protocol.receipt, protocol.unmerged) == (1, "overwrite", "drop")
-    assert (merge.rule, settings.left_open, settings.strategy) == ("rda", (), "balanced")
+    assert (merge.rule, settings.auto_keys, settings.strategy) == ("rda", (), "balanced")
     assert settings.uplink == merge.downlink_codec == "bf16"
+    assert parse(to_plain(settings)) == settings, "a resumed run has them too"
     assert init(tmp_path / "other", "--recipe", "papr") == 2
     assert "use default or paper" in capsys.readouterr().err
 

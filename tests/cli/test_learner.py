@@ -6,7 +6,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -14,27 +13,13 @@ import pytest
 from torch import nn
 
 from atoll import cli
-from atoll.cli import training
 from atoll.core.settings import SettingsError
 from atoll.learner import IslandOptions, JoinError
-from atoll.run.run_file import parse
 from atoll.run.run_folder import free_port
 from atoll.run.template import run_file_text
-from cli.served import environment, served
-
-RUN = """
-[run]
-run = "reef"
-budget_tokens = 1000
-
-[train.data]
-max_megabytes = 0.5
-
-[train.model]
-preset = "tiny"
-"""
-
-FILES = RUN.replace("[train.data]", '[train.data]\nkind = "text"\npath = "/etc/hostname"')
+from atoll.train import loop
+from atoll.train.settings import train_settings_from
+from cli.served import atoll, environment, served
 
 
 def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> IslandOptions:
@@ -45,9 +30,13 @@ def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> I
         seen.append(options)
         raise JoinError("as far as this goes")
 
-    monkeypatch.setattr(training, "join", join)
-    monkeypatch.setattr(training, "fetch_run_file", lambda *_: RUN)
-    assert cli.main(["learner", "--invite", str(tmp_path / "run.invite"), *more]) == 2
+    monkeypatch.setattr(loop, "join", join)
+    assert (
+        cli.main(
+            ["learner", "--invite", str(tmp_path / "run.invite"), "data.max_megabytes=0.5", *more]
+        )
+        == 2
+    )
     return seen[0]
 
 
@@ -70,41 +59,41 @@ def test_command_and_python_leave_before_kubernetes_kills(
     assert options_of(tmp_path, monkeypatch).leave_s == IslandOptions().leave_s < 30
 
 
-def refused(monkeypatch: pytest.MonkeyPatch, text: str, *more: str) -> int:
-    monkeypatch.setattr(training, "fetch_run_file", lambda *_: text)
-    return cli.main(["learner", "--invite", "run.invite", *more])
-
-
 @pytest.mark.parametrize(
-    ("text", "more", "said"),
+    ("settings", "said"),
     [
-        (RUN, ["--data", "here.txt"], "don't pass --data"),
-        (FILES, [], "add --data with a file"),
-        (RUN, ["--device", "cuda:77"], "can't train on 'cuda:77' here"),
-        (RUN.partition("[train.model]")[0], [], "no built-in model: join it from your own loop"),
-        (
-            FILES,
-            ["--data", "gone/here.txt"],
-            "no text in gone/here.txt on this machine: set [train.data] path",
-        ),
+        ("data.kind=text", "data.path is empty"),
+        ("device=cuda:77", "can't train on 'cuda:77' here"),
+        ("data.kind=text data.path=gone.txt", "no text in gone.txt on this machine: set data.path"),
+        ("batch-size=3", "did you mean 'batch_size'"),
+        ("tiny", "write settings as KEY=VALUE"),
+        ("model=tiny model.dim=3", "write settings as KEY=VALUE"),
     ],
 )
-def test_option_that_cannot_work_here_is_one_line_with_the_fix(
-    text: str,
-    more: list[str],
-    said: str,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
+def test_setting_that_cannot_work_here_is_one_line_with_the_fix(
+    settings: str, said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert refused(monkeypatch, text, *more) == 2
+    assert cli.main(["learner", "--invite", "run.invite", *settings.split()]) == 2
     line = capsys.readouterr().err
     assert said in line and line.count("\n") == 1
 
 
 def test_sharding_with_muon_is_a_user_error() -> None:
-    train = parse(tomllib.loads(RUN + '[train.optimizer]\nkind = "muon"')).train
+    train = train_settings_from({"optimizer": {"kind": "muon"}})
     with pytest.raises(SettingsError, match="remove --shard"):
-        training.distribute(nn.Linear(1, 1), train, shard=True)
+        loop.distribute(nn.Linear(1, 1), train, shard=True)
+
+
+@pytest.mark.slow
+def test_settings_on_the_command_line_decide_what_is_trained(tmp_path: Path) -> None:
+    run_file, own = tmp_path / "reef.toml", tmp_path / "own.txt"
+    own.write_text("a sentence of some words. " * 1000)
+    run_file.write_text(run_file_text("reef", free_port(), "127.0.0.1", 1, 9000))
+    with served(run_file, tmp_path / "reef"):
+        settings = "batch_size=4", "data.kind=text", f"data.path={own}"
+        done = atoll("learner", "--invite", tmp_path / "reef", *settings, "--json")
+    assert done.returncode == 0 and f"training data: {own} (0.03 MB" in done.stderr, done.stderr
+    assert '"step": 1, "tokens": 512,' in done.stdout, "four windows of 128 tokens"
 
 
 @pytest.mark.heavy
@@ -113,7 +102,7 @@ def test_learner_works_with_an_invite_on_a_read_only_mount(tmp_path: Path) -> No
     if not shutil.which("unshare") or subprocess.call(["unshare", "-rm", "true"]):
         pytest.skip("needs mount namespaces")
     run_file, secret = tmp_path / "reef.toml", tmp_path / "secret"
-    run_file.write_text(run_file_text("reef", free_port(), "127.0.0.1", 1, "tiny", 30_000))
+    run_file.write_text(run_file_text("reef", free_port(), "127.0.0.1", 1, 30_000))
     secret.mkdir()
     script = (
         "mount -t tmpfs none secret && install -m644 reef/run.invite secret && "

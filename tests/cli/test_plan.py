@@ -26,10 +26,10 @@ def test_printed_settings_are_a_valid_run_file(capsys):
     run = parse(tomllib.loads(f"{lines}\n[run]\nrun = 'a'\nbudget_tokens = 1"))
     assert plan(EXAMPLE, "--json") == 0
     settings = json.loads(capsys.readouterr().out)["settings"]
-    protocol = run.syncer.protocol
+    protocol = run.protocol
     assert protocol.M == 4 and settings["P"] == protocol.P and settings["H"] == protocol.H
     assert settings["first_H"] == protocol.first_H > protocol.shortest_H
-    assert (run.syncer.uplink, run.syncer.merge.downlink_codec) == ("int4", "int4")
+    assert (run.uplink, run.merge.downlink_codec) == ("int4", "int4")
 
 
 def test_options_describe_equal_sites(capsys):

@@ -28,7 +28,7 @@ EARLIER = "is from an earlier run"
 
 
 def init(home: Path) -> RunFolder:
-    words = ("--preset", "own", "--steps", 100, "--at", home / "shared")
+    words = ("--steps", 100, "--at", home / "shared")
     assert command("init", home / "reef", *words) == 0
     return RunFolder(home / "reef")
 

@@ -33,7 +33,7 @@ def test_init_with_a_standby_puts_it_into_run_file_invite_and_certificate(tmp_pa
     assert read_invite(folder.invite).addresses == expected
     assert names_in(folder.certificate) == {"10.1.2.3", "spare.example.org"}
     run = read_run_file(folder.root / "reef.toml")
-    assert run.syncer.service.standby == "spare.example.org:9000"
+    assert run.service.standby == "spare.example.org:9000"
 
 
 def test_init_prints_how_to_start_the_standby(tmp_path, capsys):
@@ -118,7 +118,7 @@ def test_run_whose_port_is_taken_can_start_at_another(tmp_path, capsys):
         assert command(*place) == 2
         assert f"port {port}: Address already in use. If this" in capsys.readouterr().err
         file.write_text(file.read_text().replace(f"port = {port}", f"port = {free_port()}"))
-        other = read_run_file(file).syncer.service.port
+        other = read_run_file(file).service.port
         with served(file, folder.root) as ready:
             assert ready["port"] == other == read_invite(folder.invite).addresses[0].port
     file.write_text(file.read_text().replace(f"port = {other}", "port = 1"))

@@ -124,7 +124,7 @@ def prepared(tmp_path: Path) -> tuple[Path, RunFolder]:
     """Prepare a run on this machine, with TLS."""
     port, folder = free_port(), RunFolder(tmp_path / "reef")
     run_file = tmp_path / "reef.toml"
-    run_file.write_text(run_file_text("reef", port, "127.0.0.1", 2, "tiny"))
+    run_file.write_text(run_file_text("reef", port, "127.0.0.1", 2))
     folder.admit("reef", [Address("127.0.0.1", port)], has_tls=True)
     return run_file, folder
 

@@ -223,7 +223,7 @@ def test_last_cut_is_merged_at_once_if_no_round_comes_in_time(
         syncer(words.Hello("b", "its next process", LAYOUT))
     else:
         syncer.leave("a")
-    assert [part.cut.id.learner for part in syncer.fragment().merge.parts] == ["b"]
+    assert [part.cut.id.learner for part in syncer.fragment().merge.contributions] == ["b"]
 
 
 def test_learners_with_new_names_leave_no_state_behind() -> None:
@@ -459,7 +459,7 @@ def test_restarted_syncer_does_not_merge_a_cut_again() -> None:
     syncer.crash(kept)
     for name in ("a", "b"):
         syncer.back(name)
-    (part, _) = order.parts
+    (part, _) = order.contributions
     syncer(ev.Arrived(part.cut))
     assert codes(syncer.out, fx.Discard) == ["counted"]
 

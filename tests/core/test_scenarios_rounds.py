@@ -90,7 +90,7 @@ def test_step_numbers_of_learners_are_independent() -> None:
     assert sends(effects, words.Call)[0][0] == ("a", "b")
     syncer.arrive("a")
     syncer.arrive("b")
-    assert {p.cut.id.learner: p.weight for p in syncer.merge_order().parts} == {
+    assert {p.cut.id.learner: p.weight for p in syncer.merge_order().contributions} == {
         "a": 4 * 100 * 100,
         "b": 3 * 100 * 100 + 100 * 100,
     }, "the new learner's weight comes from its own steps"
@@ -234,7 +234,10 @@ def test_cut_of_an_abandoned_round_can_be_used_in_the_next() -> None:
     syncer.arrive("b")
     assert not of(syncer.out, fx.Merge), "an older cut doesn't count for the quorum"
     newer = syncer.arrive("a")
-    assert [part.cut.id for part in syncer.merge_order().parts] == [newer.id, CutId("b", 2, 2)]
+    assert [part.cut.id for part in syncer.merge_order().contributions] == [
+        newer.id,
+        CutId("b", 2, 2),
+    ]
     assert [d.cut for d in said(syncer.out, words.Dropped)] in ([early.id], [])
 
 
@@ -450,7 +453,7 @@ def test_late_cut_waits_for_the_next_round() -> None:
     syncer.beat("b", busy="compiling")
     syncer.arrive("a")
     order = syncer.merge_order()
-    assert [part.cut.id for part in order.parts if part.cut.id.learner == "b"] == [late.id]
+    assert [part.cut.id for part in order.contributions if part.cut.id.learner == "b"] == [late.id]
 
 
 def test_late_cut_does_not_count_for_the_quorum() -> None:
@@ -479,7 +482,7 @@ def test_newer_cut_replaces_a_late_one() -> None:
     newer = syncer.arrive("b")
     syncer.arrive("a")
     assert syncer.merged_names() == ["a", "b"]
-    assert [p.cut for p in syncer.merge_order().parts][1] == newer
+    assert [p.cut for p in syncer.merge_order().contributions][1] == newer
     assert [(d.cut, d.code) for d in said(syncer.out, words.Dropped)] in (
         [],
         [(late.id, "replaced")],
@@ -523,7 +526,7 @@ def test_last_cut_of_a_leaving_learner_replaces_its_earlier_one() -> None:
     last = syncer.arrive("b", call=0)
     syncer(words.Leave("b", 2, "the loop is over"))
     syncer.arrive("a")
-    assert [part.cut for part in syncer.merge_order().parts][1] == last
+    assert [part.cut for part in syncer.merge_order().contributions][1] == last
     assert syncer.core.state.tally.dropped == {"replaced": 1}
     assert answer.id.number < last.id.number
 
@@ -706,7 +709,7 @@ def test_late_contribution_is_not_scaled_down() -> None:
     syncer.steps(4)
     syncer.beat("b", busy="saving")
     syncer.arrive("a")
-    parts = {part.cut.id.learner: part for part in syncer.merge_order().parts}
+    parts = {part.cut.id.learner: part for part in syncer.merge_order().contributions}
     assert (parts["a"].scale, parts["b"].scale) == (1.0, 1.0)
 
 
@@ -717,7 +720,7 @@ def test_work_of_more_than_h_steps_counts_as_h_steps(unmerged: str, scale: float
     syncer.steps(4)
     syncer.arrive("b", first_token=0, steps=8)
     syncer.arrive("a")
-    parts = {part.cut.id.learner: part for part in syncer.merge_order().parts}
+    parts = {part.cut.id.learner: part for part in syncer.merge_order().contributions}
     assert (parts["a"].scale, parts["b"].scale) == (1.0, scale)
     assert parts["a"].weight == parts["b"].weight == 400 * 100
 
@@ -729,15 +732,15 @@ def test_merge_without_a_live_learner_is_scaled_down(unmerged: str, scale: float
     syncer.arrive("a")
     syncer.arrive("b")
     syncer.close()
-    assert [part.scale for part in syncer.merge_order().parts] == [scale, scale]
+    assert [part.scale for part in syncer.merge_order().contributions] == [scale, scale]
 
 
 def test_merge_lists_its_cuts_by_learner_name() -> None:
     syncer = HandSyncer("c", "a", "b")
     order = syncer.round("b", "c", "a")
-    assert [part.cut.id.learner for part in order.parts] == ["a", "b", "c"]
-    assert order.merged_tokens == 3 * 400 == sum(p.cut.tokens for p in order.parts)
-    assert [part.cut.end_token for part in order.parts] == [400, 400, 400]
+    assert [part.cut.id.learner for part in order.contributions] == ["a", "b", "c"]
+    assert order.merged_tokens == 3 * 400 == sum(p.cut.tokens for p in order.contributions)
+    assert [part.cut.end_token for part in order.contributions] == [400, 400, 400]
 
 
 def test_published_version_names_the_last_merged_cut_of_each_learner() -> None:
@@ -764,13 +767,13 @@ def test_version_is_published_after_its_merge_is_durable() -> None:
 def test_learner_is_warned_if_its_work_repeatedly_does_not_fit() -> None:
     syncer, learner = HandSyncer("a", "b"), HandLearner("b")
 
-    def warning_after(*strays: str) -> str:
+    def warning_after(*outliers: str) -> str:
         """Run a round. Returns the warning for b."""
         syncer.steps(syncer.settings.H)
         syncer.arrive("a")
         syncer.arrive("b")
         version = syncer.merge_order().version
-        effects = syncer.core.handle(syncer.now_s, ev.Merged(0, version, str(version), strays))
+        effects = syncer.core.handle(syncer.now_s, ev.Merged(0, version, str(version), outliers))
         news = {each.message.learner: each.message for each in of(effects, fx.Send)}
         assert not news["a"].warning
         return news["b"].warning
@@ -874,7 +877,7 @@ def test_huge_token_count_without_a_cut_does_not_change_the_scale() -> None:
     syncer.arrive("a")
     syncer.arrive("b")
     syncer.close()
-    assert [part.scale for part in syncer.merge_order().parts] == [2 / 3, 2 / 3]
+    assert [part.scale for part in syncer.merge_order().contributions] == [2 / 3, 2 / 3]
 
 
 def test_late_cut_of_an_absent_learner_does_not_raise_participation_above_one() -> None:

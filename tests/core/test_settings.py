@@ -50,11 +50,6 @@ def test_rounds_are_closer_together_while_h_grows(
     assert settings.rounds_within(num_steps) == rounds
 
 
-def test_receipt_paper_means_overwrite_and_drop() -> None:
-    s = from_mapping({"receipt": "paper", "M": 8})
-    assert (s.receipt, s.unmerged, s.M) == ("overwrite", "drop", 8)
-
-
 @pytest.mark.parametrize(
     ("key", "near"),
     [("reciept", "receipt"), ("TAU", "tau"), ("h", "H")],

@@ -115,7 +115,7 @@ class Reader:
             words[words.index("19")] = str(self._snapshots()[0]["number"])
 
     def _train(self) -> None:
-        if "[train" in Path(self._run, f"{self._run}.toml").read_text():
+        if self._status().get("phase") == "training":
             self._start_learner("site-c")
         else:  # the reader brings a model
             model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(8)))

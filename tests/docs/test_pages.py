@@ -23,6 +23,7 @@ from torch import nn
 import atoll
 from atoll.chaos.fault_plan import parse_plan
 from atoll.cli import build_app
+from atoll.demo.file import parse_demo
 from atoll.run.run_file import parse
 from atoll.run.run_folder import RunFolder, free_port, invite_at
 from atoll.run.sites import sites_in
@@ -135,6 +136,8 @@ def test_settings_in_the_docs_are_valid(block: Block) -> None:
     plain = tomllib.loads(block.text)
     if "storm" in plain:
         parse_plan(plain)
+    elif "train" in plain:
+        parse_demo(plain)
     elif "site" in plain:
         sites_in(plain)
     else:
@@ -181,7 +184,7 @@ def test_snippets_in_the_docs_run(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     run_file = tmp_path / "mine.toml"
-    run_file.write_text(run_file_text("mine", free_port(), "127.0.0.1", 1, "own", 10**6))
+    run_file.write_text(run_file_text("mine", free_port(), "127.0.0.1", 1, 10**6))
     folder = RunFolder(tmp_path / "mine")
     with served(run_file, folder.root):
         shutil.copy(folder.invite, "run.invite")

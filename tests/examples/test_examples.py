@@ -23,7 +23,7 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 def run_file(folder: Path, tokens: int) -> Path:
     path = folder / "reef.toml"
-    text = run_file_text("reef", free_port(), "127.0.0.1", 1, "own", tokens)
+    text = run_file_text("reef", free_port(), "127.0.0.1", 1, tokens)
     path.write_text(text)
     return path
 

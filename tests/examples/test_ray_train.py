@@ -32,9 +32,9 @@ def said(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
-def run_of(folder: RunFolder, preset: str, tokens: int) -> Path:
+def run_of(folder: RunFolder, tokens: int) -> Path:
     path = folder.root.parent / "reef.toml"
-    path.write_text(run_file_text("reef", free_port(), "127.0.0.1", 1, preset, tokens))
+    path.write_text(run_file_text("reef", free_port(), "127.0.0.1", 1, tokens))
     return path
 
 
@@ -48,7 +48,7 @@ def life_of(folder: RunFolder, name: str) -> int:
 def test_ray_job_is_one_learner_and_recovers(tmp_path: Path) -> None:
     pytest.importorskip("ray", reason="needs the extra 'ray'")
     folder, log = RunFolder(tmp_path / "reef"), tmp_path / "job.log"
-    with served(run_of(folder, "own", 200_000), folder.root), log.open("w") as out:
+    with served(run_of(folder, 200_000), folder.root), log.open("w") as out:
         command = [sys.executable, str(EXAMPLES / "ray_island.py"), "--name", "site-a"]
         command += ["--invite", str(folder.invite)]
         island = subprocess.Popen(command, stdout=out, stderr=out, env=environment())

@@ -18,7 +18,6 @@ from atoll.run.export import write_model
 from atoll.run.parameters import Parameters
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
-from cli.test_export import OWN
 
 pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore")]
 FOLDER = Path("path/of/this/folder")
@@ -72,14 +71,14 @@ def classifier(transformers: Any, base: str, dtype: torch.dtype = torch.float32)
 def test_partly_frozen_model_is_complete(transformers, monkeypatch, dtype):
     monkeypatch.setattr("atoll.run.export.SHARD_BYTES", 5000)
     model = classifier(transformers, "some/bert", dtype)
-    write_model(FOLDER, trained(model), OWN)
+    write_model(FOLDER, trained(model))
     assert (FOLDER / "model.safetensors.index.json").exists()
     torch.testing.assert_close(as_the_readme_says().to(dtype)(IDS).logits, model(IDS).logits)
 
 
 def test_partial_export_only_loads_on_top_of_its_base(transformers):
     model = classifier(transformers, "some/bert")
-    write_model(FOLDER, trained(model), OWN, partial=True)
+    write_model(FOLDER, trained(model), partial=True)
     with pytest.raises(OSError, match="no file named"):
         type(model).from_pretrained(FOLDER)
     torch.testing.assert_close(as_the_readme_says()(IDS).logits, model(IDS).logits)
@@ -89,11 +88,11 @@ def test_only_the_user_can_name_a_local_base(transformers):
     model = classifier(transformers, "local")
     parameters = trained(model)
     with pytest.raises(SettingsError, match="Use --base with the folder"):
-        write_model(FOLDER, parameters, OWN)
+        write_model(FOLDER, parameters)
     msgspec.structs.force_setattr(parameters.files, "base", "local")
     with pytest.raises(SettingsError, match="can't download the base model local"):
-        write_model(FOLDER, parameters, OWN)
-    write_model(FOLDER, parameters, OWN, base="local")
+        write_model(FOLDER, parameters)
+    write_model(FOLDER, parameters, base="local")
     torch.testing.assert_close(as_the_readme_says()(IDS).logits, model(IDS).logits)
 
 
@@ -101,7 +100,7 @@ def test_adapter_stays_an_adapter(transformers):
     peft = pytest.importorskip("peft")
     base = transformers.BertForSequenceClassification.from_pretrained("some/bert", num_labels=3)
     model = peft.get_peft_model(base, peft.LoraConfig(task_type="SEQ_CLS"))
-    write_model(FOLDER, trained(model), OWN)
+    write_model(FOLDER, trained(model))
     assert [each.name for each in FOLDER.glob("*.safetensors")] == ["adapter_model.safetensors"]
     assert json.loads((FOLDER / "atoll.json").read_text())["base"] == "some/bert"
     torch.testing.assert_close(as_the_readme_says()(IDS).logits, model(IDS).logits)
@@ -117,6 +116,6 @@ def test_sentence_model_keeps_its_layers_and_prompts(transformers, with_adapter)
     model[0].auto_model.embeddings.requires_grad_(False)
     if with_adapter:
         model.add_adapter(pytest.importorskip("peft").LoraConfig())
-    write_model(FOLDER, trained(model), OWN)
+    write_model(FOLDER, trained(model))
     texts = ["reef sand", "reef"]
     assert as_the_readme_says().encode(texts) == pytest.approx(model.encode(texts), abs=1e-6)

@@ -75,7 +75,7 @@ class Run:
 
     def begin(self, *options: object, K: str = "1", data: str = "auto") -> Run:
         address = ("--address", f"127.0.0.1:{free_port()}")
-        assert command("init", self.folder.root, "--preset", "own", *address, *options) == 0
+        assert command("init", self.folder.root, *address, *options) == 0
         file = self.folder.root / "reef.toml"
         text = file.read_text().replace('# data = "auto"', f'data = "{data}"')
         file.write_text(text.replace("K = 1", f"K = {K}"))

@@ -21,7 +21,7 @@ from atoll.control.access.addresses import Address
 from atoll.control.access.invite import Invite, invite_to, write_invite
 from atoll.control.access.passes import new_secret
 from atoll.control.access.tls import make_certificate, write_credentials
-from atoll.core.syncer.causes import STRAY, sentence
+from atoll.core.syncer.causes import OUTLIER, sentence
 from atoll.learner import IslandOptions
 from atoll.learner.follower import follow_run
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
@@ -271,7 +271,7 @@ def test_broken_device_of_one_learner_does_not_harm_the_model(
             return any("refused bob: " in note for note in world.status()["notes"])
 
         world.wait("a word on bob's work", is_found_out)
-        words = sentence(STRAY, ["bob"])
+        words = sentence(OUTLIER, ["bob"])
         assert words in world.status()["degraded"]
         world.wait("the same words to bob", lambda: words in caplog.text)
     with follow_run(world.invite, LIMIT_S) as follower:

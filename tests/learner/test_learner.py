@@ -842,7 +842,7 @@ def test_heartbeats_continue_while_an_install_is_prepared(
         is_preparing.set()
         may_finish.wait()
 
-    monkeypatch.setattr(learner._processes.jobs.share, "prepare", slowly)
+    monkeypatch.setattr(learner._processes.jobs.shard, "prepare", slowly)
     chain = syncer.chains[0]
     chain.move_to(chain.published.values + 1, "fp32")
     syncer.say(words.Published(1, 0, 1, chain.published.digest))

@@ -147,7 +147,7 @@ def test_syncer_of_a_large_model_never_loads_torch_and_leaves_no_process(
 ) -> None:
     folder = tmp_path / "reef"
     options = ("--learners", 1, "--steps", 10**6, "--address", f"127.0.0.1:{free_port()}")
-    assert command("init", folder, "--preset", "own", *options) == 0
+    assert command("init", folder, *options) == 0
     # Run files can't set the size of tiles.
     program = "import atoll.tensors.tiles as t; t.TILE_NUMEL = 1024; "
     program += "import atoll.cli; raise SystemExit(atoll.cli.main())"

@@ -12,9 +12,10 @@ from typing import Any
 import forked
 from atoll.control.access.invite import Invite, read_invite
 from atoll.observe.tape.verify import VerifyReport, verify
-from atoll.run.run_file import read_run_file, with_leases, write_resolved
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.run.watcher import fetch_status
+from atoll.train.data import load_sources
+from atoll.train.settings import DataSettings
 from cli.served import prepare
 from starter import Process
 
@@ -29,6 +30,8 @@ seed = 3
 run = "shore"
 budget_tokens = {budget}
 max_away_s = {max_away_s}
+dataset_items = {num_items}
+lease_items = 128
 
 [protocol]
 receipt = "keep"
@@ -47,19 +50,8 @@ momentum = 0.0
 [service]
 port = {port}
 standby = "127.0.0.1:{standby}"
-
-[train]
-batch_size = 4
-
-[train.data]
-max_megabytes = 0.5
-
-[train.model]
-preset = "tiny"
-
-[local]
-min_step_s = 0.05
 """
+TRAINER = ("batch_size=4", "data.max_megabytes=0.5", "--min-step-s", "0.05")
 
 
 def free_ports(count: int) -> list[int]:
@@ -77,9 +69,9 @@ class RealRun:
         self.folder = RunFolder(home / "run")
         self.run_file = home / "shore.toml"
         port, standby = free_ports(2)
-        text = RUN.format(budget=budget, port=port, standby=standby, max_away_s=max_away_s)
-        self.run_file.write_text(text)
-        write_resolved(self.run_file, with_leases(read_run_file(self.run_file)))
+        num_items = len(load_sources(DataSettings(max_megabytes=0.5), 128).train)
+        values = {"budget": budget, "port": port, "standby": standby, "max_away_s": max_away_s}
+        self.run_file.write_text(RUN.format(**values, num_items=num_items))
         prepare(self.run_file, self.folder)
         self.processes: dict[str, Process] = {}
 
@@ -97,7 +89,7 @@ class RealRun:
         self.syncer(name, "--standby", "--takeover-after", "2.5")
 
     def learner(self, name: str, *more: str, invite: Path | None = None) -> None:
-        command = ["learner", "--invite", str(invite or self.folder.invite)]
+        command = ["learner", *TRAINER, "--invite", str(invite or self.folder.invite)]
         command += ["--name", name, "--metrics", str(self.folder.metrics(name))]
         self._start(name, [*command, "--tapes", str(self.folder.tapes), *more])
 

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import json
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from atoll.cli import main
 from atoll.core.settings import SettingsError
-from atoll.launch.up import Launch
-from atoll.run.run_file import RunFile, parse, read_run_file, to_plain, with_leases
+from atoll.run.run_file import parse, read_run_file, to_plain
 from atoll.run.run_folder import RunFolder
-from atoll.run.sites import sites_in
 from atoll.store.log.reader import blobs_of
 from atoll.store.log.writer import begin_run
+from atoll.syncer.settings import SyncerSettings
 from cli.served import begun
 from full_disk import no_room
 from run.real_run import RUN
@@ -25,36 +23,26 @@ FULL = Path("/dev/full")
 
 
 @pytest.fixture
-def prepared(tmp_path: Path) -> tuple[RunFolder, RunFile]:
+def prepared(tmp_path: Path) -> tuple[RunFolder, SyncerSettings]:
     file = tmp_path / "small.toml"
-    text = RUN.format(budget=10**9, port=0, standby=0, max_away_s=20.0)
-    file.write_text(text.replace('standby = "127.0.0.1:0"', "") + "learners = 1\n")
+    text = RUN.format(budget=10**9, port=0, standby=0, max_away_s=20.0, num_items=999)
+    file.write_text(text.replace('standby = "127.0.0.1:0"', ""))
     folder = RunFolder(tmp_path / "run")
-    run_file = begun(folder, with_leases(read_run_file(file)))
+    run_file = begun(folder, read_run_file(file))
     return folder, run_file
 
 
-@pytest.mark.parametrize(
-    ("tables", "fix"),
-    [
-        (
-            {"train": {"model": {}}, "protocol": {"P": 9999, "H": 9999}},
-            "P = 9999 and .train.model.",
-        ),
-        ({}, "add .train.model."),
-    ],
-)
-def test_run_with_an_impossible_model_is_refused_before_writing(
-    tables: dict[str, object], fix: str, tmp_path: Path
+def test_resumed_run_takes_new_service_settings_but_keeps_its_address(
+    prepared: tuple[RunFolder, SyncerSettings],
 ) -> None:
-    plain = {"run": {"run": "small", "budget_tokens": 1000}, **tables}
-    with pytest.raises(SettingsError, match=fix):
-        list(Launch(sites_in(plain), RunFolder(tmp_path / "run")).run())
-    assert not (tmp_path / "run").exists()
+    folder, run_file = prepared
+    again = folder.resume(run_file.with_table("service", keep_snapshots=5, port=1))
+    assert again == run_file.with_table("service", keep_snapshots=5)
+    assert read_run_file(folder.run_file) == again
 
 
 def test_run_is_new_until_a_syncer_has_started_it(
-    prepared: tuple[RunFolder, RunFile],
+    prepared: tuple[RunFolder, SyncerSettings],
 ) -> None:
     folder, run_file = prepared
     assert folder.resume(run_file) == run_file and folder.is_new, "whoever prepared it was killed"
@@ -65,7 +53,7 @@ def test_run_is_new_until_a_syncer_has_started_it(
     assert folder.resume(run_file) == run_file and not folder.is_new, "its state is lost"
 
 
-def test_shares_can_be_set_later(prepared: tuple[RunFolder, RunFile]) -> None:
+def test_shares_can_be_set_later(prepared: tuple[RunFolder, SyncerSettings]) -> None:
     folder, run_file = prepared
     plain = to_plain(run_file)
     own = {"dataset_items": 0, "lease_items": 0}
@@ -75,11 +63,11 @@ def test_shares_can_be_set_later(prepared: tuple[RunFolder, RunFile]) -> None:
 
 
 def test_budget_can_only_be_raised_even_after_the_end(
-    prepared: tuple[RunFolder, RunFile],
+    prepared: tuple[RunFolder, SyncerSettings],
 ) -> None:
     folder, run_file = prepared
 
-    def with_budget(tokens: int) -> RunFile:
+    def with_budget(tokens: int) -> SyncerSettings:
         plain = to_plain(run_file)
         return parse({**plain, "run": {**plain["run"], "budget_tokens": tokens}})
 
@@ -94,7 +82,7 @@ def test_budget_can_only_be_raised_even_after_the_end(
     assert not folder.report.exists(), "it was of the end before"
 
 
-def test_a_merge_can_need_fewer_learners_later(prepared: tuple[RunFolder, RunFile]) -> None:
+def test_a_merge_can_need_fewer_learners_later(prepared: tuple[RunFolder, SyncerSettings]) -> None:
     """Otherwise a run with K = "all" would be stuck once a site is gone for good."""
     folder, run_file = prepared
     plain = to_plain(run_file)
@@ -103,7 +91,7 @@ def test_a_merge_can_need_fewer_learners_later(prepared: tuple[RunFolder, RunFil
 
 
 def test_all_commands_refuse_a_folder_of_another_version(
-    prepared: tuple[RunFolder, RunFile], capsys: pytest.CaptureFixture[str]
+    prepared: tuple[RunFolder, SyncerSettings], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """This is checked before the settings are read, because these may have other names."""
     folder, _ = prepared
@@ -111,8 +99,10 @@ def test_all_commands_refuse_a_folder_of_another_version(
     folder.run_file.write_text(folder.run_file.read_text().replace("keep_snapshots", "threads"))
     plain = json.loads(folder.invite.read_text())
     folder.invite.write_text(json.dumps({**plain, "format": 1, "shards": 2}))
+    sites = own.with_name("sites.toml")
+    sites.write_text('[[site]]\nname = "a"\non = "here"\ncommand = "true"')
     for command in (
-        ["up", own, "--dir", root],
+        ["up", sites, "--dir", root],
         ["syncer", own, "--dir", root],
         ["learner", "--invite", folder.invite],
         ["watch", root],
@@ -126,11 +116,10 @@ def test_all_commands_refuse_a_folder_of_another_version(
 
 
 def test_settings_stay_unchanged_if_the_disk_is_full(
-    prepared: tuple[RunFolder, RunFile],
+    prepared: tuple[RunFolder, SyncerSettings],
 ) -> None:
     folder, run_file = prepared
-    service = replace(run_file.syncer.service, keep_snapshots=3)
-    changed = replace(run_file, syncer=replace(run_file.syncer, service=service))
+    changed = run_file.with_table("service", keep_snapshots=3)
     with pytest.raises(OSError, match="too large"), no_room():
         folder.resume(changed)
     assert read_run_file(folder.run_file) == run_file

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli.training import Output
 from atoll.run.lines import Lines
+from atoll.train.loop import Output
 from full_disk import no_room
 
 FULL = Path("/dev/full")

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 RANKS = """
-simulator > cli > chaos > launch > run > train, integrations > learner, syncer > links
-> merger > observe > store > tensors > control > core
+simulator > cli > chaos > demo > launch, train > run > integrations > learner, syncer
+> links > merger > observe > store > tensors > control > core
 """
 """Packages only import from lines below their own, not from their own line."""
 

@@ -91,7 +91,7 @@ def settings_of(
 def tables_of(settings: SyncerSettings) -> dict[str, Any]:
     """The tables from which `settings_from` makes these settings."""
     tables: dict[str, Any] = msgspec.to_builtins(settings)
-    del tables["run"]["layout"], tables["left_open"]
+    del tables["run"]["layout"], tables["auto_keys"]
     merge = settings.numbers()["merge"]
     return {**tables, "outer": merge.pop("outer"), "merge": merge}
 

@@ -6,7 +6,7 @@ import pytest
 
 from atoll.syncer.settings import settings_from
 from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.settings import MAX_ISOTROPIC_NUMEL, SUITING
+from atoll.tensors.settings import MAX_ISOTROPIC_NUMEL, OUTER_FOR_RULE
 
 RUN = {"run": {"run": "reef", "budget_tokens": 1}}
 
@@ -27,7 +27,7 @@ def test_only_large_new_models_get_rda(more: int, varied: tuple[str, ...], rule:
 
 
 def test_rda_gets_its_own_outer_settings_unless_the_run_file_has_them() -> None:
-    large, (outer, ramp_steps) = layout_of(10**9), SUITING["rda"]
+    large, (outer, ramp_steps) = layout_of(10**9), OUTER_FOR_RULE["rda"]
     settings = settings_from(RUN | {"outer": {"lr": 0.25}})
     found = settings.merging(large, ()).settings.outer
     assert (found.lr, found.momentum) == (0.25, outer.momentum)

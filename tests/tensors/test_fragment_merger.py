@@ -97,7 +97,7 @@ def test_variances_are_merged_exactly_and_never_become_negative(
         state = result.state
         published = state.published.values[100:]
         assert ((published - found).abs() <= (found - before).abs() / 100).all()
-        assert (published >= 0).all() and not result.strays
+        assert (published >= 0).all() and not result.outliers
 
 
 def test_merged_buffer_stays_between_the_values_of_the_learners(
@@ -143,11 +143,11 @@ def test_work_far_stronger_than_the_others_is_left_out(
     broken = contribution(arrived[0].name, fragment, codec, size=1e-3 * times)
     one = merger.merge(start(merger), [broken, *arrived[1:]])
     other = merger.merge(start(merger), arrived[1:])
-    assert one.strays == (broken.name,)
+    assert one.outliers == (broken.name,)
     assert_same(one.state, other.state)
-    assert merger.merge(start(merger), arrived).strays == ()
+    assert merger.merge(start(merger), arrived).outliers == ()
     fresh, broken = merger_of(fragment), contribution("a", fragment, codec, size=0.2)
-    assert fresh.merge(start(fresh), [broken]).strays == (), "nothing says yet what is usual"
+    assert fresh.merge(start(fresh), [broken]).outliers == (), "nothing says yet what is usual"
 
 
 def test_single_broken_learner_does_not_ruin_the_model(fragment: FragmentLayout) -> None:
@@ -159,7 +159,7 @@ def test_single_broken_learner_does_not_ruin_the_model(fragment: FragmentLayout)
     for seed in range(10):
         broken = contribution("broken", fragment, "int4", seed, size=1e3)
         result = merger.merge(state, [broken])
-        assert result.strays == ("broken",)
+        assert result.outliers == ("broken",)
         state = result.state
     assert state.owed[0].norm() < 2 * usual
     assert (state.published.values - before)[:-6].norm() < 10 * usual
@@ -169,8 +169,8 @@ def test_strong_work_after_a_long_absence_is_accepted(fragment: FragmentLayout) 
     merger = merger_of(fragment)
     state = merger.merge(start(merger), contributions(fragment)).state
     far = contribution("a", fragment, "fp32", 1, size=0.2)
-    assert merger.merge(state, [far]).strays == ("a",)
-    assert merger.merge(state, [replace(far, rounds=200.0)]).strays == ()
+    assert merger.merge(state, [far]).outliers == ("a",)
+    assert merger.merge(state, [replace(far, rounds=200.0)]).outliers == ()
 
 
 def test_learner_that_hardly_trains_does_not_exclude_the_others(
@@ -179,12 +179,12 @@ def test_learner_that_hardly_trains_does_not_exclude_the_others(
     merger = merger_of(fragment)
     still, moving = contributions(fragment, "fp32", num=2)
     still = replace(still, payload=encode("fp32", torch.full((fragment.numel,), 1e-9)))
-    state, strays = start(merger), []
+    state, outliers = start(merger), []
     for _ in range(3):
         result = merger.merge(state, [still, moving])
         state = result.state
-        strays.append(result.strays)
-    assert strays == [(), (), ()]
+        outliers.append(result.outliers)
+    assert outliers == [(), (), ()]
 
 
 def test_merge_with_an_infinite_result_is_refused(fragment_of: MakeFragment) -> None:

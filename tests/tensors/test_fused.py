@@ -55,7 +55,7 @@ def test_codes_that_encode_never_writes_are_read_alike(
     both: tuple[Kernels, Kernels], codec: Codec
 ) -> None:
     file = TileFile.of(codec, torch.ones(SIZE))
-    codes = file.parts[1].view(torch.uint8).view(-1)
+    codes = file.arrays[1].view(torch.uint8).view(-1)
     codes.copy_(torch.arange(len(codes)) % 256)
     sums = [torch.zeros(SIZE) for _ in both]
     for use, out in zip(both, sums, strict=True):

@@ -109,7 +109,7 @@ def test_step_rounds_after_the_product_and_after_the_sum() -> None:
     """Compared with float32 arithmetic on single values, with rounding after each operation."""
     history = History("int8", 1)
     base, published = (packed(TILES[0], each.values) for each in history.copies)
-    scales, codes = TileReader(history.get, TILES).file(history.chain.newest, TILES[0]).parts
+    scales, codes = TileReader(history.get, TILES).file(history.chain.newest, TILES[0]).arrays
     product = (codes.double() * scales.double().unsqueeze(-1)).float().view(-1)
     assert torch.equal(published, (product.double() + base.double()).float())
 

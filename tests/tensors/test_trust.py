@@ -48,9 +48,9 @@ def judged(
     return judge(fragment, NUMEL, claims, sums, history or WorkHistory(), OuterSettings())
 
 
-def mean_of(num: int, *strays: str, num_left_out: int = 0) -> Verdict:
-    shares = (1 / num,) * num + (0.0,) * (num_left_out or len(strays))
-    return Verdict(shares, shares, strays)
+def mean_of(num: int, *outliers: str, num_left_out: int = 0) -> Verdict:
+    shares = (1 / num,) * num + (0.0,) * (num_left_out or len(outliers))
+    return Verdict(shares, shares, outliers)
 
 
 def guests(works: dict[str, Tensor], num_trusted: int) -> list[Claim]:
@@ -73,7 +73,7 @@ def test_sites_with_unlike_data_are_all_merged() -> None:
     """For example, a site with only cats and one with only dogs."""
     ones = {"cats": work(0, 1.0, 0.0), "dogs": work(1, 1.0, 0.0), "cows": work(2, 1.0, 0.0)}
     verdict = judged({**ones, "dogs": ones["dogs"] - 0.3 * ones["cats"]})
-    assert not verdict.strays and min(verdict.parameters) > 0.3
+    assert not verdict.outliers and min(verdict.parameters) > 0.3
 
 
 def test_site_with_a_share_may_oppose_the_others_and_is_not_scaled_down_twice() -> None:
@@ -121,14 +121,14 @@ def test_noise_counts_no_more_than_honest_work_in_any_fragment() -> None:
     for round_ in range(8):
         works = {**honest(4), "liar": work(9, strength=9.0, agreement=0.0)}
         verdict = judged(works, fragment=round_ % 4, history=history)
-        assert not verdict.strays and verdict.parameters[:4] == (0.2,) * 4
+        assert not verdict.outliers and verdict.parameters[:4] == (0.2,) * 4
         assert 0.02 < verdict.parameters[4] < 0.05
 
 
 def test_learner_that_claims_many_tokens_needs_matching_work() -> None:
     works = {**honest(4), "large": work(9, agreement=0.9), "liar": torch.zeros(NUMEL)}
     verdict = judged(works, Claim("large", 3596.0), Claim("liar", 3596.0))
-    assert verdict.parameters[4:] == (3596 / 3600, 0.0) and verdict.strays == ("liar",)
+    assert verdict.parameters[4:] == (3596 / 3600, 0.0) and verdict.outliers == ("liar",)
 
 
 def test_with_two_learners_neither_is_left_out() -> None:
@@ -156,7 +156,7 @@ def test_guests_that_act_together_get_only_their_share(
     ours = honest(num_trusted)
     theirs = {f"x{number}": work(99, strength, agreement) for number in range(num_guests)}
     alone, verdict = judged(ours), judged(ours | theirs, *guests(theirs, num_trusted))
-    assert not {*verdict.strays} & {*ours}
+    assert not {*verdict.outliers} & {*ours}
     assert verdict.buffers == alone.buffers + (0.0,) * num_guests
     assert min(verdict.parameters[:num_trusted]) > 0.799 / num_trusted
     own, whole = merged(ours, alone), merged(ours | theirs, verdict)
@@ -171,14 +171,14 @@ def test_honest_guests_get_their_share(num_trusted: int) -> None:
     ours = {f"site-{number}": work(number, agreement=0.6) for number in range(num_trusted)}
     theirs = {f"x{number}": work(50 + number, agreement=0.6) for number in range(8)}
     verdict = judged(ours | theirs, *guests(theirs, num_trusted))
-    assert not verdict.strays and 0.18 < sum(verdict.parameters[num_trusted:]) < 0.201
+    assert not verdict.outliers and 0.18 < sum(verdict.parameters[num_trusted:]) < 0.201
 
 
 def test_guests_alone_change_nothing() -> None:
     works = {"x": work(0), "y": work(1)}
     assert judged(works, *guests(works, 1)) == Verdict((0.0, 0.0), (0.0, 0.0))
     verdict = judged({"a": 0 * work(2), **works}, *guests(works, 1))
-    assert verdict.parameters[1:] == (0.0, 0.0) and not verdict.strays
+    assert verdict.parameters[1:] == (0.0, 0.0) and not verdict.outliers
 
 
 def test_guest_that_turns_is_left_out_at_once_and_has_to_earn_its_way_back() -> None:
@@ -190,7 +190,7 @@ def test_guest_that_turns_is_left_out_at_once_and_has_to_earn_its_way_back() -> 
 
     assert min(verdict_for(0.5).parameters[2] for _ in range(8)) > 0.15
     lies = [verdict_for(-0.5) for _ in range(8)]
-    assert not any(each.parameters[2] for each in lies) and lies[-1].strays == ("x",)
+    assert not any(each.parameters[2] for each in lies) and lies[-1].outliers == ("x",)
     back = [verdict_for(0.5).parameters[2] for _ in range(8)]
     assert back[0] == 0 and back[-1] > 0.15
 

@@ -11,12 +11,15 @@ import msgspec
 import pytest
 
 from atoll.core.settings import SettingsError
-from atoll.run.run_file import parse
+from atoll.run.run_file import table_of
 from atoll.train.settings import (
     PRESETS,
     ModelSettings,
     OptimizerSettings,
     TrainSettings,
+    table_in,
+    train_settings_from,
+    words_of,
 )
 
 
@@ -32,12 +35,17 @@ from atoll.train.settings import (
         ({"optimizer": {"warmup_share": 1.0}}, "< 1.0"),
         ({"optimizer": {"weight_decay": -1}}, ">= 0.0"),
         ({"step": {"clip_norm": 0}}, "> 0.0"),
+        ({"modle": {}}, "did you mean 'model'"),
+        ({"model": {"dimm": 4}}, "did you mean 'dim'"),
+        ({"model": {"preset": "huge"}}, "tiny, micro, small"),
+        ({"model": "tiny"}, "such as model.preset"),
+        ({"data": {"kind": "csv"}}, "use one of stdlib, text, huggingface"),
         ({"batch_size": 0}, ">= 1 - at `$.batch_size`"),
     ],
 )
 def test_a_wrong_value_is_refused_with_the_fix(table: dict[str, Any], fix: str) -> None:
     with pytest.raises(SettingsError, match=re.escape(fix)):
-        parse({"run": {"run": "reef", "budget_tokens": 1}, "train": table})
+        train_settings_from(table)
 
 
 def test_presets_take_changes() -> None:
@@ -54,6 +62,12 @@ def test_budget_is_rounded_up_to_whole_steps() -> None:
 def test_settings_read_back_unchanged_from_a_file() -> None:
     settings = TrainSettings(model=PRESETS["micro"], optimizer=OptimizerSettings(kind="muon"))
     assert msgspec.json.decode(msgspec.json.encode(settings), type=TrainSettings) == settings
+
+
+def test_settings_read_back_unchanged_from_a_command_line() -> None:
+    table = {"data": {"kind": "text", "path": "12"}, "step": {"clip_norm": float("inf")}}
+    settings = train_settings_from({**table, "model": {"preset": "micro"}})
+    assert train_settings_from(table_in(words_of(table_of(settings)))) == settings
 
 
 def test_settings_load_without_torch_or_numpy() -> None:

@@ -104,7 +104,7 @@ def keep(version: str) -> None:
         merger.client.leave()
     (folder / RUN).rename(folder / "state")
     (folder / "messages.json").write_text(json.dumps(schemas(), indent=1) + "\n")
-    text = run_file_text(RUN, 7420, "127.0.0.1", 2, "tiny", 10**6)
+    text = run_file_text(RUN, 7420, "127.0.0.1", 2, 10**6)
     write_resolved(folder / "run.toml", parse(tomllib.loads(text)))
     print(f"kept {folder}: format {FORMAT}, protocol {PROTOCOL}")
 

@@ -25,16 +25,15 @@ from atoll.control.access.addresses import Address
 from atoll.control.access.invite import read_invite, text_of
 from atoll.control.access.passes import Role
 from atoll.core.settings import SettingsError
+from atoll.demo import report
+from atoll.demo.file import DemoFile
+from atoll.demo.session import Session
 from atoll.launch.engines import EngineError
 from atoll.launch.part import Part
-from atoll.launch.session import Session
 from atoll.launch.up import Launch
 from atoll.observe.status import Status
-from atoll.run import report
 from atoll.run.progress import Progress
-from atoll.run.run_file import RunFile, to_plain
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port, refuse_taken
-from atoll.run.sites import sites_in
 
 TOGETHER_S = 600.0
 """The time allowed for all learners to start training."""
@@ -48,23 +47,19 @@ START_S = 120.0
 """Extra budget, in seconds of training, for learners that start before the others."""
 
 
-def run_for(run_file: RunFile, minutes: float) -> RunFile:
-    """The same run, but with enough budget for the whole plan."""
-    train, local = run_file.train, run_file.local
+def run_for(file: DemoFile, minutes: float) -> DemoFile:
+    """The same run, but with a port, and enough budget for the whole plan."""
+    train, local = file.train, file.local
     if local.min_step_s <= 0:
         raise SettingsError(
             "local.min_step_s is 0: set it, for example to 0.5. Without it, the other learners "
             "train faster when one is killed, and the figures are wrong"
         )
     steps = (START_S + 60 * minutes + HEAL_S) / local.min_step_s
-    steps += WARM_ROUNDS * run_file.syncer.protocol.H
+    steps += WARM_ROUNDS * file.syncer.protocol.H
     budget = int(steps * local.learners * train.batch_size * train.model.context)
-    run = replace(run_file.syncer.run, budget_tokens=budget)
-    return replace(
-        run_file,
-        syncer=replace(run_file.syncer, run=run),
-        train=replace(train, budget_tokens=budget),
-    )
+    syncer = file.syncer.with_table("run", budget_tokens=budget, budget_steps=0)
+    return replace(file, syncer=syncer.with_table("service", port=free_port()))
 
 
 @dataclass(slots=True)
@@ -72,7 +67,7 @@ class Campaign:
     """A run with faults. Times are in seconds since its processes were started (-1: not yet)."""
 
     root: Path
-    run_file: RunFile
+    file: DemoFile
     faults: list[PlannedFault]
     minutes: float
     on_look: Callable[[Campaign], None] = lambda _: None
@@ -91,17 +86,15 @@ class Campaign:
         """Run the campaign, yielding its progress for display. Call `report` afterwards."""
         refuse_taken(self.root, "--dir")
         folder = RunFolder(self.root)
-        self.run_file = run_for(self.run_file, self.minutes).with_syncer(
-            "service", port=free_port()
-        )
-        file = sites_in(to_plain(self.run_file))
-        self._link_of = {each.name: number for number, each in enumerate(file.sites)}
-        self.links = Links(self.run_file.syncer.service.port, len(file.sites))
+        self.file = run_for(self.file, self.minutes)
+        self._link_of = {name: number for number, name in enumerate(self.file.names)}
+        sites = self.file.sites(folder)
+        self.links = Links(self.file.syncer.service.port, len(sites.sites))
         try:
             self.links.open()
-            launch = Launch(file, folder, adapt=self._exposed)
-            self.session = Session(launch, self._on_progress)
-            run_dir = folder.state / self.run_file.name
+            launch = Launch(sites, folder, adapt=self._exposed)
+            self.session = Session(self.file, launch, self._on_progress)
+            run_dir = folder.state / sites.name
             targets = Targets(self.links, self._link_of, run_dir, self.orders)
             self.injector = Injector(self.faults, targets, launch.say, lambda: self.now_s)
             yield from self._run_session()
@@ -163,7 +156,7 @@ class Campaign:
     @property
     def _round_s(self) -> float:
         """How long it takes to merge every fragment once."""
-        return self.run_file.syncer.protocol.H * self.run_file.local.min_step_s
+        return self.file.syncer.protocol.H * self.file.local.min_step_s
 
     def _exposed(self, part: Part) -> Part:
         """The part as a process that obeys orders. A learner gets its own link, and a liar joins as
@@ -201,7 +194,7 @@ class Campaign:
     def _begin_when_all_train(self, progress: Progress) -> None:
         members = progress.status.get("learners", {}).values()
         training = [each for each in members if each["step"] > 0 and each["state"] == "live"]
-        if len(training) == self.run_file.local.learners and max(versions_in(progress.status)) > 0:
+        if len(training) == self.file.local.learners and max(versions_in(progress.status)) > 0:
             self._together_s = min(self._together_s, self.now_s)
         if self.now_s >= self._together_s + WARM_ROUNDS * self._round_s:
             self.begun_s = self.now_s
@@ -211,6 +204,6 @@ class Campaign:
             self.injector.begin()
         elif self.now_s > TOGETHER_S:
             raise EngineError(
-                f"only {len(training)} of {self.run_file.local.learners} learners are training "
+                f"only {len(training)} of {self.file.local.learners} learners are training "
                 f"after {TOGETHER_S:.0f} s: see {self.root / 'logs'}, or start fewer"
             )

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from atoll.chaos.fault_plan import PlannedFault
 from atoll.chaos.faults import Struck, Targets
 from atoll.chaos.kinds import SYNCER
+from atoll.demo.report import KILL
 from atoll.observe.status import Status
-from atoll.run.report import KILL
 
 PATIENCE_S = 90.0
 """The longest that a fault waits for its target to recover from the previous one."""

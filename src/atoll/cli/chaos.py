@@ -9,13 +9,14 @@ from typing import Annotated
 import typer
 
 from atoll.chaos.fault_plan import StormSettings, faults_of, read_plan
+from atoll.cli.demo import finish
 from atoll.cli.output import JsonLines
-from atoll.cli.up import finish, show_run
-from atoll.run.run_file import read_run_file
+from atoll.cli.up import show_run
+from atoll.demo.file import read_demo_file
 
 
 def chaos(
-    plan: Annotated[Path, typer.Argument(help="A fault plan, or a run file for random faults.")],
+    plan: Annotated[Path, typer.Argument(help="A fault plan, or a demo file for random faults.")],
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Run folder. Default: runs/NAME-chaos.")
     ] = None,
@@ -39,7 +40,7 @@ def chaos(
     from atoll.chaos.campaign import Campaign  # deferred: importing torch takes seconds
 
     chosen = read_plan(plan)
-    run = read_run_file(plan.parent / chosen.run)
+    run = read_demo_file(plan.parent / chosen.run)
     if faults_per_hour is not None:
         storm = replace(chosen.storm or StormSettings(), faults_per_hour=faults_per_hour)
         chosen = replace(chosen, storm=storm)
@@ -47,8 +48,8 @@ def chaos(
         chosen = replace(chosen, minutes=minutes)
     if seed is not None:
         chosen = replace(chosen, seed=seed)
-    faults = faults_of(chosen, [f"island-{number}" for number in range(run.local.learners)])
-    folder = directory or Path("runs") / f"{run.name}-chaos"
+    faults = faults_of(chosen, run.names)
+    folder = directory or Path("runs") / f"{run.syncer.name}-chaos"
     campaign = Campaign(folder, run, faults, chosen.minutes)
     show_run(campaign.run(), as_json)
     finish(campaign.report(), as_json)

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import time
+from dataclasses import asdict
 from importlib import resources
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from atoll.cli.output import JsonLines, Opens
-from atoll.cli.up import finish, read_sites, report_of
-from atoll.launch.session import Session
+from atoll.cli.display import show_report
+from atoll.cli.output import JsonLines, Opens, page, print_json
+from atoll.cli.up import show_run
+from atoll.demo.file import read_demo_file
+from atoll.demo.report import Report
+from atoll.demo.session import Session
 from atoll.launch.up import Launch
 from atoll.run.run_folder import RunFolder
 
-KILL_AT = 0.45
-VICTIM = "island-1"
-
 
 def demo(
+    file: Annotated[
+        Path | None, typer.Argument(help="Other settings for the run and the built-in trainer.")
+    ] = None,
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Run folder. Default: a new one in runs/.")
     ] = None,
@@ -31,13 +35,28 @@ def demo(
     Everything runs on this machine, in real processes. The final report shows the loss, how much of
     the training was merged, and the traffic.
     """
-    file = read_sites(Path(str(resources.files("atoll.cli") / "demo.toml")))
-    folder = directory or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
-    session = Session(Launch(file, RunFolder(folder)), _kill_one)
-    finish(report_of(session, as_json, opens), as_json)
+    settings = read_demo_file(file or Path(str(resources.files("atoll.demo") / "demo.toml")))
+    name = f"{settings.syncer.name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    folder = RunFolder(directory or Path("runs") / name)
+    session = Session(settings, Launch(settings.sites(folder), folder), _kill_one)
+    show_run(session.run(), as_json, lambda: session.launch.page * opens)
+    finish(session.report(), as_json)
 
 
 def _kill_one(session: Session) -> None:
-    """Kill one learner, once, when the merged share of the budget reaches `KILL_AT`."""
-    if not session.faults and session.launch.progress.share >= KILL_AT:
-        session.kill(VICTIM)
+    """Kill one learner, once, when the run has come far enough."""
+    progress, file = session.launch.progress, session.file
+    if not session.faults and 0 < file.local.kill_at <= progress.share < 1:
+        there = [name for name in file.names if name in progress.status["learners"]]
+        for name in there[len(there) // 2 :][:1]:
+            session.kill(name)
+
+
+def finish(report: Report, as_json: bool) -> None:
+    """Print the report. Exit with code 1 unless `Report.is_good`."""
+    if as_json:
+        print_json(asdict(report))
+    else:
+        show_report(page(), report)
+    if not report.is_good:
+        raise typer.Exit(1)

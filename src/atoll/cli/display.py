@@ -15,8 +15,8 @@ from rich.text import Text
 
 from atoll.cli.headline import COLOURS, figures, truncated
 from atoll.cli.quantities import mega, short_duration
+from atoll.demo.report import Fault, Report
 from atoll.run.progress import Progress
-from atoll.run.report import Fault, Report
 
 BAR_COLUMNS = 30
 

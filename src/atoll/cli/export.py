@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import tomllib
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,10 +14,7 @@ from rich.table import Table
 from atoll.cli.output import AsJson, Watched, page, print_json
 from atoll.cli.quantities import mega
 from atoll.core.settings import SettingsError
-from atoll.run.run_file import parse, read_run_file
-from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
-from atoll.run.watcher import store_of
-from atoll.store.log import documents
+from atoll.run.run_folder import RunFolder, refuse_taken
 from atoll.store.places import address_of, copy_folder, is_bucket
 
 if TYPE_CHECKING:
@@ -52,8 +48,7 @@ def export(
     tensors, and an adapter stays an adapter. Models that aren't from transformers, PEFT or
     sentence-transformers are saved as safetensors, under their original tensor names.
     """
-    from atoll.learner.join import fetch_run_file  # deferred: importing torch takes seconds
-    from atoll.run.export import write_model
+    from atoll.run.export import write_model  # deferred: importing torch takes seconds
     from atoll.run.parameters import parameters_at, snapshots_of
 
     if only_list:
@@ -66,22 +61,13 @@ def export(
         refuse_taken(out, "--out")
         if not out.absolute().parent.is_dir():
             raise SettingsError(f"{out.parent} doesn't exist: create it, or use another --out")
-    folder = RunFolder(run)
     parameters = parameters_at(run, snapshot)
-    if folder.run_file.exists():
-        run_file = read_run_file(folder.run_file)
-    elif parameters.source == "syncer":
-        run_file = parse(tomllib.loads(fetch_run_file(invite_at(run))))
-    else:
-        blobs = store_of(run)
-        assert blobs is not None, "the parameters were read from it"
-        run_file = parse(tomllib.loads(documents.load(blobs, documents.RUN_FILE).decode()))
     if bucket:
         with TemporaryDirectory() as temporary:
-            exported = write_model(Path(temporary) / "model", parameters, run_file, base, partial)
+            exported = write_model(Path(temporary) / "model", parameters, base, partial)
             copy_folder(Path(temporary) / "model", bucket)
     else:
-        exported = write_model(out, parameters, run_file, base, partial)
+        exported = write_model(out, parameters, base, partial)
     count, loader = parameters.layout.numel, exported.loader
     if as_json:
         document = {"command": "export", "run": parameters.run, "out": bucket or str(out)}

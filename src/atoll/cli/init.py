@@ -15,11 +15,11 @@ from atoll.control.access.addresses import Address, as_ip_or_name, is_loopback, 
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import parse
 from atoll.run.run_folder import RunFolder, whole_folder
-from atoll.run.template import OWN, PORT, run_file_text
+from atoll.run.template import PORT, run_file_text
 from atoll.store.log.entries import checked_name
 from atoll.store.places import checked_place
 
-OWN_LOOP = """
+SITE = """
   atoll run --invite {invite} --name site-a -- YOUR TRAINING COMMAND
 
 docs/trainers.md has recipes. To join from a script of your own instead, see docs/your-loop.md."""
@@ -33,20 +33,16 @@ def init(
         str, typer.Option(help="HOST[:PORT] at which learners reach the syncer.")
     ] = f"127.0.0.1:{PORT}",
     learners: Annotated[int, typer.Option(help="How many learners you expect.")] = 2,
-    preset: Annotated[
-        str,
-        typer.Option(help="A built-in model (tiny, micro or small), or `own` to bring your own."),
-    ] = "tiny",
     tokens: Annotated[
         int,
-        typer.Option(min=0, help="End after this many merged tokens; 0: the preset's default."),
+        typer.Option(min=0, help="End after this many merged tokens."),
     ] = 0,
     steps: Annotated[
         int,
         typer.Option(
             min=0,
-            help="End after this many merged optimizer steps, summed over learners. With `own`, "
-            "the default is the length in the trainers' configs.",
+            help="End after this many merged optimizer steps, summed over learners. Default: "
+            "the length in the trainers' configs.",
         ),
     ] = 0,
     at: Annotated[
@@ -80,7 +76,7 @@ def init(
         public, addresses = Address("127.0.0.1", 0), []
     with whole_folder(directory, "`atoll init OTHER_FOLDER`") as new_folder:
         text = run_file_text(
-            name, public.port, _host(public), learners, preset, tokens, steps, second, recipe
+            name, public.port, _host(public), learners, tokens, steps, second, recipe
         )
         parse(tomllib.loads(text))  # raises if a value is invalid
         (new_folder / _run_file_of(name)).write_text(text, encoding="utf-8")
@@ -88,7 +84,7 @@ def init(
             RunFolder(new_folder).admit(name, addresses, _needs_tls(addresses), store)
         except AccessError as error:
             raise SettingsError(str(error)) from error
-    _print_next_steps(directory, addresses, store, preset == OWN, as_json)
+    _print_next_steps(directory, addresses, store, as_json)
 
 
 def _run_file_of(run: str) -> str:
@@ -118,9 +114,7 @@ def _host(public: Address) -> str:
     return "::" if ":" in public.host else "0.0.0.0"
 
 
-def _print_next_steps(
-    directory: Path, addresses: list[Address], store: str, is_own: bool, as_json: bool
-) -> None:
+def _print_next_steps(directory: Path, addresses: list[Address], store: str, as_json: bool) -> None:
     name = directory.resolve().name
     folder, run_file = str(directory), str(directory / _run_file_of(name))
     invite = str(RunFolder(directory).invite)
@@ -128,13 +122,9 @@ def _print_next_steps(
     learner_invite = store or (RunFolder(directory).invite.name if has_tls else invite)
     commands = {
         "syncer": ["atoll", "syncer", folder],
-        "learner": ["atoll", "learner", "--invite", learner_invite, "--name", "site-a"],
         "watch": ["atoll", "watch", folder],
         "export": ["atoll", "export", folder, "--out", f"{folder}-model"],
-        "up": ["atoll", "up", run_file, "--dir", f"{folder}-here"],
     }
-    if is_own:
-        del commands["learner"], commands["up"]
     if addresses[1:] or store:
         commands["standby"] = [*commands["syncer"], "--standby"]
     lines = {step: shlex.join(words) for step, words in commands.items()}
@@ -160,17 +150,11 @@ def _print_next_steps(
             )
             print(f"\n  {lines['standby']}")
         intro = "Copy the invite to each site"
-    if is_own:
-        print(f"\n{intro}. Start your training, with a different name at each site:")
-        print(OWN_LOOP.format(invite=learner_invite))
-    else:
-        print(f"\n{intro}. Start a learner, with a different name at each site:")
-        print(f"\n  {lines['learner']}")
+    print(f"\n{intro}. Start your training, with a different name at each site:")
+    print(SITE.format(invite=learner_invite))
     if addresses and is_loopback(addresses[0].host):
         print(
             f"\nOnly this machine can reach {addresses[0]}. "
             "To let other machines join, use --address HOST"
         )
     print(f"\nWatch the run, and save the model:\n\n  {lines['watch']}\n  {lines['export']}")
-    if not is_own:
-        print(f"\nTo try everything on this machine first:\n\n  {lines['up']}")

@@ -21,6 +21,7 @@ from atoll.run.begin import start_syncer
 from atoll.run.run_folder import RunFolder
 from atoll.store.log.reader import LOG
 from atoll.store.places import is_bucket
+from atoll.train.settings import table_in, train_settings_from
 
 LINGER_S = 60.0
 """With --may-sync, this learner runs a standby syncer. After the run ends, that syncer gets this
@@ -38,22 +39,15 @@ def learner(
             envvar=site.NAME, help="A name that stays the same across restarts. Default: hostname."
         ),
     ] = "",
-    device: Annotated[
-        str, typer.Option(help="Device, such as cuda:1. Default: as in the run file.")
-    ] = "",
-    data: Annotated[
-        str,
-        typer.Option(
-            metavar="PATH",
-            help="File or folder to train on. For safety, the run file's path is ignored.",
+    settings: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="KEY=VALUE...", help="Such as batch_size=8, model.preset=micro or device=cuda."
         ),
-    ] = "",
-    batch_size: Annotated[
-        int, typer.Option(metavar="N", help="Sequences per step; 0 uses the run file's value.")
-    ] = 0,
-    threads: Annotated[
-        int, typer.Option(metavar="N", help="Torch threads; 0 uses the run file's value.")
-    ] = 0,
+    ] = None,
+    min_step_s: Annotated[
+        float, typer.Option(metavar="S", min=0.0, help="Minimum time per step.")
+    ] = 0.0,
     metrics: Annotated[
         Path | None,
         typer.Option(help="Append a line of JSON per step to this file."),
@@ -96,13 +90,15 @@ def learner(
 ) -> None:
     """Train a built-in model as one learner of a run.
 
-    The learner gets its settings from the syncer, and exits when the run is over. On SIGTERM or
-    Ctrl-C it sends its remaining work and exits with code 0; a second signal ends it immediately.
+    It is a small language model, to try a run before you bring your own. The learner exits when the
+    run is over. On SIGTERM or Ctrl-C it sends its remaining work and exits with code 0; a second
+    signal ends it immediately.
 
     With torchrun (`torchrun ... -m atoll learner ...`), all processes together form one learner.
     """
-    from atoll.cli import training  # deferred: importing torch takes seconds
-    from atoll.learner import IslandOptions
+    train = train_settings_from(table_in(settings or ()))
+    from atoll.learner import IslandOptions  # deferred: importing torch takes seconds
+    from atoll.train import loop
 
     log_to_stderr("info")
     if checkpoint is None:  # use a fixed path, so that the same command finds it after a crash
@@ -111,7 +107,7 @@ def learner(
         if is_shared or not os.access(beside.parent, os.W_OK):  # such as a Kubernetes Secret
             beside = Path(invite.name)  # in the working directory
         checkpoint = beside.parent / f"{beside.stem}.{name or socket.gethostname()}.optimizer"
-    is_first = training.is_first()
+    is_first = loop.is_first()
     if not is_first:
         metrics = tapes = None
     options = IslandOptions(
@@ -124,9 +120,8 @@ def learner(
         max_alone_s=max_alone,
     )
     standby = None if may_sync is None else start_syncer(RunFolder(may_sync), "--standby")
-    run = training.fetch_run(invite, options)
-    run = training.with_site_options(run, device, data, batch_size, threads)
-    me = training.take_part(run, invite, name, options, training.Output(metrics, as_json), shard)
+    how = loop.LoopOptions(shard, min_step_s, metrics, as_json)
+    me = loop.take_part(train, invite, name, options, how)
     # `atoll run` would take the exit code 0 for a loop that is shorter than the run.
     code = site.TOLD_TO_STOP if site.is_supervised() and not me.has_ended else 0
     if not is_first:
@@ -136,8 +131,8 @@ def learner(
             standby.wait(LINGER_S if me.why_over else 0)
         standby.terminate()
     if me.is_alone:
-        training.say(f"this learner has stopped: {me.why_over}", sys.stderr)
+        loop.say(f"this learner has stopped: {me.why_over}", sys.stderr)
         raise typer.Exit(1)
     why = f": {me.why_over}" if me.why_over else ", but the syncer hasn't confirmed it yet"
-    training.say(f"this learner has left{why}", sys.stderr)
+    loop.say(f"this learner has left{why}", sys.stderr)
     raise typer.Exit(code)

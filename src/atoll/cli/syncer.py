@@ -15,10 +15,11 @@ from atoll.cli.output import log_to_stderr
 from atoll.control.access.addresses import parse_address, refuse_plain_listener
 from atoll.core.settings import SettingsError
 from atoll.observe.status import Status, load_status
-from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
+from atoll.run.run_file import ignored_changes, read_run_file
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status
 from atoll.store import StoreError
+from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import SILENCE_S
 
 
@@ -68,27 +69,27 @@ def syncer(
             f"no run has started in {folder.root}: start its syncer first, without --standby"
         )
     if new:
-        run = _begin(folder, run, host or run.syncer.service.host, port or run.syncer.service.port)
+        run = _begin(folder, run, host or run.service.host, port or run.service.port)
         if not standby:
             print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
     else:
         if (host or port) and not (standby or folder.is_shared):
             _refuse_second_syncer(folder)
         requested, run = run, folder.resume(run)
-        for sentence in ignored_changes(run, requested, ("train", "local", "service")):
+        for sentence in ignored_changes(run, requested):
             print(sentence, file=sys.stderr)
     if standby:
         port = port or (0 if folder.is_shared else _standby_port(run))
     if not (as_json or standby):
         print(f"to watch the run: atoll watch {folder.root} --open", file=sys.stderr)
-    service = run.syncer.service
+    service = run.service
     service = replace(service, host=host or service.host, port=port or service.port)
     if not (standby or folder.is_shared):
         _mention_other_port(folder, service.port)
     # A standby may start while the store is down, so don't ask the store whether the run is new.
-    options = folder.syncer_options(run, new=not standby and folder.is_new)
+    options = folder.syncer_options(new=not standby and folder.is_new)
     process_options = ProcessOptions(as_json, takeover_after if standby else 0.0, watch_stdin)
-    code = serve_run(replace(run.syncer, service=service), options, process_options)
+    code = serve_run(replace(run, service=service), options, process_options)
     kept = Status()
     with suppress(StoreError):  # the exit code matters more than the last line
         kept = load_status(folder.blobs())
@@ -135,9 +136,9 @@ def _mention_other_port(folder: RunFolder, port: int) -> None:
         )
 
 
-def _standby_port(run: RunFile) -> int:
+def _standby_port(run: SyncerSettings) -> int:
     """The port on which learners look for a standby."""
-    service = run.syncer.service
+    service = run.service
     if not service.standby:
         raise SettingsError(
             "learners wouldn't find this standby: prepare the run with `atoll init --standby "
@@ -146,9 +147,9 @@ def _standby_port(run: RunFile) -> int:
     return parse_address(service.standby).port
 
 
-def _check_invite(folder: RunFolder, run: RunFile, host: str) -> None:
+def _check_invite(folder: RunFolder, run: SyncerSettings, host: str) -> None:
     """Check that the invite matches the run file. If only the port differs, update the invite."""
-    invite, service = invite_at(folder.invite), run.syncer.service
+    invite, service = invite_at(folder.invite), run.service
     if invite.run != run.name:
         raise SettingsError(
             f"{folder.invite} is for run {invite.run!r}, but the run file says {run.name!r}: set "
@@ -171,14 +172,12 @@ def _check_invite(folder: RunFolder, run: RunFile, host: str) -> None:
         print(f"{folder.invite} now points to {first}: copy it to each site again", file=sys.stderr)
 
 
-def _begin(folder: RunFolder, run: RunFile, host: str, port: int) -> RunFile:
+def _begin(folder: RunFolder, run: SyncerSettings, host: str, port: int) -> SyncerSettings:
     """Check and save the settings of a new run. Returns them as saved."""
     from atoll.syncer.accept import listen  # deferred, as above
 
     _check_invite(folder, run, host)
-    run, why_not = with_leases_or_why(run.with_syncer("service", host=host, port=port))
-    if why_not:
-        print(why_not, file=sys.stderr)
+    run = run.with_table("service", host=host, port=port)
     if not port and not folder.is_shared:
         raise SettingsError(
             "service.port = 0: set a port in the run file, so learners can find the syncer"

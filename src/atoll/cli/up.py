@@ -10,24 +10,21 @@ import tomllib
 import webbrowser
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import asdict
 from pathlib import Path
 from types import FrameType
 from typing import Annotated, Any, NoReturn
 
 import typer
 
-from atoll.cli.display import RunDisplay, show_report
+from atoll.cli.display import RunDisplay
 from atoll.cli.headline import headline
-from atoll.cli.output import JsonLines, Opens, RunDir, page, print_json
+from atoll.cli.output import JsonLines, Opens, RunDir, print_json
 from atoll.core.settings import SettingsError
-from atoll.launch.session import Session
 from atoll.launch.up import Launch
 from atoll.run.progress import Progress
-from atoll.run.report import Report
 from atoll.run.run_file import dump, read_toml
 from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run.sites import HERE, SYNCER, SitesFile, names_of, sites_in
+from atoll.run.sites import SYNCER, SitesFile, names_of, sites_in
 
 RUNS = Path("runs")
 
@@ -112,10 +109,6 @@ def up(
     if only_print:
         print(f"# ======== the run file\n{text}\n" * bool(sites) + launched.render())
         return
-    is_all_here = all(each.on in ("", HERE) for each in (file.syncer, *file.sites))
-    if is_all_here and not detach and not any(each.command for each in file.sites):
-        finish(report_of(Session(launched), as_json, opens), as_json)
-        return
     try:
         show_run(launched.run(), as_json, lambda: launched.page * opens)
     except KeyboardInterrupt:
@@ -182,12 +175,6 @@ def read_sites(path: Path) -> SitesFile:
         raise SettingsError(f"{path}: {error}") from error
 
 
-def report_of(session: Session, as_json: bool, opens: bool) -> Report:
-    """Show a run of the built-in trainer on this machine, and return its report."""
-    show_run(session.run(), as_json, lambda: session.launch.page * opens)
-    return session.report()
-
-
 def show_run(
     looks: Generator[Progress, None, None], as_json: bool, address: Callable[[], str] = str
 ) -> None:
@@ -217,13 +204,3 @@ def _stopped_by_sigterm() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, before)
-
-
-def finish(report: Report, as_json: bool) -> None:
-    """Print the report. Exit with code 1 unless `Report.is_good`."""
-    if as_json:
-        print_json(asdict(report))
-    else:
-        show_report(page(), report)
-    if not report.is_good:
-        raise typer.Exit(1)

@@ -100,9 +100,9 @@ def _raised_budget(folder: RunFolder) -> str:
     """A message if the budget has been raised since the last syncer ran; otherwise empty."""
     try:
         file = folder.written_file
-        new = read_run_file(file).syncer.run
+        new = read_run_file(file).run
         text = documents.load(folder.blobs(), documents.RUN_FILE).decode()
-        old = parse(tomllib.loads(text)).syncer.run
+        old = parse(tomllib.loads(text)).run
     except (ValueError, StoreError):  # this isn't the run's folder, or the file is being edited
         return ""
     if new.unit == old.unit and new.budget > old.budget:

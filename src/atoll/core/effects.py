@@ -62,15 +62,15 @@ class Merge:
     """Merge these contributions into `fragment`, write the result to disk, report `Merged`.
 
     The record on disk contains these fields. A restart needs only the record and the bytes of the
-    new version. `parts` are sorted by learner. `merged_tokens` and `spent` (budget used, in the
-    budget's unit) are running totals over all merges of this fragment. Version 0 has no parts.
+    new version. `contributions` are sorted by learner; version 0 has none. `merged_tokens` and
+    `spent` (budget used, in the budget's unit) are running totals over all merges of this fragment.
     There are `leads` if work counts by shares (see `shares.counted`).
     """
 
     fragment: int
     version: int
     round: int = 0
-    parts: tuple[Contribution, ...] = ()
+    contributions: tuple[Contribution, ...] = ()
     merged_tokens: int = 0
     thin: bool = False
     reason: Reason = VERSION_0
@@ -79,8 +79,8 @@ class Merge:
 
     @property
     def is_rollback(self) -> bool:
-        """`atoll rollback` writes the older model to the log as a new version without parts."""
-        return self.version > 0 and not self.parts
+        """`atoll rollback` logs the older model as a new version without contributions."""
+        return self.version > 0 and not self.contributions
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +252,7 @@ Effect = SyncerEffect | LearnerEffect
 
 
 class Outbox:
-    """The effects of the current event, in order. All parts of a core share one."""
+    """The effects of the current event, in order. All contributions of a core share one."""
 
     def __init__(self) -> None:
         self.begin()
@@ -279,9 +279,9 @@ class Outbox:
 
     def refuse(self, who: str, code: str, sentence: str) -> None:
         """Refuse the event."""
-        self.refuse_part(who, code, sentence)
+        self.refuse_partly(who, code, sentence)
         self.refused = True
 
-    def refuse_part(self, who: str, code: str, sentence: str) -> None:
+    def refuse_partly(self, who: str, code: str, sentence: str) -> None:
         """Refuse part of the event. The rest counts."""
         self.effects.append(Refuse(who, Reason(code, sentence)))

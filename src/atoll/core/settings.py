@@ -62,14 +62,14 @@ class ProtocolSettings:
     """Rounds of a fragment over which `first_H` grows to H."""
     K: int | Literal["all"] = 1
     """How many learners a merge needs; "all" means M."""
-    tau: int | Literal["auto"] = "auto"
+    tau: int | Literal["auto"] = field(default="auto", metadata=INTERNAL)
     """Steps that a round may take from call to install. "auto": as few as possible."""
     on_quorum_loss: Literal["wait", "degrade"] = "wait"
     """What to do with fewer than K live learners: stop merging, or continue with the rest."""
     receipt: Literal["auto"] | Receipt = "auto"
     """What happens to work done after the cut when the merged version is installed. "auto":
     overwrite it for new models, otherwise keep it."""
-    unmerged: Literal["carry", "drop"] = "carry"
+    unmerged: Literal["carry", "drop"] = field(default="carry", metadata=INTERNAL)
     """What happens to work that missed a merge."""
     guest_share: float = 0.2
     """The most that all guests together get of each merge."""
@@ -224,15 +224,12 @@ class RunSettings:
 
 
 def from_mapping(values: Mapping[str, Any]) -> ProtocolSettings:
-    """Build settings from a run file's table; `receipt = "paper"` means overwrite and drop."""
+    """Build settings from a run file's table."""
     known = tuple(each.name for each in fields(ProtocolSettings))
     for key in values:
         if key not in known:
             raise SettingsError(unknown_key(key, known))
-    chosen = dict(values)
-    if chosen.get("receipt") == "paper":
-        chosen.update(receipt="overwrite", unmerged="drop")
-    return replace(ProtocolSettings(), **chosen)
+    return replace(ProtocolSettings(), **values)
 
 
 def refuse_unknown(kind: Any, table: Mapping[str, Any], where: str = "") -> None:
@@ -277,7 +274,7 @@ def _check_protocol(s: ProtocolSettings) -> None:
         _whole("tau", s.tau, least=1, word="auto")
         for name, steps in (("H", s.H), ("first_H", s.period_steps(0))):
             if s.tau >= steps > 1:
-                fix = f"set it below {steps}, or to 'auto'"
+                fix = f"set {name} to at least {s.tau + 1}"
                 raise SettingsError(f"tau = {s.tau} is not below {name} = {steps}: {fix}")
     if s.K != "all":
         _whole("K", s.K, least=1, word="all")
@@ -289,7 +286,7 @@ def _check_protocol(s: ProtocolSettings) -> None:
     if type(s.guest_share) not in (int, float) or not 0 <= s.guest_share < 1:
         raise SettingsError(f"guest_share = {s.guest_share!r} must be at least 0 and less than 1")
     _one_of("on_quorum_loss", s.on_quorum_loss, ("wait", "degrade"))
-    _one_of("receipt", s.receipt, ("auto", "overwrite", "keep"), also="'paper'")
+    _one_of("receipt", s.receipt, ("auto", "overwrite", "keep"))
     _one_of("unmerged", s.unmerged, ("carry", "drop"))
 
 
@@ -299,9 +296,9 @@ def _whole(name: str, value: object, least: int, word: str = "") -> None:
         raise SettingsError(f"{name} = {value!r} must be a whole number, {least} or higher{other}")
 
 
-def _one_of(name: str, value: object, choices: tuple[str, ...], also: str = "") -> None:
+def _one_of(name: str, value: object, choices: tuple[str, ...]) -> None:
     if value not in choices:
-        text = ", ".join(f"'{choice}'" for choice in choices) + (f" or {also}" if also else "")
+        text = ", ".join(f"'{choice}'" for choice in choices)
         raise SettingsError(f"{name} = {value!r} isn't valid: choose one of {text}")
 
 

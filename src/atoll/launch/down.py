@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import shutil
 import time
-import tomllib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -25,18 +24,16 @@ from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
 from atoll.launch.engines import EngineError, last_line
-from atoll.launch.part import SETTINGS, Part, PartState
+from atoll.launch.part import Part, PartState
 from atoll.launch.parts import Places, about, at_once
 from atoll.launch.up import ANSWER_S, NUM_LINES, POLL_S, START_S, recorded_places
 from atoll.links import LinkError
 from atoll.links.endpoint import find_invite
-from atoll.run.run_file import parse
 from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
 from atoll.run.sites import HERE, SYNCER
 from atoll.run.watcher import RefusedHereError, UnreachableError, Watcher, ask_to_stop
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
-from atoll.store.log import documents
 from atoll.store.log.identity import RUN_ID, check_run, delete_run
 from atoll.store.log.reader import has_begun, read_run
 from atoll.store.log.versions import stored_model
@@ -263,12 +260,10 @@ class Teardown:
         out = out or next(free)
         self.say(f"fetching the model into {out}")
         if blobs is None:
-            assert self.syncer is not None
-            parameters, settings = from_syncer(invite), self.syncer.files[SETTINGS]
+            parameters = from_syncer(invite)
         else:
             parameters = from_store(invite, self.folder.root, blobs)
-            settings = documents.load(blobs, documents.RUN_FILE).decode()
-        write_verified(out, parameters, parse(tomllib.loads(settings)), base, partial)
+        write_verified(out, parameters, base, partial)
         self.model = out
 
 

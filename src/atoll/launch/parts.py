@@ -26,9 +26,10 @@ from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, EngineError, engine_at
 from atoll.launch.part import SETTINGS, Part, SshTunnel
 from atoll.launch.tunnel import new_key, public_key
-from atoll.run.run_file import RunFile, dump, read_run_file, to_plain
+from atoll.run.run_file import dump, read_run_file, to_plain
 from atoll.run.run_folder import LOOPBACK, RunFolder
 from atoll.run.sites import HERE, SitesFile, SiteTable
+from atoll.syncer.settings import SyncerSettings
 
 NUM_CALLS = 8
 """How many engines are called at once. An SSH server turns away more than ten logins."""
@@ -117,7 +118,9 @@ def prices_of(file: SitesFile, places: Places) -> dict[str, object]:
     return {"price_per_hour": file.syncer.price_per_hour + sum(always), "site_prices": others}
 
 
-def bare_parts(file: SitesFile, syncer: SiteTable, run: RunFile, places: Places) -> list[Part]:
+def bare_parts(
+    file: SitesFile, syncer: SiteTable, run: SyncerSettings, places: Places
+) -> list[Part]:
     """The syncer and the sites, still without invites and secrets. Raises SettingsError."""
     parts = []
     for table in (syncer, *file.sites):
@@ -134,11 +137,9 @@ def bare_parts(file: SitesFile, syncer: SiteTable, run: RunFile, places: Places)
             price_per_hour=0.0,  # a new price shouldn't restart a site
         )
         part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))
-        part = _with(part, port=run.syncer.service.port)
+        part = _with(part, port=run.service.port)
         if is_here:
             part = _with(part, atoll=(sys.executable, "-m", "atoll"))
-        if not (part.is_syncer or table.command):
-            part = _with_built_in(part, run, engine.folder)
         program, *words = shlex.split(part.table.command) or [""]
         if table.nodes > 1 and Path(program).name.startswith("python") and "-m" not in words:
             raise SettingsError(
@@ -147,21 +148,6 @@ def bare_parts(file: SitesFile, syncer: SiteTable, run: RunFile, places: Places)
             )
         parts.append(part)
     return parts
-
-
-def _with_built_in(part: Part, run: RunFile, folder: RunFolder) -> Part:
-    table = part.table
-    torchrun = [sys.executable, "-m", "torch.distributed.run"] if table.on == HERE else ["torchrun"]
-    has_ranks = table.nodes > 1 or table.num_gpus > 1
-    words = [*([*torchrun, "-m", "atoll"] if has_ranks else part.atoll), "learner"]
-    words += ["--device", "cuda"] if table.num_gpus else []
-    if run.train.data.kind != "stdlib":  # learners ignore the path in the run's settings
-        words += ["--data", run.train.data.path]
-    if part.table.on == HERE:  # for the report
-        own = RunFolder(folder.root.absolute())
-        words += ["--metrics", str(own.metrics(part.name)), "--tapes", str(own.tapes)]
-    env = {"OMP_NUM_THREADS": str(run.local.threads), **part.table.env}
-    return _with(part, table=replace(part.table, command=shlex.join(words), env=env))
 
 
 def secrets_of(file: SitesFile) -> dict[str, str]:
@@ -205,7 +191,7 @@ def with_keys(
     files = {
         str(each.relative_to(folder.root)): each.read_text() for each in paths if each.exists()
     }
-    settings = read_run_file(folder.run_file).with_syncer("service", host=host)
+    settings = read_run_file(folder.run_file).with_table("service", host=host)
     files[SETTINGS] = dump(to_plain(settings))
     lent = public_key(key) if key and not syncer.table.address else ""
     found = [_with(syncer, host=host, public_key=lent, files=files)]

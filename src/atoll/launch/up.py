@@ -39,7 +39,7 @@ from atoll.launch.parts import Places, about, at_once
 from atoll.launch.work import pack_work
 from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
 from atoll.run.progress import Incident, Progress
-from atoll.run.run_file import RunFile, ignored_changes, read_run_file, with_leases_or_why
+from atoll.run.run_file import read_run_file
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port, invite_at, refuse_taken
 from atoll.run.sites import HERE, SYNCER, SitesFile
 from atoll.run.watcher import (
@@ -52,6 +52,7 @@ from atoll.run.watcher import (
 from atoll.store.disk import write_whole
 from atoll.store.log.identity import delete_run
 from atoll.store.places import checked_place, is_bucket
+from atoll.syncer.settings import SyncerSettings
 
 POLL_S = 0.25
 CALM = 5
@@ -142,7 +143,7 @@ class Launch:
 
     # ------------------------------------------------------------ starting
 
-    def _plan(self) -> tuple[RunFile, list[Part]]:
+    def _plan(self) -> tuple[SyncerSettings, list[Part]]:
         """The run's settings and its parts, as far as the file decides them."""
         file, folder = self.file, self.folder
         if self._is_new:
@@ -158,10 +159,10 @@ class Launch:
         syncer = making.syncer_table(file, self.places, dict(self._recorded).get(SYNCER, ""))
         port = parse_address(syncer.address).port if syncer.address else free_port()
         prices = making.prices_of(file, self.places)
-        run = file.run_file(kept.syncer.protocol.M if kept else 0, **prices)
-        port = (kept or run).syncer.service.port or port
-        run = run.with_syncer("service", host=LOOPBACK, port=0 if self._store else port)
-        if run.syncer.service.ray and not self._store:
+        run = file.run_file(kept.protocol.M if kept else 0, **prices)
+        port = (kept or run).service.port or port
+        run = run.with_table("service", host=LOOPBACK, port=0 if self._store else port)
+        if run.service.ray and not self._store:
             raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
         if self._store and not is_bucket(self._store):
             for each in (each for each in (syncer, *file.sites) if each.on.startswith("sky:")):
@@ -185,8 +186,6 @@ class Launch:
         at_once(self._check, dict.fromkeys(each.table.on for each in parts))
         ways = making.ways_of(parts, self.places)
         work = pack_work(Path.cwd()) if self.has_remote_parts else None
-        if run.names_model:
-            yield self._doing("reading the training data")
         self._write_folder(run)
         parts = making.with_keys(list(self.parts.values()), ways, self.folder)
         self.parts = {each.name: self.adapt(each) for each in parts}
@@ -248,7 +247,7 @@ class Launch:
                 )
         self.states.update({each.name: found[each.name] for each in parts if each.name in found})
 
-    def _write_folder(self, run: RunFile) -> None:
+    def _write_folder(self, run: SyncerSettings) -> None:
         """Create the run's folder on this machine, or bring it up to date."""
         folder, syncer = self.folder, self.parts[SYNCER]
         address = syncer.table.address
@@ -256,12 +255,8 @@ class Launch:
         if self._is_new:
             folder.admit(self.file.name, [] if self._store else addresses, False, self._store)
         if folder.run_file.exists():
-            for sentence in ignored_changes(folder.resume(run), run):
-                self.say("run:", sentence)
+            folder.resume(run)
         else:
-            run, why_not = with_leases_or_why(run)
-            if why_not:
-                self.say("run:", why_not)
             folder.begin(run)
         if not self._store and (self.has_remote_parts or address):
             if not folder.certificate.exists():

@@ -36,7 +36,7 @@ from torch import Tensor
 from atoll.core import events as ev
 from atoll.core.syncer.causes import DISK
 from atoll.learner.island.devices import has_streams, on_stream, side_stream
-from atoll.tensors.describe import is_sharded, local_part
+from atoll.tensors.describe import is_sharded, local_shard
 from atoll.tensors.raw_bytes import byte_view
 
 REWARM_STEPS = 20
@@ -309,7 +309,7 @@ class Checkpoint:
                     if not isinstance(value, Tensor) or value.dtype not in DTYPES:
                         kind = getattr(value, "dtype", type(value).__name__)
                         raise _Unusable(f"{type(optimizer).__name__} stores {key!r} as {kind}")
-                    found[name] = local_part(value).detach()
+                    found[name] = local_shard(value).detach()
         numbers = [
             [
                 dict(_numbers(group).items() - was.items())
@@ -358,7 +358,7 @@ def _numbers(group: Mapping[str, Any]) -> dict[str, float]:
 
 def _shard_like(parameter: Tensor, value: Any) -> Any:
     """Shard a state tensor the same way as its parameter, if their shapes match."""
-    if not is_sharded(parameter) or getattr(value, "shape", None) != local_part(parameter).shape:
+    if not is_sharded(parameter) or getattr(value, "shape", None) != local_shard(parameter).shape:
         return value
     from torch.distributed.tensor import DTensor
 

@@ -236,12 +236,6 @@ def _with_environment(options: IslandOptions) -> IslandOptions:
     return options
 
 
-def fetch_run_file(invite: str | Path | Invite, options: IslandOptions = IslandOptions()) -> str:
-    """Fetch the run file from the syncer. Raises JoinError."""
-    with _contact(endpoint_to(invite, options), time.monotonic() + options.join_s) as syncer:
-        return syncer.run_file()
-
-
 def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str = "") -> Endpoint:
     """The route to the syncer, for the learner called `name`. Raises JoinError."""
     try:

@@ -28,7 +28,10 @@ def files_of(
 
     `tensors` are the tensors to merge, under the names that the run uses.
     """
-    modules = () if model is None else model.modules()
+    modules = [] if model is None else [*model.modules()]
+    for each in modules:
+        if isinstance(files := getattr(each, "model_files", None), ModelFiles):
+            return files  # the built-in model, which has no library
     inside: Any = next((each for each in modules if _can_save(each)), None)
     if model is None or inside is None or _num_parameters(inside) < _num_parameters(model):
         return ModelFiles()

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from atoll.learner.device_scalars import DeviceScalars
 from atoll.learner.errors import OptimizerError
-from atoll.tensors.describe import local_part
+from atoll.tensors.describe import local_shard
 
 LOOK_AFTER = (1, 32)
 """When to check. Most state exists after the first step, but Lookahead's takes about five steps."""
@@ -39,7 +39,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
     """Raise if an optimizer trains none of the merged tensors. Warn if it also trains others."""
     places = addresses_of(merged)
     for optimizer in optimizers:
-        if not any(local_part(each).data_ptr() in places for each in _parameters(optimizer)):
+        if not any(local_shard(each).data_ptr() in places for each in _parameters(optimizer)):
             raise OptimizerError(
                 f"{type(optimizer).__name__} trains none of the model's tensors: it belongs to "
                 "another model, trains fp32 copies, or was made before the model was sharded. Pass "
@@ -49,7 +49,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
         own = [
             str(tuple(each.shape))
             for each in _parameters(optimizer)
-            if each.requires_grad and local_part(each).data_ptr() not in places
+            if each.requires_grad and local_shard(each).data_ptr() not in places
         ]
         if own:
             log.warning(
@@ -62,7 +62,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
 
 def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
     """The tensors' addresses in memory. Tied tensors have the same address."""
-    return {local_part(each).data_ptr() for each in tensors}
+    return {local_shard(each).data_ptr() for each in tensors}
 
 
 def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:
@@ -135,10 +135,10 @@ def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
     pairs: dict[str, list[tuple[Tensor, Tensor]]] = {}
     trained = (each for each in _parameters(optimizer) if optimizer.state.get(each))
     for parameter in islice(trained, NUM_TENSORS):
-        mine = local_part(parameter)
+        mine = local_shard(parameter)
         here = _sample(mine)
         for key, state in optimizer.state[parameter].items():
-            value = local_part(state) if isinstance(state, Tensor) else state
+            value = local_shard(state) if isinstance(state, Tensor) else state
             # some libraries have their own quantized tensors, which can't be sliced
             if type(value) is Tensor and value.is_floating_point() and value.dim():
                 is_alike = value.shape == mine.shape

@@ -17,7 +17,7 @@ import msgspec
 
 from atoll.control.wire import WireError
 from atoll.control.wire.model_files import ModelFiles, model_files_in
-from atoll.control.wire.protocol import LAYOUT, MODEL_FILES, RUN_FILE, SETTINGS
+from atoll.control.wire.protocol import LAYOUT, MODEL_FILES, SETTINGS
 from atoll.core.settings import ProtocolSettings, SettingsError, from_mapping
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Request
@@ -60,10 +60,6 @@ class FirstContact:
         """The run's settings."""
         return terms_from(self._json(self._ask("GET", SETTINGS)))
 
-    def run_file(self) -> str:
-        """The run file that the syncer was started with."""
-        return self._ask("GET", RUN_FILE).decode()
-
     def layout(self) -> Layout | None:
         """The run's layout; None until the first learner has sent one."""
         try:
@@ -95,7 +91,7 @@ class FirstContact:
         if difference := first_difference(mine.beside(theirs), theirs):
             raise LinkError(
                 f"this model doesn't match the run: {difference}. Use the model that the run "
-                "started with, or start a new run with `atoll init FOLDER --preset own`"
+                "started with, or start a new run with `atoll init FOLDER`"
             )
         return theirs
 

@@ -39,7 +39,7 @@ from atoll.learner.island.division import Slice
 from atoll.learner.island.model_access import ModelAccess
 from atoll.learner.island.zero import ZeroWeights, engine_of
 from atoll.learner.optimizers import addresses_of
-from atoll.tensors.describe import is_sharded, local_part
+from atoll.tensors.describe import is_sharded, local_shard
 
 LOOK_EVERY = 64
 """Steps between two comparisons of addresses. A large model has a thousand to compare."""
@@ -93,7 +93,7 @@ class SpotChecks:
             f"parameter {number} of {type(optimizer).__name__}": each
             for optimizer in optimizers
             for number, each in enumerate(p for g in optimizer.param_groups for p in g["params"])
-            if local_part(each).data_ptr() in merged
+            if local_shard(each).data_ptr() in merged
         }
         self._step = self._follow_from_step = self._num_followed = self._num_idle = 0
         self._is_optimizer_idle = self._has_optimizer = bool(optimizers)
@@ -161,7 +161,7 @@ class SpotChecks:
         }
         merged = addresses_of(self._access.tensors.values())
         for name, each in (trained | self._optimized).items():
-            part = local_part(each)
+            part = local_shard(each)
             if part.numel() and part.data_ptr() not in merged:
                 return str(name)
         return ""

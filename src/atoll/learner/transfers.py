@@ -19,7 +19,7 @@ from atoll.core import events as ev
 from atoll.core.ids import Cut
 from atoll.core.learner.state import NON_FINITE
 from atoll.learner.island.jobs import CutJob, Jobs
-from atoll.learner.island.share import NotFiniteError
+from atoll.learner.island.shard import NotFiniteError
 from atoll.learner.run_terms import RunTerms
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.links.bulk_connection import Uplink

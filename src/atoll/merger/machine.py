@@ -10,7 +10,7 @@ CGROUP = Path("/sys/fs/cgroup")
 STATE_SHARE = 1 / 3
 """The share of memory for the mergers' state. The rest of that goes to disk."""
 UPLOAD_SHARE = 1 / 3
-"""The share of memory for uploads, unless `[service] memory_bytes` is set."""
+"""The share of memory for uploads."""
 
 
 def num_cores() -> int:

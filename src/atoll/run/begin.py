@@ -35,7 +35,7 @@ def begin(
     """
     path = Path(folder)
     if not path.exists():
-        arguments = ["init", path, "--preset", "own", "--learners", learners]
+        arguments = ["init", path, "--learners", learners]
         arguments += ["--at", at] if at else ["--address", f"127.0.0.1:{free_port()}"]
         arguments += ["--steps", steps] if steps else []
         arguments += ["--tokens", tokens] if tokens else []

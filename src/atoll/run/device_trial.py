@@ -101,9 +101,7 @@ def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-"))) / "trial"
         log = stack.enter_context((folder.parent / "log").open("w+"))
         where = ("--address", f"127.0.0.1:{free_port()}")
-        _start(
-            stack, log, "atoll", "init", folder, "--preset", "own", "--steps", RUN_STEPS, *where
-        ).wait()
+        _start(stack, log, "atoll", "init", folder, "--steps", RUN_STEPS, *where).wait()
         _start(stack, log, "atoll", "syncer", folder)
         invite = str(RunFolder(folder).invite)
         said = _start(stack, log, __name__, invite).stdout

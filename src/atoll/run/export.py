@@ -1,8 +1,7 @@
 """Exports the model as a folder: the weights, and what its library needs to load them.
 
-The built-in trainer's model is exported as a Llama or Mixtral model. Other models get the
-configuration and the tokenizer that a learner sent. Without those, the folder contains only the
-weights, and its README says how to load them.
+The configuration and the tokenizer are those that a learner sent. Without them, the folder contains
+only the weights, and its README says how to load them.
 
 An export either loads as the trained model, or doesn't load at all. Frozen tensors are copied from
 the base model, and an adapter stays an adapter. Weights that are incomplete get a name that no
@@ -32,10 +31,7 @@ from atoll.control.wire.model_files import BASE, ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.run.base_model import frozen_tensors
 from atoll.run.parameters import Parameters
-from atoll.run.run_file import RunFile
 from atoll.run.run_folder import whole_folder
-from atoll.train.model import to_hf_config, to_hf_name
-from atoll.train.settings import ModelSettings
 
 SHARD_BYTES = 2 * 10**9
 """The most that one file of weights holds, unless a single tensor is larger."""
@@ -55,17 +51,14 @@ class Exported:
 
 
 def write_model(
-    out: Path, parameters: Parameters, run_file: RunFile, base: str = "", partial: bool = False
+    out: Path, parameters: Parameters, base: str = "", partial: bool = False
 ) -> Exported:
     """Write the folder. `base` is the user's name or path for the base model, if any.
 
     With `partial`, frozen tensors are left out.
     """
     with whole_folder(out, "--out") as folder:
-        if run_file.names_model:
-            readme, exported = _write_reference(folder, parameters, run_file.train.model)
-        else:
-            readme, exported = _write_own(folder, parameters, base, partial)
+        readme, exported = _write_files(folder, parameters, base, partial)
         is_whole = not exported.is_partial and not parameters.files.is_adapter
         origin = {
             "run": parameters.run,
@@ -81,7 +74,7 @@ def write_model(
 
 
 def write_verified(
-    out: Path, parameters: Parameters, run_file: RunFile, base: str = "", partial: bool = False
+    out: Path, parameters: Parameters, base: str = "", partial: bool = False
 ) -> None:
     """Like `write_model`, then read the files back. Raises SettingsError unless they hold every
     tensor of the run, exactly as it was when its download was checked.
@@ -100,7 +93,7 @@ def write_verified(
         def __len__(self) -> int:
             return len(parameters.tensors)
 
-    write_model(out, replace(parameters, tensors=Noting()), run_file, base, partial)
+    write_model(out, replace(parameters, tensors=Noting()), base, partial)
     num_wrong = len(parameters.tensors) - expected.total()
     for path in out.rglob("*.safetensors"):
         with suppress(SafetensorError), safe_open(path, "pt") as file:
@@ -113,20 +106,10 @@ def _digest(tensor: Tensor) -> bytes:
     return hashlib.sha256(tensor.contiguous().view(-1).view(torch.uint8).numpy().data).digest()
 
 
-def _write_reference(
-    folder: Path, parameters: Parameters, settings: ModelSettings
-) -> tuple[str, Exported]:
-    tensors = ((to_hf_name(name, settings), each) for name, each in parameters.tensors.items())
-    _write_shards(folder, WHOLE, tensors)
-    _write_json(folder / "config.json", to_hf_config(settings))
-    _write_json(folder / "generation_config.json", {"do_sample": True, "temperature": 0.8})
-    return README_REFERENCE, Exported("AutoModelForCausalLM.from_pretrained")
-
-
-def _write_own(
+def _write_files(
     folder: Path, parameters: Parameters, base: str, partial: bool
 ) -> tuple[str, Exported]:
-    """Write a model that isn't the built-in one. Also returns the README."""
+    """Write the weights and the library's files. Also returns the README."""
     files, frozen = parameters.files, parameters.layout.frozen_digests
     has_library = "config.json" in files.texts or files.is_adapter
     tensors: Named = parameters.tensors.items()
@@ -227,23 +210,6 @@ def _write_json(path: Path, content: dict[str, Any]) -> None:
     path.write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")
 
 
-README_REFERENCE = """\
-# {run}
-
-Trained with Atoll. It is a decoder that `transformers` can load:
-
-```python
-import torch
-from transformers import AutoModelForCausalLM
-
-model = AutoModelForCausalLM.from_pretrained("path/of/this/folder")
-tokens = torch.tensor([list(b"import ")])
-print(bytes(model.generate(tokens, max_new_tokens=40)[0].tolist()).decode(errors="replace"))
-```
-
-Each token is a byte, and byte 0 separates documents. `atoll.json` records the run and the version
-of the model.
-"""
 PROCESSORS = {
     "processor_config.json": "processor = transformers.AutoProcessor",
     "preprocessor_config.json": "processor = transformers.AutoImageProcessor",

@@ -168,7 +168,7 @@ def _settings(folder: RunFolder) -> SyncerSettings:
             f"no run has started in {folder.root}: start its syncer, or use another folder"
         )
     invite_at(folder.root)  # raises if another version of Atoll created this run
-    return read_run_file(folder.run_file).syncer
+    return read_run_file(folder.run_file)
 
 
 class _LazyTensors(Mapping[str, Tensor]):

@@ -42,10 +42,8 @@ from atoll.links import LinkError
 from atoll.links.endpoint import find_invite
 from atoll.run.run_file import (
     SYNCER_KEYS,
-    RunFile,
     differences,
     read_run_file,
-    tokens_of,
     write_resolved,
 )
 from atoll.store.disk import Disk
@@ -53,7 +51,7 @@ from atoll.store.interface import Blobs
 from atoll.store.log.identity import check_run, reserve
 from atoll.store.log.reader import blobs_of, has_begun
 from atoll.store.places import address_of, store_at
-from atoll.tensors import Layout
+from atoll.syncer.settings import SyncerSettings
 
 if TYPE_CHECKING:
     from atoll.syncer.service import SyncerOptions
@@ -239,15 +237,13 @@ class RunFolder:
         """Replace `run.invite` atomically."""
         replace_private(self.invite, text_of(invite))
 
-    def begin(self, run_file: RunFile) -> None:
+    def begin(self, settings: SyncerSettings) -> None:
         """Write `run.toml`, and create the subfolders."""
-        if run_file.names_model:
-            _layout_of(run_file)  # raises if the model can't be split like this
         for folder in (self.root / "logs", self.state, self.tapes):
             folder.mkdir(parents=True, exist_ok=True)
-        write_resolved(self.run_file, run_file)
+        write_resolved(self.run_file, settings)
 
-    def resume(self, asked: RunFile) -> RunFile:
+    def resume(self, asked: SyncerSettings) -> SyncerSettings:
         """Continue the run in this folder. Raises SettingsError if the settings have changed.
 
         Some changes are allowed. The budget may be raised, even after the run has ended. `K`,
@@ -257,9 +253,8 @@ class RunFolder:
         if self.invite.exists():
             invite_at(self.invite)  # raises if another version of Atoll created this run
         kept = read_run_file(self.run_file)
-        asked = _with_data_of(asked, kept)
         fixed = [key for key in SYNCER_KEYS if key != "service"]
-        old, new = kept.syncer.run, asked.syncer.run
+        old, new = kept.run, asked.run
         is_longer = new.unit == old.unit and new.budget > old.budget
         changes = [
             change
@@ -276,28 +271,26 @@ class RunFolder:
             )
         return self._with_changes(kept, asked)
 
-    def _with_changes(self, kept: RunFile, asked: RunFile) -> RunFile:
+    def _with_changes(self, kept: SyncerSettings, asked: SyncerSettings) -> SyncerSettings:
         """Apply the changes that are allowed, and save the result."""
-        old, wanted = kept.syncer.service, asked.syncer.run
-        service = replace(asked.syncer.service, host=old.host, port=old.port, standby=old.standby)
+        old, wanted = kept.service, asked.run
+        service = replace(asked.service, host=old.host, port=old.port, standby=old.standby)
         budget = {key: getattr(wanted, key) for key in BUDGET_KEYS}
-        run = replace(kept.syncer.run, **budget)
-        is_longer = run != kept.syncer.run
+        run = replace(kept.run, **budget)
+        is_longer = run != kept.run
         run = replace(run, **{key: getattr(wanted, key) for key in RUN_MAY_CHANGE})
-        needs = {key: getattr(asked.syncer.protocol, key) for key in MAY_CHANGE}
-        protocol = replace(kept.syncer.protocol, **needs)
-        syncer = replace(kept.syncer, service=service, run=run, protocol=protocol)
-        train = replace(kept.train, budget_tokens=tokens_of(run, kept.train))
-        changed = replace(kept, syncer=syncer, train=train)
+        needs = {key: getattr(asked.protocol, key) for key in MAY_CHANGE}
+        protocol = replace(kept.protocol, **needs)
+        changed = replace(kept, service=service, run=run, protocol=protocol)
         if is_longer:
             self.report.unlink(missing_ok=True)  # the run continues, so the report is outdated
         if changed != kept:
             self.begin(changed)
         return changed
 
-    def syncer_options(self, run_file: RunFile, new: bool) -> SyncerOptions:
+    def syncer_options(self, new: bool) -> SyncerOptions:
         """The options for starting this run's syncer."""
-        from atoll.syncer.service import SyncerOptions  # deferred, like torch below
+        from atoll.syncer.service import SyncerOptions  # deferred: only a syncer needs it
 
         has_tls = self.certificate.exists()
         return SyncerOptions(
@@ -307,7 +300,6 @@ class RunFolder:
             tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
             tapes=self.tapes,
             run_file=self.run_file.read_text(encoding="utf-8"),
-            layout=_layout_of(run_file) if run_file.names_model else None,
             letters=self.is_shared,
             scratch=self.root.absolute(),
         )
@@ -328,25 +320,6 @@ def invite_at(path: Path) -> Invite:
         return invite
     except (AccessError, LinkError) as error:
         raise SettingsError(str(error)) from error
-
-
-def _layout_of(run_file: RunFile) -> Layout:
-    from atoll.train.model import layout_of  # deferred, because it imports torch
-
-    protocol, strategy = run_file.syncer.protocol, run_file.syncer.strategy
-    try:
-        return layout_of(run_file.train.model, protocol.P, strategy)
-    except ValueError as error:
-        raise SettingsError(f"protocol.P = {protocol.P} and [train.model]: {error}") from error
-
-
-def _with_data_of(asked: RunFile, kept: RunFile) -> RunFile:
-    """If the run file doesn't say how the data is shared, keep the run's current settings."""
-    run, old = asked.syncer.run, kept.syncer.run
-    if run.dataset_items or run.num_streams:
-        return asked
-    lease_items = run.lease_items or old.lease_items
-    return asked.with_syncer("run", dataset_items=old.dataset_items, lease_items=lease_items)
 
 
 def free_port(wanted: int = 0) -> int:

@@ -18,8 +18,8 @@ from msgspec import Meta
 
 from atoll.core.settings import SettingsError
 from atoll.run import plan
-from atoll.run.run_file import RunFile, parse
-from atoll.syncer.settings import from_table
+from atoll.run.run_file import SYNCER_TABLES, parse
+from atoll.syncer.settings import SyncerSettings, from_table
 
 SYNCER, HERE = "syncer", "here"
 TABLES = ("launch", SYNCER, "site")
@@ -33,7 +33,7 @@ class LaunchTable:
     """[launch]: what all sites have in common."""
 
     command: str = ""
-    """The command that trains, in the working folder. Default: the built-in trainer."""
+    """The command that trains, in the working folder."""
     setup: str = ""
     """Bash code that runs before each start, such as `pip install` or `module load`."""
     image: str = ""
@@ -113,7 +113,7 @@ class SitesFile:
     syncer: SiteTable
     sites: tuple[SiteTable, ...]
 
-    def run_file(self, M: int = 0, **service: object) -> RunFile:
+    def run_file(self, M: int = 0, **service: object) -> SyncerSettings:
         """The run's settings. Unless the file sets it, M is as given, or the number of sites."""
         protocol = {"M": M or len(self.sites), **self.settings.get("protocol", {})}
         services = {**service, **self.settings.get("service", {})}
@@ -121,45 +121,41 @@ class SitesFile:
 
 
 def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
-    """Check a file's tables. `name` is for a run that has none. Raises SettingsError.
-
-    A file without sites describes `[local] learners` sites on this machine.
-    """
+    """Check a file's tables. `name` is for a run that has none. Raises SettingsError."""
     left_out = {*TABLES, *_keys(plan.Setup)}
     settings = {key: value for key, value in plain.items() if key not in left_out}
     tables = plain.get("site", [])
     if not isinstance(tables, list):
         raise SettingsError("[site]: write [[site]], once for each site")
-    for table in (*tables, *(plain.get(key, {}) for key in ("launch", SYNCER, "run", "service"))):
+    for table in (*tables, *(plain.get(key, {}) for key in ("launch", SYNCER, *SYNCER_TABLES))):
         if not isinstance(table, Mapping):
             raise SettingsError(f"{table!r} has to be a table of settings")
     settings["run"] = {"run": name, **settings.get("run", {})}
-    # Prices come from the sites, so `max_cost` is checked later.
-    run = parse({**settings, "service": {**settings.get("service", {}), "max_cost": 0}})
     launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
     syncer = _table(plain.get(SYNCER, {}), plan.SyncerPlace, SYNCER, launch)
     for key in ("name", "count", "nodes", "command"):
         if key in plain.get(SYNCER, {}):
             raise SettingsError(f"[syncer] {key} is only for sites: remove it")
 
+    if not tables:
+        raise SettingsError('there are no sites: add a [[site]] with name = "a" and on = "here"')
     sites = []
-    for table in tables or [{"name": f"island-{n}", "on": HERE} for n in range(run.local.learners)]:
+    for table in tables:
         if "name" not in table or not table.get("on"):
             raise SettingsError('each [[site]] needs a name and a place, such as on = "ssh://box"')
         for key in {"address", "disk_gb"} & {*table}:
             raise SettingsError(f"site {table['name']}: {key} belongs in [syncer]: move it there")
         site = _table(table, plan.Site, f"site {table['name']}", launch)
-        if not (site.command or run.names_model):
-            raise SettingsError(
-                f"site {site.name} has nothing to run: set [launch] command, or add "
-                '[train.model] preset = "tiny" for the built-in trainer'
-            )
+        if not site.command:
+            raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
         sites += [replace(site, name=each, count=1) for each in names_of(site.name, site.count)]
     names = [SYNCER, *(each.name for each in sites)]
     for each in names:
         if names.count(each) > 1:
             raise SettingsError(f"the name {each!r} is taken: give each site its own")
-    return SitesFile(run.name, settings, launch, syncer, tuple(sites))
+    file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites))
+    file.run_file(price_per_hour=1.0)  # to check the rest. The real prices depend on the engines
+    return file
 
 
 def read_setup(path: Path) -> plan.Setup:

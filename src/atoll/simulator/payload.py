@@ -12,7 +12,7 @@ class Payload:
 
     def __init__(self, tokens_per_step: int = 100):
         self.tokens_per_step = tokens_per_step
-        self.strays: tuple[str, ...] = ()
+        self.outliers: tuple[str, ...] = ()
         """The learners whose work broke a rule in the last merge."""
         self.cosines: tuple[tuple[str, float], ...] = ()
         """How the work in the last merge agreed."""

@@ -82,12 +82,14 @@ class SyncerNode:
                 failed = ev.MergeFailed(order.fragment, order.version, "disk_full", "disk is full")
                 self.tell(failed)
                 return
-            bodies = {_key(p.cut): self.contributions.get(_key(p.cut), b"") for p in order.parts}
+            bodies = {
+                _key(p.cut): self.contributions.get(_key(p.cut), b"") for p in order.contributions
+            }
             digest = self.world.payload.merge(order, bodies)
-            for part in order.parts:
-                self.contributions.pop(_key(part.cut), None)
+            for each in order.contributions:
+                self.contributions.pop(_key(each.cut), None)
             self._durable(ev.MergeRecovered(order, digest))
-            found = (self.world.payload.strays, self.world.payload.cosines)
+            found = (self.world.payload.outliers, self.world.payload.cosines)
             merged = ev.Merged(order.fragment, order.version, digest, *found)
             self._after(half_s, lambda: self.tell(merged))
 

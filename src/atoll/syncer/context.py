@@ -40,7 +40,6 @@ class Context:
     control: ControlThread
     on_ended: Callable[[], None]
     tapes: Path | None
-    run_file: str
     in_bucket: bool
     """Learners read versions from the bucket, not from this syncer."""
     allowances: dict[str, Allowance] = field(default_factory=dict)

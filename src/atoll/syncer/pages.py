@@ -29,7 +29,6 @@ from atoll.control.wire.protocol import (
     MODEL_FILES,
     RETIRE,
     REVOKE,
-    RUN_FILE,
     SETTINGS,
     STATUS,
     STOP,
@@ -103,7 +102,6 @@ class Pages:
             Command("GET", STATUS, self.status),
             Command("GET", HISTORY, self.history),
             Command("GET", f"{root}/{SETTINGS}", self.settings),
-            Command("GET", f"{root}/{RUN_FILE}", self.run_file),
             Command("GET", f"{root}/{LAYOUT}", self.get_layout),
             Command("PUT", f"{root}/{LAYOUT}", self.put_layout),
             Command("GET", f"{root}/{MODEL_FILES}", self.get_model_files),
@@ -167,13 +165,6 @@ class Pages:
         plain = self._context.settings.for_learners(log.epoch, layout)
         plain["conventions"] = (await self._work(self._files.read))[1]
         return Result(body=msgspec.json.encode(plain))
-
-    async def run_file(self, _: Call) -> Result:
-        """The run file, for the built-in trainer."""
-        text = self._context.run_file
-        if not text:
-            raise Refusal(404, "no_run_file", "this syncer was started without a run file")
-        return Result(body=text.encode(), content_type="application/toml")
 
     async def stop(self, _: Call) -> Result:
         """End the run now, after its last rounds."""

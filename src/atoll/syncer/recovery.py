@@ -42,8 +42,7 @@ def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
     if needed > limit:
         return (
             f"merging its largest fragment takes {needed} bytes, but the syncer is limited to "
-            f"{limit}: use a larger P or a machine with more memory, or set service.memory_bytes "
-            f"to {2 * needed}"
+            f"{limit}: use a larger P or a machine with more memory"
         )
     return ""
 

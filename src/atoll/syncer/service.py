@@ -49,7 +49,7 @@ from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.mailbox import SyncerMailbox
 from atoll.syncer.open_run import check_initial_file
 from atoll.syncer.pages import Pages
-from atoll.syncer.recovery import layout_refusal, recover
+from atoll.syncer.recovery import recover
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.status import status_of
@@ -83,9 +83,7 @@ class SyncerOptions:
     """A folder in which to record all decisions."""
     disk: Disk | None = None
     run_file: str = ""
-    """The text of the run file, which learners can download."""
-    layout: Layout | None = None
-    """The model's layout. By default the first learner sends it."""
+    """The text of the run file, to keep beside the log."""
     letters: bool = False
     """Learners can reach the store, but not this machine, so they send their messages as files."""
     scratch: Path | None = None
@@ -129,8 +127,6 @@ class SyncerService:
             check_initial_file(service.initial_file)
         if service.ray:
             _connect_to_ray(service.ray, options.letters)
-        if options.layout is not None and (wrong := layout_refusal(self.settings, options.layout)):
-            raise SyncerError(wrong)
         self._open_run()
         self._is_running = True
         try:
@@ -201,7 +197,6 @@ class SyncerService:
             control=control,
             on_ended=self.ended.set,
             tapes=options.tapes,
-            run_file=options.run_file,
             in_bucket=options.letters,
         )
         # Start this first. Reading a large run is slow, and a standby would take over meanwhile.
@@ -229,8 +224,6 @@ class SyncerService:
         control.start(self.driver.next_deadline_s, self.driver.tick)
         if found:
             self.driver.resume_now(found).result()
-        elif options.layout is not None:
-            self.driver.lay_out_now(options.layout).result()
         self._history = History(blobs)
         self.driver.bill.resume(self._history.past.status, self._history.past.at)
         self.driver.wall_times = self._history.past.status.get("wall_times", {})

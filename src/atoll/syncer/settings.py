@@ -33,8 +33,8 @@ from atoll.tensors.settings import (
     CODECS,
     FINE_TUNING,
     MAX_ISOTROPIC_NUMEL,
+    OUTER_FOR_RULE,
     STEADY_STEPS,
-    SUITING,
     Codec,
     MergeSettings,
     Merging,
@@ -51,6 +51,17 @@ PENDING_LAYOUT = "pending"
 AUTO = "auto"
 """As a value in [merge] or [outer], this lets Atoll choose."""
 
+RECIPES: Mapping[str, Mapping[str, Any]] = {
+    "default": {"uplink": "int4"},
+    "paper": {
+        "uplink": "bf16",
+        "protocol": {"P": 24, "H": 24, "first_H": "H", "tau": 2}
+        | {"receipt": "overwrite", "unmerged": "drop"},
+        "merge": {"rule": "rda", "downlink_codec": "bf16"},
+    },
+}
+"""Sets of defaults. "paper" has everything that the paper states."""
+
 T = TypeVar("T")
 
 
@@ -64,7 +75,7 @@ class ServiceSettings:
     """0: any free port."""
     standby: str = ""
     """`host:port` of a second syncer, for the invite."""
-    memory_bytes: int = 0
+    memory_bytes: int = field(default=0, metadata=INTERNAL)
     """Memory limit for uploads that aren't merged yet; 0: a third of the mergers' memory."""
     keep_snapshots: int = 10
     """How many snapshots to keep for `atoll rollback`, spread evenly over the budget. Fewer are
@@ -96,7 +107,7 @@ class ServiceSettings:
     """Longest time between two snapshots, if there are merges."""
 
     def __post_init__(self) -> None:
-        for name in ("max_hours", "price_per_gb", "price_per_hour", "max_cost", "memory_bytes"):
+        for name in ("max_hours", "price_per_gb", "price_per_hour", "max_cost"):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise SettingsError(f"{name} = {getattr(self, name)!r}: set it to 0 or more")
         if not all(0 <= each < float("inf") for each in self.site_prices.values()):
@@ -123,19 +134,21 @@ class SyncerSettings:
     run: RunSettings
     protocol: ProtocolSettings = field(default_factory=ProtocolSettings)
     merge: MergeSettings = field(default_factory=MergeSettings)
-    """For the settings in `left_open`, this holds the values for a small new model."""
+    """For the settings in `auto_keys`, this holds the values for a small new model."""
     service: ServiceSettings = field(default_factory=ServiceSettings)
     uplink: Codec = "bf16"
     """How learners encode their work."""
     strategy: Strategy = "balanced"
-    """How the parameters are split into fragments."""
+    """How the parameters are split into fragments. Not in a run file: studies compare them."""
     seed: int = 0
     """Seed for the order of the data."""
-    left_open: tuple[str, ...] = ()
+    auto_keys: tuple[str, ...] = ()
     """Settings that depend on version 0: the rule, and any [outer] settings that the run file
     omits. Empty if the run file sets the rule."""
     tile_numel: int = TILE_NUMEL
     """The most values in a tile. Not in a run file: tests use it to get many tiles cheaply."""
+    recipe: str = "default"
+    """Which of the `RECIPES` supplied the defaults."""
 
     def __post_init__(self) -> None:
         try:
@@ -151,6 +164,15 @@ class SyncerSettings:
             raise SettingsError(f"seed = {self.seed!r}: set it to a whole number")
 
     @property
+    def name(self) -> str:
+        """The run's name."""
+        return self.run.run
+
+    def with_table(self, table: str, **changes: Any) -> SyncerSettings:
+        """A copy with new values in one table, such as "service"."""
+        return replace(self, **{table: replace(getattr(self, table), **changes)})
+
+    @property
     def retention(self) -> Retention:
         """Which snapshots to keep."""
         return Retention(num_permanent=self.service.keep_snapshots, budget=self.run.budget)
@@ -158,7 +180,7 @@ class SyncerSettings:
     def numbers(self) -> dict[str, Any]:
         """The settings that can't change during a run, because its log depends on them."""
         merge = msgspec.to_builtins(self.merge)
-        for name in self.left_open:
+        for name in self.auto_keys:
             (merge if name == "rule" else merge["outer"])[name] = AUTO
         return {"merge": merge, "P": self.protocol.P}
 
@@ -166,7 +188,7 @@ class SyncerSettings:
         """How to merge a run that starts with this model. For `varied`, see `start_of`."""
         receipt = self.protocol.receipt
         start, evidence = start_of(layout, varied)
-        if not self.left_open:
+        if not self.auto_keys:
             why = "as set in the run file"
             if start in ("trained", "adapter"):
                 why += '; the defaults for pretrained models need rule = "auto"'
@@ -179,10 +201,10 @@ class SyncerSettings:
             "unknown": "can't tell whether the model is new or pretrained; if it is new, "
             f'[merge] rule = "{rule}" suits it better',
         }[start]
-        suiting = (rule, *SUITING[rule]) if start == "new" else FINE_TUNING
+        defaults = (rule, *OUTER_FOR_RULE[rule]) if start == "new" else FINE_TUNING
         if receipt == "auto":
             receipt = "overwrite" if start == "new" else "keep"
-        merge = _suited(self.merge, suiting, self._given_outer, self.protocol)
+        merge = _with_defaults(self.merge, defaults, self._given_outer, self.protocol)
         why = f"{what} ({evidence})"
         if merge.rule == "rda":
             why += (
@@ -193,9 +215,9 @@ class SyncerSettings:
 
     def milder(self, merging: Merging, why: str) -> Merging:
         """How to merge once a learner has reported that large outer steps may not suit it."""
-        if not self.left_open or merging.settings.rule == FINE_TUNING[0]:
+        if not self.auto_keys or merging.settings.rule == FINE_TUNING[0]:
             return merging
-        merge = _suited(self.merge, FINE_TUNING, self._given_outer, self.protocol)
+        merge = _with_defaults(self.merge, FINE_TUNING, self._given_outer, self.protocol)
         bold = f'[merge] rule = "{merging.settings.rule}"'
         why = f"the model is new, but {why}, so the larger steps of {bold} may not be safe"
         return Merging(merge, why, merging.receipt)
@@ -204,7 +226,7 @@ class SyncerSettings:
     def _given_outer(self) -> dict[str, Any]:
         """The values that the run file sets in [outer]."""
         values = asdict(self.merge.outer)
-        return {name: value for name, value in values.items() if name not in self.left_open}
+        return {name: value for name, value in values.items() if name not in self.auto_keys}
 
     def for_learners(self, epoch: int, layout: str) -> dict[str, Any]:
         """The response to `GET settings`."""
@@ -233,40 +255,45 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     and the outer optimizer for the merge rule. The rule itself depends on version 0
     (`SyncerSettings.merging`).
     """
-    protocol = _protocol_from(plain.get("protocol", {}))
+    recipe = plain.get("recipe", "default")
+    if recipe not in [*RECIPES]:
+        raise SettingsError(f"recipe = {recipe!r}: use {' or '.join(RECIPES)}")
+    usual = RECIPES[recipe]
+    protocol = _protocol_from({**usual.get("protocol", {}), **plain.get("protocol", {})})
     service = _build(ServiceSettings, plain.get("service", {}))
     initial = "file" if service.initial_file else "learner"
     run = {"layout": PENDING_LAYOUT, **plain.get("run", {}), "initial": initial}
-    merge = {"rule": AUTO, **plain.get("merge", {})}
+    merge = {"rule": AUTO, **usual.get("merge", {}), **plain.get("merge", {})}
     outer = {name: value for name, value in plain.get("outer", {}).items() if value != AUTO}
-    left_open: tuple[str, ...] = ()
+    auto_keys: tuple[str, ...] = ()
     if merge["rule"] == AUTO:
         del merge["rule"]
         names = (each.name for each in fields(OuterSettings))
-        left_open = ("rule", *(name for name in names if name not in outer))
+        auto_keys = ("rule", *(name for name in names if name not in outer))
     merging = _build(MergeSettings, merge)
-    suiting = (merging.rule, *SUITING[merging.rule])
+    defaults = (merging.rule, *OUTER_FOR_RULE[merging.rule])
     return SyncerSettings(
         _build(RunSettings, run),
         protocol,
-        _suited(merging, suiting, outer, protocol),
+        _with_defaults(merging, defaults, outer, protocol),
         service,
-        cast(Codec, plain.get("uplink", "int4")),
+        cast(Codec, plain.get("uplink", usual["uplink"])),
         cast(Strategy, plain.get("strategy", "balanced")),
         plain.get("seed", 0),
-        left_open,
+        auto_keys,
         plain.get("tile_numel", TILE_NUMEL),
+        recipe,
     )
 
 
-def _suited(
+def _with_defaults(
     merge: MergeSettings,
-    suiting: tuple[Rule, OuterSettings, int],
+    defaults: tuple[Rule, OuterSettings, int],
     given: Mapping[str, Any],
     protocol: ProtocolSettings,
 ) -> MergeSettings:
     """A copy of `merge` with this rule and outer optimizer. `given` overrides optimizer values."""
-    rule, outer, ramp_steps = suiting
+    rule, outer, ramp_steps = defaults
     whole = asdict(outer) | {
         "ramp_merges": protocol.rounds_within(ramp_steps),
         "steady_merges": protocol.rounds_within(STEADY_STEPS),

@@ -48,20 +48,20 @@ def encode(codec: Codec, flat: Tensor, out: Tensor | None = None) -> Tensor:
         raise ValueError(f"encode takes flat fp32 values, not {flat.dtype} of {flat.dim()} dims")
     if out is None:
         out = torch.empty(encoded_bytes(codec, len(flat)), dtype=torch.uint8, device=flat.device)
-    parts = split(codec, out, len(flat))
+    arrays = split(codec, out, len(flat))
     for start, stop in chunk_bounds(len(flat)):
-        encode_range(codec, flat[start:stop], parts, start)
+        encode_range(codec, flat[start:stop], arrays, start)
     if not is_finite(codec, out, len(flat)):
         raise ValueError(f"a value is infinite, NaN or too large for {codec}")
     return out
 
 
-def encode_range(codec: Codec, values: Tensor, parts: tuple[Tensor, ...], start: int) -> None:
+def encode_range(codec: Codec, values: Tensor, arrays: tuple[Tensor, ...], start: int) -> None:
     """Encode values into a split payload, from `start` on. A block has to begin there."""
     if codec in ("fp32", "bf16"):
-        parts[0][start : start + len(values)] = values
+        arrays[0][start : start + len(values)] = values
         return
-    block, (scales, codes) = BLOCK_NUMEL[codec], parts
+    block, (scales, codes) = BLOCK_NUMEL[codec], arrays
     if len(values) % block:
         values = torch.nn.functional.pad(values, (0, -len(values) % block))
     values = values.reshape(-1, block)
@@ -80,24 +80,24 @@ def encode_range(codec: Codec, values: Tensor, parts: tuple[Tensor, ...], start:
 @torch.no_grad()
 def decode(codec: Codec, payload: Payload, numel: int, out: Tensor | None = None) -> Tensor:
     """The flat fp32 values of a payload, written to `out` if given."""
-    parts = split(codec, payload, numel)
+    arrays = split(codec, payload, numel)
     if out is None:
-        out = torch.empty(numel, dtype=torch.float32, device=parts[0].device)
+        out = torch.empty(numel, dtype=torch.float32, device=arrays[0].device)
     assert out.shape == (numel,) and out.dtype == torch.float32, "out: flat fp32 of that size"
     for start, stop in chunk_bounds(numel):
-        out[start:stop].copy_(decode_range(codec, parts, start, stop))
+        out[start:stop].copy_(decode_range(codec, arrays, start, stop))
     return out
 
 
 def decode_range(
-    codec: Codec, parts: tuple[Tensor, ...], start: int, stop: int, factor: float = 1.0
+    codec: Codec, arrays: tuple[Tensor, ...], start: int, stop: int, factor: float = 1.0
 ) -> Tensor:
     """Values `start` to `stop` of a split payload, times `factor`. Decodes only the blocks that it
     needs. The result may be a view of an fp32 payload.
     """
     block = BLOCK_NUMEL[codec]
     first = start // block
-    blocks = [part[first : -(-stop // block)] for part in parts]
+    blocks = [part[first : -(-stop // block)] for part in arrays]
     if codec in ("fp32", "bf16"):
         return blocks[0].float() if factor == 1.0 else blocks[0].float() * factor
     scales, codes = blocks[0] if factor == 1.0 else blocks[0] * factor, blocks[1]

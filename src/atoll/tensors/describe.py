@@ -168,7 +168,7 @@ def _replaced_by_peft(model: nn.Module) -> tuple[str, ...]:
     return tuple(f"{path}.original_module." for path in replaced)
 
 
-def local_part(tensor: Tensor) -> Tensor:
+def local_shard(tensor: Tensor) -> Tensor:
     """The part of a tensor that this process has."""
     if is_sharded(tensor):
         with torch.no_grad():
@@ -184,7 +184,7 @@ def shape_of(tensor: Tensor) -> tuple[int, ...]:
 
 def place_of(tensor: Tensor) -> int:
     """A tensor's address, which tied ones share. Empty ones have none, so they get their id."""
-    return (tensor.numel() and local_part(tensor).data_ptr()) or id(tensor)
+    return (tensor.numel() and local_shard(tensor).data_ptr()) or id(tensor)
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -199,7 +199,7 @@ def is_quantized(tensor: Tensor) -> bool:
 
 def _identity(tensor: Tensor) -> object:
     """A key shared by tensors with the same memory and shape; unique if there is no storage."""
-    part = local_part(tensor)
+    part = local_shard(tensor)
     # A tensor that only wraps others has no storage, and reports its offset as its address.
     if not part.numel() or part.data_ptr() <= part.storage_offset() * part.element_size():
         return id(tensor)

@@ -58,7 +58,7 @@ def encode_(values: Tensor, out: TileFile, start: int) -> None:
     """See `Kernels`."""
     assert not len(values) % ALIGN and not start % ALIGN
     if out.codec in ("bf16", "fp32"):  # `_to_bf16` would hide a NaN
-        out.parts[0][start : start + len(values)] = values
+        out.arrays[0][start : start + len(values)] = values
     else:
         _encode(values.numpy(), _described([(out, 1.0)], start + len(values))[0][0], start)
 

@@ -81,16 +81,16 @@ def kernels(fast: bool) -> Kernels:
 
 def code_squares(file: TileFile) -> Tensor:
     """See `Kernels`."""
-    codes = unpacked_codes(file.codec, file.parts[1]).float()
+    codes = unpacked_codes(file.codec, file.arrays[1]).float()
     return codes.mul_(codes).sum(-1).int()  # whole numbers below 2^24, so any order is exact
 
 
 def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
     """See `Kernels`."""
-    parts = [(file.codec, file.parts, factor) for file, factor in terms]
+    arrays = [(file.codec, file.arrays, factor) for file, factor in terms]
     for first, stop in chunk_bounds(len(out)):
         chunk = out[first:stop]
-        for codec, part, factor in parts:
+        for codec, part, factor in arrays:
             chunk.add_(decode_range(codec, part, start + first, start + stop, factor))
 
 
@@ -104,16 +104,16 @@ def subtract_(out: Tensor, new: Tensor, old: Tensor, dtype: torch.dtype) -> None
 
 def encode_(values: Tensor, out: TileFile, start: int) -> None:
     """See `Kernels`."""
-    encode_range(out.codec, values, out.parts, start)
+    encode_range(out.codec, values, out.arrays, start)
 
 
 def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:
     """See `Kernels`."""
-    parts = out.parts
+    arrays = out.arrays
     for first, stop in chunk_bounds(len(span)):
         at = slice(span.start + first, span.start + stop)
         work, old = torch.zeros(stop - first), owed[at].float()
         add_(work, terms, at.start)
-        encode_range(out.codec, (work * rates.now).add_(old * rates.paid), parts, at.start)
-        moved = decode_range(out.codec, parts, at.start, at.stop)
+        encode_range(out.codec, (work * rates.now).add_(old * rates.paid), arrays, at.start)
+        moved = decode_range(out.codec, arrays, at.start, at.stop)
         owed[at] = work.mul_(rates.ever).add_(old).sub_(moved)

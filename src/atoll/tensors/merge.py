@@ -73,7 +73,7 @@ def measured(use: Kernels, tile: Tile, file: TileFile) -> Measured:
         scales = scales.astype(np.float64) if is_finite else np.full(len(scales), inf)
         blocks = scales * scales * (use.code_squares(file).numpy() if is_finite else 1)
     else:
-        numel, rows = ALIGN, file.parts[0].view(-1, ALIGN)
+        numel, rows = ALIGN, file.arrays[0].view(-1, ALIGN)
         norms = torch.linalg.vector_norm(rows, dim=1, dtype=torch.float32)
         blocks = norms.nan_to_num_(inf, inf).double().square_().numpy()
     sums = np.add.reduceat(blocks, [span.at // numel for span in tile.spans])
@@ -82,7 +82,7 @@ def measured(use: Kernels, tile: Tile, file: TileFile) -> Measured:
 
 def peak(file: TileFile) -> float:
     """The largest absolute value in a file, or a little more."""
-    return float(file.parts[0].abs().max()) * (LARGEST_CODE.get(file.codec, 0) + 1)
+    return float(file.arrays[0].abs().max()) * (LARGEST_CODE.get(file.codec, 0) + 1)
 
 
 def products(use: Kernels, files: Sequence[TileFile], sample: int | None) -> Tensor:

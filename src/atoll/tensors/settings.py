@@ -27,9 +27,9 @@ class OuterSettings:
 
     lr: float = 2.4
     momentum: float = 0.8
-    ramp_merges: int = 10
+    ramp_merges: int = field(default=10, metadata=INTERNAL)
     """Over this many merges of a fragment, lr rises from 1 and momentum from 0."""
-    steady_merges: int = 0
+    steady_merges: int = field(default=0, metadata=INTERNAL)
     """After this many merges of a fragment, lr decays as 1 / merges, down to 1. Set this to 0 for
     no decay.
     """
@@ -56,7 +56,7 @@ class OuterSettings:
         return self
 
 
-SUITING: Mapping[Rule, tuple[OuterSettings, int]] = {
+OUTER_FOR_RULE: Mapping[Rule, tuple[OuterSettings, int]] = {
     "isotropic": (OuterSettings(2.4, 0.8), 180),
     "rda": (OuterSettings(0.7, 0.9), 720),
     "mean": (OuterSettings(0.7, 0.9), 720),
@@ -96,9 +96,9 @@ class MergeSettings:
     """How new versions are sent."""
 
     def __post_init__(self) -> None:
-        if self.rule not in SUITING:
+        if self.rule not in OUTER_FOR_RULE:
             raise ValueError(
-                f"rule is {self.rule!r}: use one of {', '.join(SUITING)}, or 'auto' in a run file"
+                f"rule is {self.rule!r}: use one of {', '.join(OUTER_FOR_RULE)}, or 'auto'"
             )
         if self.downlink_codec not in CODECS:
             known = ", ".join(CODECS)

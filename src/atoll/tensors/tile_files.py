@@ -66,7 +66,7 @@ class TileFile:
         return self.raw[HEADER_BYTES:]
 
     @property
-    def parts(self) -> tuple[Tensor, ...]:
+    def arrays(self) -> tuple[Tensor, ...]:
         """See `codecs.split`."""
         return split(self.codec, self.payload, self.size)
 
@@ -76,7 +76,7 @@ class TileFile:
 
     def values(self) -> Tensor:
         """All values in fp32, zeros included. May be a view of the file."""
-        return decode_range(self.codec, self.parts, 0, self.size)
+        return decode_range(self.codec, self.arrays, 0, self.size)
 
 
 def codec_in(header: bytes) -> Codec:
@@ -107,7 +107,7 @@ def unpack_(tile: Tile, values: Tensor, flat: Tensor) -> None:
 
 def checksum(tile: Tile, values: Tensor) -> int:
     """The sum of the values' bit patterns, modulo 2^32. It notices any flipped bit, costs a tenth
-    of a sha256, and the sums of a fragment's parts add up to that of the fragment.
+    of a sha256, and the sums of a fragment's arrays add up to that of the fragment.
     """
     bits = values.view(torch.int32)
     return sum(int(bits[span.in_tile].sum(dtype=torch.int32)) for span in tile.spans) % 2**32

@@ -54,7 +54,7 @@ from atoll.tensors.settings import OuterSettings
 
 IDLE = 0.01
 """Work below this fraction of the usual strength is assumed to be nothing but weight decay."""
-STRAY = 10
+OUTLIER = 10
 """Work that is this many times stronger than usual is an error."""
 USUAL_SHARE = 0.01
 """For rule 1, the usual strength is taken to be at least this share of the parameters' norm."""
@@ -135,7 +135,7 @@ class Verdict:
     """The merged work is sum(coefficient * work)."""
     buffers: tuple[float, ...]
     """The new buffers are old + sum(coefficient * (sent - old))."""
-    strays: tuple[str, ...] = ()
+    outliers: tuple[str, ...] = ()
     """The contributions that broke a rule, and were left out or given less influence."""
     cosines: tuple[tuple[str, float], ...] = field(default=(), compare=False)
     """For the other trusted learners, the cosine between their work and that of the rest."""
@@ -167,11 +167,11 @@ class WorkHistory:
         whole, known = fsum(usual**2 for _, usual, _ in merges), sum(n for n, _, _ in merges)
         return (whole / known * numel) ** 0.5 if known else 0.0
 
-    def spared(self, learner: str, fragment: int) -> float:
+    def shortfall(self, learner: str, fragment: int) -> float:
         """How much less than usual a learner changed the other fragments, as a sum of squares."""
         others = [merge for each, merge in self._merges.items() if each != fragment]
-        spared = fsum(usual**2 - sizes.get(learner, usual) ** 2 for _, usual, sizes in others)
-        return max(0.0, spared)
+        shortfall = fsum(usual**2 - sizes.get(learner, usual) ** 2 for _, usual, sizes in others)
+        return max(0.0, shortfall)
 
 
 def judge(
@@ -187,7 +187,7 @@ def judge(
     """
     rows = {each.name: row for row, each in enumerate(claims)}
     trusted = [each for each in claims if not each.is_guest]
-    kept, strays = _judge_trusted(fragment, numel, trusted, rows, sums, history, outer)
+    kept, outliers = _judge_trusted(fragment, numel, trusted, rows, sums, history, outer)
     total = fsum(each.weight for each in kept)
     ours = {rows[each.name]: each.weight / total * each.scale for each in kept}
     # Buffers may change by any factor, so they can't be judged. Guests have no say in them.
@@ -204,7 +204,7 @@ def judge(
             agreement = standard.agreement(row)
             lately = history.lately(guest.learner, agreement)
             if lately < MIN_AGREEMENT:
-                strays += (guest.name,)
+                outliers += (guest.name,)
             elif agreement > 0:
                 share = guest.weight / whole * min(1.0, agreement, lately)
                 strength = sqrt(sums.squares[row]) / standard.strength
@@ -213,8 +213,8 @@ def judge(
                 given += parameters[row] * strength
     for row in ours:
         parameters[row] *= 1 - given
-    cosines = _cosines([each for each in kept if each.name not in strays], rows, sums)
-    return Verdict(tuple(parameters), buffers, strays, cosines)
+    cosines = _cosines([each for each in kept if each.name not in outliers], rows, sums)
+    return Verdict(tuple(parameters), buffers, outliers, cosines)
 
 
 def _cosines(
@@ -269,14 +269,14 @@ def _judge_trusted(
         return [], ()
     typical = history.typical(numel)
     sizes = {each.learner: sums.squares[rows[each.name]] ** 0.5 for each in claims}
-    strays = _far_too_strong(claims, sizes, sums, typical)  # rule 1
-    kept = [each for each in claims if each.name not in strays]
+    outliers = _far_too_strong(claims, sizes, sums, typical)  # rule 1
+    kept = [each for each in claims if each.name not in outliers]
     if not kept:
         # Scale it to the strength of earlier merges. Noise then cancels out over many merges, while
         # real work adds up.
         before = (1 - outer.momentum**2) * sums.momentum_squares**0.5
         scale = before / sizes[claims[0].learner]
-        return [replace(claims[0], scale=scale)] if scale else [], strays
+        return [replace(claims[0], scale=scale)] if scale else [], outliers
 
     usual_weight = median_low([each.weight for each in kept])
     sizes = {each.learner: sizes[each.learner] for each in kept}
@@ -284,13 +284,13 @@ def _judge_trusted(
     # Rule 2. Idle work is only suspicious if it claims many tokens.
     least = IDLE * median_high(sizes.values())  # with two, use the stronger
     idle = [each for each in kept if sizes[each.learner] < least]
-    strays += tuple(each.name for each in idle if each.weight > BOLD * usual_weight)
+    outliers += tuple(each.name for each in idle if each.weight > BOLD * usual_weight)
     kept = [each for each in kept if each not in idle]
     strengths = [sizes[each.learner] for each in kept]
     usual = median_low(strengths)
     if not (usual or typical):
         history.keep(fragment, numel, usual, sizes)
-        return kept, strays
+        return kept, outliers
 
     are_enough, agreements = len(kept) >= MIN_LEARNERS, [0.0] * len(kept)
     if are_enough:
@@ -300,21 +300,21 @@ def _judge_trusted(
     for each, size, agreement in zip(kept, strengths, agreements, strict=True):
         is_against = usual_agreement > NOISE and agreement < -AGAINST * usual_agreement
         if is_against and not each.has_share:  # rule 3
-            strays += (each.name,)
+            outliers += (each.name,)
             continue
         is_bold = each.weight > BOLD * usual_weight
         if usual_agreement > NOISE and is_bold and agreement < usual_agreement / 2:  # rule 4
-            strays += (each.name,)
+            outliers += (each.name,)
             each = replace(each, weight=usual_weight)
         earned = usual * (1 + ROOM * max(0.0, agreement)) if are_enough else size  # rule 5
-        spared = history.spared(each.learner, fragment)
-        limit = max((max(usual, typical) ** 2 + spared) ** 0.5, earned)
+        shortfall = history.shortfall(each.learner, fragment)
+        limit = max((max(usual, typical) ** 2 + shortfall) ** 0.5, earned)
         sizes[each.learner] = min(size, limit)
         strength = size * min(1.0, each.scale) if each.has_share else size
         scale = each.scale * limit / strength if strength > limit else each.scale
         found.append(replace(each, scale=scale))
     history.keep(fragment, numel, usual, sizes)
-    return found, strays
+    return found, outliers
 
 
 def _agreements(products: list[list[float]], strengths: list[float], usual: float) -> list[float]:
@@ -344,5 +344,5 @@ def _far_too_strong(
     before, room = sums.momentum_squares**0.5, USUAL_SHARE * sums.parameter_squares**0.5
     if not usual and not before:
         return ()  # the first merge: there is nothing to compare with
-    limit = min(STRAY * max(usual, before, room), ABSURD)
+    limit = min(OUTLIER * max(usual, before, room), ABSURD)
     return tuple(name for name, size in found.items() if size > limit)

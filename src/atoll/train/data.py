@@ -173,8 +173,8 @@ def _read_text(settings: DataSettings) -> tuple[bytes, bytes]:
     files = sorted(root.rglob("*.txt")) if root.is_dir() else [root]
     if not files or not files[0].exists():
         raise SettingsError(
-            f"there is no text in {root} on this machine: set [train.data] path to a file, or to a "
-            "folder with *.txt. To override the path at this site, use `atoll learner --data`"
+            f"there is no text in {root} on this machine: set data.path to a file, or to a "
+            "folder with *.txt"
         )
     text = bytearray()
     for file in files:

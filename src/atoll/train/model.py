@@ -8,6 +8,7 @@ the same model on every machine.
 
 from __future__ import annotations
 
+import json
 import math
 from typing import Any
 
@@ -15,7 +16,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from atoll.tensors import Layout, Strategy
+from atoll.control.wire.model_files import ModelFiles
 from atoll.train.settings import ModelSettings
 
 _EMBEDDING_STD = 0.02
@@ -205,6 +206,13 @@ class Decoder(nn.Module):
         """The number of parameters. Tied ones count once."""
         return sum(parameter.numel() for parameter in self.parameters())
 
+    @property
+    def model_files(self) -> ModelFiles:
+        """What transformers needs to load an export of this model."""
+        config = json.dumps(to_hf_config(self.settings), indent=2)
+        names = {name: to_hf_name(name, self.settings) for name, _ in self.named_parameters()}
+        return ModelFiles({"config.json": config}, {a: b for a, b in names.items() if a != b})
+
 
 @torch.no_grad()
 def build_model(settings: ModelSettings, seed: int) -> Decoder:
@@ -228,12 +236,6 @@ def build_model(settings: ModelSettings, seed: int) -> Decoder:
         drawn = torch.empty(parameter.shape).normal_(0.0, std, generator=generator)
         parameter.copy_(drawn)
     return model
-
-
-def layout_of(settings: ModelSettings, num_fragments: int, strategy: Strategy) -> Layout:
-    """The layout of a decoder with these settings. Doesn't allocate its weights."""
-    with torch.device("meta"):
-        return Layout.from_module(Decoder(settings), num_fragments, strategy)
 
 
 def to_hf_config(settings: ModelSettings) -> dict[str, Any]:

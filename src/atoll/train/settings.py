@@ -1,18 +1,23 @@
-"""The settings of the built-in trainer.
+"""The settings of the built-in trainer, from `KEY=VALUE` words or a table.
 
-This module doesn't import torch or numpy, so that reading a run file only takes milliseconds. The
-type annotations specify the limits, which are checked when a run file is read.
+This module doesn't import torch or numpy, so that reading them only takes milliseconds. The
+type annotations specify the limits.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
 from atoll.core.settings import INTERNAL, SettingsError
+from atoll.run.run_file import table_of
+from atoll.syncer.settings import from_table
 
 HIDDEN_MULTIPLE = 8 / 3
 """Width of the feed-forward layer, relative to `dim`. SwiGLU's three matrices then have as many
@@ -80,8 +85,7 @@ class DataSettings:
 
     kind: Literal["stdlib", "text", "huggingface"] = "stdlib"
     path: str = ""
-    """A file or folder. For `huggingface`, it can also be the name of a data set on the Hub.
-    Ignored for `stdlib`, and by `atoll learner`, which uses `--data` instead."""
+    """A file or folder. For `huggingface`, it can also be the name of a data set on the Hub."""
     field: str = "text"
     """Name of the field or column with the text (`huggingface`)."""
     subset: str = ""
@@ -90,9 +94,6 @@ class DataSettings:
     """Split of a `huggingface` data set. A part of it is held out."""
     max_megabytes: Positive = 8.0
     """Maximum size of the text, including the held-out part."""
-    leases: bool = True
-    """Split each pass over the data among the learners. Otherwise each learner reads all of it,
-    in its own order."""
     held_out_share: float = dataclasses.field(default=0.05, metadata=INTERNAL)
     """Share of the data held out for evaluation, between 0 and 1."""
 
@@ -118,7 +119,7 @@ class OptimizerSettings:
     """Share of the run during which the learning rate rises from 0. 0: no warm-up."""
     beta1: float = dataclasses.field(default=0.8, metadata=INTERNAL)
     """AdamW's decay rate for the first moment."""
-    beta2: float = dataclasses.field(default=0.95, metadata=INTERNAL)
+    beta2: Annotated[float, Meta(gt=0, lt=1)] = 0.95
     """AdamW's decay rate for the second moment, with a single learner. See `shared_by`."""
 
     def shared_by(self, num_learners: int) -> OptimizerSettings:
@@ -133,7 +134,7 @@ class StepSettings:
     """How a training step is computed."""
 
     clip_norm: Positive = 1.0
-    """Larger gradients are scaled down to this norm. `inf`: never."""
+    """Larger gradients are scaled down to this norm. `Infinity`: never."""
     bf16: bool = False
     """Whether to use bfloat16 for matrix products (autocast). The parameters stay in float32."""
     matmul: Literal["highest", "high", "medium"] = "highest"
@@ -152,8 +153,8 @@ class TrainSettings:
     step: StepSettings = StepSettings()
     batch_size: Count = 16
     """Windows of `model.context` tokens per optimizer step."""
-    budget_tokens: Count = 1_000_000
-    """The budget of the run, from [run]."""
+    budget_tokens: Count = dataclasses.field(default=1_000_000, metadata=INTERNAL)
+    """The budget, for training without a run. A learner follows its run's progress."""
     seed: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
     """Seed for the initial weights, and for the order of the data."""
     device: str = "cpu"
@@ -170,3 +171,37 @@ class TrainSettings:
     def num_steps(self) -> int:
         """How many steps the budget takes."""
         return -(-self.budget_tokens // self.step_tokens)
+
+
+def train_settings_from(table: Mapping[str, Any]) -> TrainSettings:
+    """Check a table of settings, in which `model` may name a preset. Raises SettingsError."""
+    model = table.get("model", {})
+    if not isinstance(model, Mapping):
+        raise SettingsError(f"model = {model!r}: set its keys instead, such as model.preset")
+    model = dict(model)
+    preset = ModelSettings.preset(str(model.pop("preset", "tiny")))
+    return from_table(TrainSettings, {**table, "model": table_of(preset) | model})
+
+
+def table_in(words: Iterable[str]) -> dict[str, Any]:
+    """The table for words such as `model.dim=96`. A value that isn't JSON is text."""
+    table: dict[str, Any] = {}
+    for word in words:
+        key, equals, text = word.partition("=")
+        outer, _, name = key.rpartition(".")
+        inner = table.setdefault(outer, {}) if outer else table
+        if not equals or not isinstance(inner, dict):
+            raise SettingsError(f"{word!r}: write settings as KEY=VALUE, such as model.dim=96")
+        inner[name] = text
+        with suppress(ValueError):
+            inner[name] = json.loads(text)
+    return table
+
+
+def words_of(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """The opposite of `table_in`."""
+    for key, value in table.items():
+        if isinstance(value, Mapping):
+            yield from words_of(value, f"{key}.")
+        else:
+            yield f"{prefix}{key}={json.dumps(value)}"

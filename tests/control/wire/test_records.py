@@ -51,7 +51,7 @@ def test_state_with_a_round_and_infinities_decodes_to_the_same() -> None:
     again = unpack(*pack(state))
     assert again == state
     assert type(again.roster.heap[0]) is tuple
-    assert again.fragments[1].merge.parts[0].weight == 0.1 + 0.2
+    assert again.fragments[1].merge.contributions[0].weight == 0.1 + 0.2
 
 
 def test_core_restored_from_a_record_has_the_same_state() -> None:

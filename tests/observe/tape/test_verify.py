@@ -82,9 +82,9 @@ def no_second_merge(entry: TapedEvent) -> TapedEvent | None:
 
 
 def other_base(order: fx.Merge) -> fx.Merge:
-    part = order.parts[0]
+    part = order.contributions[0]
     part = replace(part, cut=replace(part.cut, base=part.cut.base - 1))
-    return replace(order, parts=(part, *order.parts[1:]))
+    return replace(order, contributions=(part, *order.contributions[1:]))
 
 
 def merged_again() -> Change:
@@ -93,11 +93,13 @@ def merged_again() -> Change:
 
     def again(order: fx.Merge) -> fx.Merge:
         if (order.fragment, order.version) == (2, 2):
-            seen[:] = [order.parts[0]]
+            seen[:] = [order.contributions[0]]
         if (order.fragment, order.version) != (2, 4):
             return order
-        others = [part for part in order.parts if part.cut.id.learner != seen[0].cut.id.learner]
-        return replace(order, parts=(seen[0], *others))
+        others = [
+            part for part in order.contributions if part.cut.id.learner != seen[0].cut.id.learner
+        ]
+        return replace(order, contributions=(seen[0], *others))
 
     return on_effect(fx.Merge, again)
 
@@ -127,7 +129,7 @@ PLANTED: list[tuple[str, str, Callable[[], Change], str]] = [
     (
         "every_merge_had_its_quorum",
         "syncer",
-        lambda: once(on_effect(fx.Merge, lambda m: replace(m, parts=())), 5),
+        lambda: once(on_effect(fx.Merge, lambda m: replace(m, contributions=())), 5),
         "merged from 0 contributions, but K is 1",
     ),
     (

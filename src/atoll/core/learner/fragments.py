@@ -281,8 +281,7 @@ class LearnerFragments:
             if h.num_discarded == DISCARDS_IN_A_ROW:
                 text = (
                     "this learner or its link is so slow that new versions overwrite its work "
-                    "before it can be merged: start the run with a larger H, or with unmerged = "
-                    '"carry"'
+                    "before it can be merged: start the run with a larger H, or the default recipe"
                 )
                 self._out.note("discarded", text)
         h.install, h.base = None, order.version

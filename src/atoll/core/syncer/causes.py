@@ -15,7 +15,7 @@ from atoll.core.syncer.guests import has_trusted
 from atoll.core.syncer.roster import AWAY, LIVE
 from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Fragment, Missing, SyncerState
 
-DISPUTED, STRAY, UNSENT, LOSSY = "disputed", "stray", "unsent", "lossy"
+DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
 UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
 
 SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
@@ -25,7 +25,7 @@ CAUSES = {
     "one to keep, such as a restored backup, restart {who}",
     DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
     "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
-    STRAY: "work from {who} is out of line with the rest, so almost none of it is merged. "
+    OUTLIER: "work from {who} is out of line with the rest, so almost none of it is merged. "
     "Check the GPU, learning rate and data there. A guest with unusual data needs an invite with "
     "`--role trusted`",
     MISCOUNTED: "no work is being merged from {who}",
@@ -126,7 +126,7 @@ def causes_of(
     found: dict[str, Mapping[str, str] | Sequence[str]] = {
         OLD_COPY: newer,
         DISPUTED: rivals,
-        STRAY: sorted(name for name, why in blamed.items() if why.code == STRAY),
+        OUTLIER: sorted(name for name, why in blamed.items() if why.code == OUTLIER),
         **{
             code: {
                 name: f"{name} ({_printable(why.sentence)})"

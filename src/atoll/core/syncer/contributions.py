@@ -138,14 +138,16 @@ def weight_of(steps: float, tokens_per_step: float) -> float:
     return steps * tokens_per_step * tokens_per_step
 
 
-def with_room_left(parts: list[Contribution], weight_to_come: float) -> tuple[Contribution, ...]:
-    """Scale the parts by their share of the total weight, which includes work still to come.
+def with_room_left(
+    contributions: list[Contribution], weight_to_come: float
+) -> tuple[Contribution, ...]:
+    """Scale them by their share of the total weight, which includes work still to come.
 
     Guests count on neither side. Otherwise they could scale down the others' work by staying away.
     """
-    inside = math.fsum(part.weight for part in parts if not part.is_guest)
+    inside = math.fsum(each.weight for each in contributions if not each.is_guest)
     share = inside / (inside + weight_to_come)
-    return tuple(replace(part, scale=part.scale * share) for part in parts)
+    return tuple(replace(each, scale=each.scale * share) for each in contributions)
 
 
 def scale_of(cut: Cut, version: int, settings: ProtocolSettings) -> float:

@@ -24,7 +24,7 @@ this round from a's side.
                                         waits), admission.py (what is merged), contributions.py (its
                                         weight)
     members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
-                                        claims are believed)
+                                        claims are trusted)
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
     phases.py    from version 0 to the end of the run
     leases.py    who trains on what
@@ -289,15 +289,15 @@ class SyncerCore:
         if not ahead or self.state.phase in (FINISHING, ENDED):
             return
         if not book.offers_data:
-            self._out.refuse_part(name, "no_data", "learners in this run bring their own data")
+            self._out.refuse_partly(name, "no_data", "learners in this run bring their own data")
             return
         for _ in range(min(ahead, LEASES_AHEAD) - len(book.waiting(member.incarnation))):
             if guests.has_had_its_share(self.state, member, self.settings.M):
-                self._out.refuse_part(name, "no_data", "this guest has had its share of the data")
+                self._out.refuse_partly(name, "no_data", "this guest has had its share of the data")
                 return
             lease = book.grant(name, member.incarnation)
             if lease is None:
-                self._out.refuse_part(name, "no_data", "other learners hold all the streams")
+                self._out.refuse_partly(name, "no_data", "other learners hold all the streams")
                 return
             member.num_leases += 1
             piece = lease.piece
@@ -323,7 +323,7 @@ class SyncerCore:
                 member.incarnation, each.lease, each.tokens, each.position, each.finished
             )
             if wrong:
-                self._out.refuse_part(member.name, "malformed", wrong)
+                self._out.refuse_partly(member.name, "malformed", wrong)
         if member.said.positions:
             self._end_leases(member)
 

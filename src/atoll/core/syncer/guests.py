@@ -1,7 +1,7 @@
 """Guests: learners whose claims the syncer doesn't take on trust.
 
 The syncer can't watch anybody train. Speed, steps and tokens are only claims, yet many decisions
-depend on them. Say that a, b and c take one step per second, and x claims fifty. If x is believed,
+depend on them. Say that a, b and c take one step per second, and x claims fifty. If x is trusted,
 it sets the pace, and rounds close before the others can answer. Three out of four merges then
 contain only x's work, with nothing to compare it to.
 
@@ -44,7 +44,7 @@ from atoll.core.syncer.state import Fragment, SyncerState
 
 LONGER_TEXTS = 1.1
 """A guest may exceed the trusted tokens per step by this factor, as texts vary in length."""
-STRAYS_IN_A_ROW = 4
+OUTLIERS_IN_A_ROW = 4
 """If this many consecutive contributions disagree with the others, somebody should check the
 learner. A single one may be a fluke, such as the first one after a restart.
 """
@@ -67,7 +67,7 @@ def may_call(state: SyncerState, fragment: Fragment) -> bool:
 
 def is_left_out(state: SyncerState, member: Member) -> bool:
     """Whether this is a guest whose work arrives, but keeps being left out of merges."""
-    return member.strays >= STRAYS_IN_A_ROW and member.name in state.guests
+    return member.outliers >= OUTLIERS_IN_A_ROW and member.name in state.guests
 
 
 # ---------------------------------------------------------------- what their claims count for
@@ -139,7 +139,7 @@ def contributions(
     cuts: dict[str, Cut],
     counted: dict[str, Cut],
 ) -> list[Contribution]:
-    """The parts of a merge, sorted by learner, with the weights of the `counted` cuts.
+    """The contributions to a merge, sorted by learner, with the weights of the `counted` cuts.
 
     A guest that keeps being left out gets no weight, so that it takes none from the other guests.
     Its work is still judged, and counts again once it agrees.
@@ -149,10 +149,10 @@ def contributions(
         is_out = is_left_out(state, members[name])
         weights[name] = 0.0 if is_out else contribution_of(cut, version, settings).weight
     weights = within_share(weights, state.guests, settings.guest_share)
-    parts = {name: contribution_of(cut, version, settings) for name, cut in sorted(cuts.items())}
+    made = {name: contribution_of(cut, version, settings) for name, cut in sorted(cuts.items())}
     return [
-        replace(part, weight=weights[name], is_guest=name in state.guests)
-        for name, part in parts.items()
+        replace(each, weight=weights[name], is_guest=name in state.guests)
+        for name, each in made.items()
     ]
 
 

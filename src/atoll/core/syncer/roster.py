@@ -67,7 +67,7 @@ class Member:
     plan: SitePlan | None = None
     warning: str = ""
     """What is wrong with its work, for the people at that site."""
-    strays: int = 0
+    outliers: int = 0
     """How many of its latest contributions in a row disagreed with the others' work."""
     in_place_of: str = ""
     """The missing site that it replaces, see `state.py`."""

@@ -37,7 +37,7 @@ from atoll.core.reasons import ENDED, LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import guests, shares
 from atoll.core.syncer.admission import refusal
-from atoll.core.syncer.causes import STRAY, enumerated, sentence
+from atoll.core.syncer.causes import OUTLIER, enumerated, sentence
 from atoll.core.syncer.contributions import (
     budget_spent,
     capped_sum,
@@ -355,11 +355,13 @@ class Rounds:
         fragment.fallback, fragment.closed_s = {}, self._now
         self._tally_round(round, cuts)
         counted = guests.counted_cuts(self.state, fragment, cuts)
-        parts = guests.contributions(self.state, self.settings, fragment, cuts, counted)
+        contributions = guests.contributions(self.state, self.settings, fragment, cuts, counted)
         if shares.are_in_force(self.state, self.run) or shares.are_on_trial(self.state, self.run):
-            scaled, leads = shares.counted(self.state, self.settings, self.run, fragment, parts)
+            scaled, leads = shares.counted(
+                self.state, self.settings, self.run, fragment, contributions
+            )
         else:
-            scaled, leads = with_room_left(parts, self._weight_to_come(fragment, cuts)), ()
+            scaled, leads = with_room_left(contributions, self._weight_to_come(fragment, cuts)), ()
         tokens, spent = self._totals_with(fragment, counted, scaled)
         fragment.merge = fx.Merge(
             fragment.number,
@@ -384,26 +386,26 @@ class Rounds:
             tally.waited_s += self._now - round.quorum_s
 
     def _totals_with(
-        self, fragment: Fragment, cuts: dict[str, Cut], parts: Iterable[fx.Contribution]
+        self, fragment: Fragment, cuts: dict[str, Cut], contributions: Iterable[fx.Contribution]
     ) -> tuple[int, int]:
         """The fragment's merged tokens and spent budget, once these cuts are merged."""
         tokens, spent, usual = fragment.merged_tokens, fragment.spent, self.state.usual_step[0]
         length = self.state.length(self.run)
-        for part in parts:
-            name = part.cut.id.learner
+        for each in contributions:
+            name = each.cut.id.learner
             member, cut, num_tokens = self.state.roster.members[name], cuts[name], cuts[name].tokens
             # Bad work is only detected during the merge, after its tokens have been counted. To
             # make up for that, the learner's next cut isn't counted. Otherwise one broken or lying
             # learner out of eight would use up an eighth of the budget.
-            if member.strays:
+            if member.outliers:
                 continue
             # Until a learner has had work merged that agrees with the others' work, its tokens per
             # step are capped at the usual number. Otherwise it could end the run early.
             if usual and not member.step_tokens:
                 num_tokens = min(num_tokens, round(usual * cut.steps))
-            tokens = capped_sum(tokens, num_tokens if part.counts else 0)
+            tokens = capped_sum(tokens, num_tokens if each.counts else 0)
             if name not in self.state.guests:
-                spent += round(part.counts * budget_spent(num_tokens, cut.steps, self.run, length))
+                spent += round(each.counts * budget_spent(num_tokens, cut.steps, self.run, length))
         if spent > length // 2 and shares.keeps_half(self.state, self.settings, self.run):
             spent = max(fragment.spent, length // 2)
             self.out.note("half_kept", shares.HALF_KEPT.format(self.run.max_away_s))
@@ -460,15 +462,15 @@ class Rounds:
         self.state.merge_s = smooth(self.state.merge_s, self._now - fragment.closed_s)
         fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
         self._apply(merge, event.digest)
-        for part in merge.parts:
-            member = self.state.roster.present(part.cut.id.learner)
+        for each in merge.contributions:
+            member = self.state.roster.present(each.cut.id.learner)
             if member is None:
                 continue
-            member.strays = member.strays + 1 if member.name in event.strays else 0
-            if member.strays:
+            member.outliers = member.outliers + 1 if member.name in event.outliers else 0
+            if member.outliers:
                 member.step_tokens = 0.0  # cap its token claims again (`_totals_with`)
-            needs_help = member.strays >= guests.STRAYS_IN_A_ROW
-            member.warning = sentence(STRAY, [member.name]) if needs_help else ""
+            needs_help = member.outliers >= guests.OUTLIERS_IN_A_ROW
+            member.warning = sentence(OUTLIER, [member.name]) if needs_help else ""
         self._watch_shares(merge, event)
         self._publish(fragment)
         self._drop_outdated(fragment)
@@ -483,7 +485,7 @@ class Rounds:
         if shares.is_open(state, run) and (why := shares.watch(state, run, event.cosines)):
             self.make_up_for_shares(why)
             self.out.note("unlike", shares.choice(state, run))
-        is_held = not any(part.counts for part in merge.parts if not part.is_guest)
+        is_held = not any(each.counts for each in merge.contributions if not each.is_guest)
         state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
         if self._now >= state.held_since_s + run.max_held_s and not state.stop_why:
             who = enumerated(shares.behind(state, run, self.state.fragments[merge.fragment]))
@@ -524,7 +526,7 @@ class Rounds:
             )
             self.out.note(event.code, text)
             return
-        for cut in (part.cut for part in merge.parts):
+        for cut in (each.cut for each in merge.contributions):
             text = f"merging {cut.id} with others failed: {event.detail}"
             self._drop(cut, Reason(event.code, text))
         fragment.merge = None
@@ -551,7 +553,7 @@ class Rounds:
         self.state.merged = over_fragments([each.merged_tokens for each in fragments])
         self.state.spent = over_fragments([each.spent for each in fragments])
         shares.tally(self.state, self.run, merge, spent_before)
-        for cut in (part.cut for part in merge.parts):
+        for cut in (each.cut for each in merge.contributions):
             name, incarnation = cut.id.learner, cut.id.incarnation
             fragment.marks[name] = Mark(name, incarnation, cut.id.number, merge.version)
             member = self.state.roster.members.get(name)
@@ -561,11 +563,11 @@ class Rounds:
                 member.step_tokens = cut.tokens / cut.steps
                 member.merged_s = self._now
                 self.state.count_tokens(member, cut.end_token, cut.at_step)
-        if merge.parts:
+        if merge.contributions:
             tally.merges += 1
             tally.thin += int(merge.thin)
-            tally.solo += int(len(merge.parts) == 1)
-            tally.learners_merged += len(merge.parts)
+            tally.solo += int(len(merge.contributions) == 1)
+            tally.learners_merged += len(merge.contributions)
 
     # ------------------------------------------------------------ published
 
@@ -600,7 +602,7 @@ class Rounds:
             cut = min(waiting, key=lambda cut: (cut.tokens, cut.id.learner))
             del self.state.fragments[cut.fragment].fallback[cut.id.learner]
             self._drop(
-                cut, Reason("memory", f"no memory left for {cut.id}: raise service.memory_bytes")
+                cut, Reason("memory", f"no memory left for {cut.id}: give the syncer more memory")
             )
 
     def _drop_outdated(self, fragment: Fragment) -> None:
@@ -667,7 +669,7 @@ class Rounds:
             self.state.rolled_back()
         if merge.version > 0:
             # The log doesn't say how many learners were live, so count the ones that were merged.
-            self.state.tally.learners_live += len(merge.parts)
+            self.state.tally.learners_live += len(merge.contributions)
             # tau isn't in the log either, so the next call may come a little early (see `_call`).
             period = self.settings.period_steps(merge.version - 1)
             self.state.schedule.recovered(merge.fragment, period)

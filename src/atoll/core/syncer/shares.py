@@ -120,39 +120,39 @@ def counted(
     settings: ProtocolSettings,
     run: RunSettings,
     fragment: Fragment,
-    parts: list[Contribution],
+    contributions: list[Contribution],
 ) -> tuple[tuple[Contribution, ...], tuple[tuple[str, float], ...]]:
-    """Apply the rule to a merge. Returns its parts, and the fragment's leads after it.
+    """Apply the rule to a merge. Returns its contributions, and the fragment's new leads.
 
     A *lead* says how far some data is ahead of the last, in steps divided by its share.
     """
     shares = shares_of(state, settings, run)
     data = {name: data_of(name, site, run) for name, site in expected(state).items()}
-    ours = [part for part in parts if part.cut.id.learner in data]
+    ours = [each for each in contributions if each.cut.id.learner in data]
     if not ours:
-        return tuple(parts), tuple(fragment.leads.items())
+        return tuple(contributions), tuple(fragment.leads.items())
     before = {each: fragment.leads.get(each, 0.0) for each in shares}
     offered = dict.fromkeys(shares, 0.0)
-    for part in ours:
-        each = data[part.cut.id.learner]
-        offered[each] += part.cut.steps * part.scale / shares[each]
+    for each in ours:
+        source = data[each.cut.id.learner]
+        offered[source] += each.cut.steps * each.scale / shares[source]
     last = min(before[each] + offered[each] for each in shares)
     limit = last + settings.period_steps(fragment.version) / max(shares.values())
     gained = {each: min(offered[each], max(0.0, limit - before[each])) for each in shares}
 
     step_weight = _step_weight(state, shares, data)
-    # Together the trusted parts keep their weight, so the guests' part of the merge is unchanged.
-    weight = math.fsum(part.weight for part in ours) / len(ours)
+    # Together the trusted ones keep their weight, so the guests' share of the merge is unchanged.
+    weight = math.fsum(each.weight for each in ours) / len(ours)
 
-    def scaled(part: Contribution) -> Contribution:
-        if (each := data.get(part.cut.id.learner)) is None:
-            return part
-        counts = gained[each] / offered[each]
-        scale = part.scale * counts * step_weight * len(ours)
-        return replace(part, weight=weight, scale=scale, counts=counts)
+    def scaled(each: Contribution) -> Contribution:
+        if (source := data.get(each.cut.id.learner)) is None:
+            return each
+        counts = gained[source] / offered[source]
+        scale = each.scale * counts * step_weight * len(ours)
+        return replace(each, weight=weight, scale=scale, counts=counts)
 
     leads = tuple((each, max(0.0, before[each] + gained[each] - last)) for each in shares)
-    return tuple(map(scaled, parts)), leads
+    return tuple(map(scaled, contributions)), leads
 
 
 def _step_weight(state: SyncerState, shares: dict[str, float], data: dict[str, str]) -> float:
@@ -230,10 +230,10 @@ def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int)
         each.steps *= state.spent / spent_before
         each.counted *= state.spent / spent_before
     sizes = run.fragment_sizes or (1,) * len(state.fragments)
-    for part in merge.parts:
-        if part.counts and (site := state.sites.get(part.cut.id.learner)):
-            steps = part.cut.steps * sizes[merge.fragment] / total(sizes)
-            site.steps, site.counted = site.steps + steps, site.counted + steps * part.counts
+    for work in merge.contributions:
+        if work.counts and (site := state.sites.get(work.cut.id.learner)):
+            steps = work.cut.steps * sizes[merge.fragment] / total(sizes)
+            site.steps, site.counted = site.steps + steps, site.counted + steps * work.counts
 
 
 # ---------------------------------------------------------------- for people

@@ -130,7 +130,7 @@ class Fragment:
     def cuts_of(self, name: str) -> list[Cut]:
         """The cuts of this learner that may still be merged."""
         cuts = [self.fallback.get(name), self.round.arrived.get(name) if self.round else None]
-        cuts += [part.cut for part in self.merge.parts] if self.merge else []
+        cuts += [each.cut for each in self.merge.contributions] if self.merge else []
         return [cut for cut in cuts if cut is not None and cut.id.learner == name]
 
 

@@ -199,7 +199,7 @@ def doing(fragment: Fragment, state: SyncerState) -> str:
     if merge is not None:
         again_s = fragment.retry_at_s - state.now_s
         late = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
-        who = enumerated([part.cut.id.learner for part in merge.parts])
+        who = enumerated([each.cut.id.learner for each in merge.contributions])
         return f"merging work from {who}{late}"
     return "finished" if fragment.final else ""
 

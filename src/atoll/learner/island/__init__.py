@@ -9,9 +9,9 @@ talks to the syncer, and only passes encoded bytes on.
                    put the tiles together ◄─────────── subtract and encode       background
     an install     hand out the encoded blocks ──────► decode into a buffer      background
                                                        add the buffer            training thread
-                                                       update the share          background
+                                                       update the shard          background
 
-`division.py` says who has what. `share.py` does the arithmetic, `model_access.py` what happens
+`division.py` says who has what. `shard.py` does the arithmetic, `model_access.py` what happens
 between two steps, and `jobs.py` runs both. `together.py` makes all processes do a job between the
 same two steps. A learner with one process takes the same path, with nobody to send to.
 """

@@ -47,7 +47,7 @@ class Box:
 
     @classmethod
     def of(cls, tensor: Tensor) -> Box:
-        """The box of `local_part(tensor)`."""
+        """The box of `local_shard(tensor)`."""
         whole = tuple(tensor.shape)
         if not is_sharded(tensor):
             return cls(whole, (0,) * len(whole), whole)

@@ -4,7 +4,7 @@ Each process has two threads for that. A job passes through them, and the traini
 
     before     get the job and its encoded blocks, take a `Room`, prepare an install in it
     boundary   `carry_out`, in all processes between the same two steps
-    after      encode a cut, or update the share; report to the first process; free the room
+    after      encode a cut, or update the shard; report to the first process; free the room
 
 A job is always carried out once it is ordered, so all processes have the same versions. The driver
 ignores the result of one that it has `withdrawn`.
@@ -32,11 +32,11 @@ from atoll.learner.island.devices import HOST, on_stream, wait_for
 from atoll.learner.island.division import Portion
 from atoll.learner.island.model_access import ModelAccess, Move, Room
 from atoll.learner.island.ranks import Alone, Ranks
-from atoll.learner.island.saved_share import SavedShare
-from atoll.learner.island.share import (
+from atoll.learner.island.saved_shard import SavedShard
+from atoll.learner.island.shard import (
     Encoded,
+    ModelShard,
     NotFiniteError,
-    Share,
     by_block,
     portion_of,
     put_together,
@@ -148,12 +148,12 @@ class Jobs:
         self,
         ranks: Ranks | Alone,
         model: ModelAccess,
-        share: Share,
-        saved: SavedShare,
+        shard: ModelShard,
+        saved: SavedShard,
         wake: Callable[[], None],
         on_crash: Callable[[Exception], None],
     ):
-        self.model, self.share, self.saved = model, share, saved
+        self.model, self.shard, self.saved = model, shard, saved
         self._ranks, self._wake, self._on_crash = ranks, wake, on_crash
         self.ready: deque[_Task] = deque()
         """The next jobs, in the same order in every process."""
@@ -167,7 +167,7 @@ class Jobs:
         self._ordered = queue.SimpleQueue[Job | NewLease | None]()
         self._done = queue.SimpleQueue[_Task | threading.Event | None]()
         self._is_current = [threading.Semaphore() for _ in self.versions]
-        """Taken while a fragment's share is behind an install that has been prepared."""
+        """Taken while a fragment's shard is behind an install that has been prepared."""
         self._stopped = False
         works = {
             "before": self._hand_out if ranks.is_first else self._receive,
@@ -255,8 +255,8 @@ class Jobs:
                     for part in by_block(file)
                 )
                 self._ranks.send(replace(header, files=codecs), blocks, rank)
-        files = _files_of(job, self.share.portions)
-        pairs = zip(self.share.portions[header.fragment], files, strict=False)
+        files = _files_of(job, self.shard.portions)
+        pairs = zip(self.shard.portions[header.fragment], files, strict=False)
         own = [[file and portion_of(file, portion) for file in each] for portion, each in pairs]
         if isinstance(job, InstallJob):  # the job may wait for some steps
             job.update, files = replace(job.update, tiles=()), []
@@ -269,7 +269,7 @@ class Jobs:
                 files = [
                     [codec and self._receive_file(codec, portion, 0) for codec in codecs]
                     for portion, codecs in zip(
-                        self.share.portions[header.fragment], header.files, strict=False
+                        self.shard.portions[header.fragment], header.files, strict=False
                     )
                 ]
             self._prepare(_Task(header, None), files)
@@ -297,7 +297,7 @@ class Jobs:
             accepted, keeps = [each[0] for each in files if each[0]], header.rule == "keep"
             out = self.model.staging(task.room, fragment)
             with self._timed("decode"):
-                self.share.prepare(fragment, task.updates, accepted, header.scale, keeps, out)
+                self.shard.prepare(fragment, task.updates, accepted, header.scale, keeps, out)
         self.ready.append(task)
         self._wake()
 
@@ -324,7 +324,7 @@ class Jobs:
         )
 
     def settle(self) -> None:
-        """Wait until the share has caught up with the last boundary."""
+        """Wait until the shard has caught up with the last boundary."""
         self._done.put(is_through := threading.Event())
         while self._threads[-1].is_alive() and not is_through.wait(NAP_S):
             pass
@@ -346,7 +346,7 @@ class Jobs:
         assert task.room is not None
         version = Version(header.version, header.digest)
         with self._timed("decode"), self.saved.changing(fragment, version, header.saves):
-            checksum = self.share.advance(fragment, task.updates)
+            checksum = self.shard.advance(fragment, task.updates)
         self._is_current[fragment].release()
         wait_for(task.events)
         self.model.give_back(task.room)
@@ -363,7 +363,7 @@ class Jobs:
         try:
             with self._timed("encode"):
                 copied = self.model.staging(task.room, fragment)
-                encoded = self.share.encode(fragment, copied, task.header.codec)
+                encoded = self.shard.encode(fragment, copied, task.header.codec)
         except NotFiniteError as error:
             not_finite = str(error)
         self.model.give_back(task.room)
@@ -380,7 +380,7 @@ class Jobs:
         """In the first process: receive everybody's portions of a cut, and put them together."""
         tiles = self.model.layout.tiles[job.fragment]
         found: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
-        for portion, encoded in zip(self.share.portions[job.fragment], own, strict=False):
+        for portion, encoded in zip(self.shard.portions[job.fragment], own, strict=False):
             found[portion.tile.number].append((portion, encoded))
         for rank, portions in self._theirs.items():
             result = self._ranks.receive(JobResult, rank)

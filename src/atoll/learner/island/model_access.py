@@ -1,6 +1,6 @@
 """What happens to the model between two steps: one pass over the values of each job.
 
-The training thread does this, and never waits for a device. `share.py` has prepared an install in a
+The training thread does this, and never waits for a device. `shard.py` has prepared an install in a
 `Room` on the device, which is added to the model. A cut is copied to a room too. If the device has
 few, there is one more for cuts in pinned host memory. The copy runs on a side stream during the
 next forward and backward pass, which don't change the parameters. Only the next optimizer step
@@ -25,7 +25,7 @@ from torch import Event, Tensor
 from atoll.learner.island.devices import HOST, on_stream, side_stream, training_stream
 from atoll.learner.island.division import Division, Slice
 from atoll.learner.island.ranks import Alone, Ranks
-from atoll.learner.island.share import Share, Staging
+from atoll.learner.island.shard import ModelShard, Staging
 from atoll.learner.island.weights import Weights
 from atoll.tensors.sizes import MAX_ROOMS, num_rooms
 
@@ -227,8 +227,8 @@ class ModelAccess:
         self.tensors.changed(self._names(fragments), self.division.boxes)
 
     @contextmanager
-    def showing(self, share: Share) -> Iterator[None]:
-        """Temporarily give the model the published values. Each process keeps its own share of the
+    def showing(self, shard: ModelShard) -> Iterator[None]:
+        """Temporarily give the model the published values. Each process keeps its own shard of the
         model in host memory, because the device may have no room for a second one.
         """
         fragments = range(self.layout.num_fragments)
@@ -241,7 +241,7 @@ class ModelAccess:
             self._changed(fragments)
 
         own = [[(each, self._set_aside(each)) for each in slices] for slices in self.slices]
-        show(share.slices)
+        show(shard.slices)
         has_failed = True
         try:
             yield

@@ -12,8 +12,8 @@ from atoll.learner.island.division import Box, Division
 from atoll.learner.island.jobs import Jobs
 from atoll.learner.island.model_access import ModelAccess
 from atoll.learner.island.ranks import Alone, Ranks
-from atoll.learner.island.saved_share import SavedShare
-from atoll.learner.island.share import Share
+from atoll.learner.island.saved_shard import SavedShard
+from atoll.learner.island.shard import ModelShard
 from atoll.learner.island.weights import Weights
 from atoll.merger.machine import free_memory_bytes
 from atoll.tensors import Layout
@@ -31,7 +31,7 @@ def jobs_for(
     folder: Path | None = None,
     params: int = 0,
 ) -> Jobs:
-    """This process's `Jobs`, not started yet. Its share is saved in `folder`. All processes call
+    """This process's `Jobs`, not started yet. Its shard is saved in `folder`. All processes call
     this together, and all raise JoinError if one has too little memory. `params` is the model's
     size if the layout is only a sample of it.
     """
@@ -47,13 +47,13 @@ def jobs_for(
     here = [each for host, each in hosts if host == hosts[ranks.rank][0]]
     ranks.agreed(lambda: _check_memory(sum(here), len(here)))
     ranks.agreed(model.allocate)
-    share = Share(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
-    saved = SavedShare(folder, f"{run_id} {division.fingerprint(ranks.rank)}", share.values)
-    return Jobs(ranks, model, share, saved, mailbox.wake.set, mailbox.die)
+    shard = ModelShard(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
+    saved = SavedShard(folder, f"{run_id} {division.fingerprint(ranks.rank)}", shard.values)
+    return Jobs(ranks, model, shard, saved, mailbox.wake.set, mailbox.die)
 
 
 def saved_versions(ranks: Ranks | Alone, jobs: Jobs) -> dict[int, Version]:
-    """Read the shares from disk. Returns the fragments of which all have the same version."""
+    """Read the shards from disk. Returns the fragments of which all have the same version."""
     own = [jobs.saved.load(fragment) for fragment in range(len(jobs.versions))]
     return {
         fragment: Version(*each[0])

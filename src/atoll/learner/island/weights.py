@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from torch import Tensor, nn
 
 from atoll.learner.island.division import Box, Boxes
-from atoll.tensors.describe import is_sharded, local_part
+from atoll.tensors.describe import is_sharded, local_shard
 
 
 class Weights(Mapping[str, Tensor]):
@@ -30,7 +30,7 @@ class Weights(Mapping[str, Tensor]):
 
     def __getitem__(self, name: str) -> Tensor:
         owner = self._owners.get(name)
-        return local_part(self.given[name] if owner is None else getattr(*owner))
+        return local_shard(self.given[name] if owner is None else getattr(*owner))
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.given)

@@ -7,7 +7,7 @@ has a range of each flattened parameter. After an install, the model is updated 
     stage 3           the model is partitioned in the same way, and gathered when it is used
 
 DeepSpeed's public functions for this gather whole tensors or copy them, so this file uses some of
-its attributes. `tests/learner/test_zero.py` runs the real package.
+its attributes. `tests/learner/island/test_zero.py` runs the real package.
 """
 
 from __future__ import annotations

@@ -106,8 +106,8 @@ class Checks:
         self.num_merges += 1
         self._digest(fragment, version, digest)
         order = self._orders.pop((fragment, version), None)
-        for part in order.parts if order is not None else ():
-            self._merged(part.cut, version)
+        for each in order.contributions if order is not None else ():
+            self._merged(each.cut, version)
 
     def _recovered(self, event: ev.MergeRecovered) -> None:
         """A merge was read back from the log. A killed syncer may not have recorded it on tape."""
@@ -122,7 +122,7 @@ class Checks:
         if version > known:
             self._saved(fragment, version, event.digest)
         self._digest(fragment, version, event.digest)
-        for cut in (part.cut for part in merge.parts):
+        for cut in (each.cut for each in merge.contributions):
             self.merged_in.setdefault((cut.id, fragment), version)
             life = (cut.id.learner, cut.id.incarnation, fragment)
             self.merged_up_to[life] = max(cut.end_token, self.merged_up_to.get(life, 0))
@@ -169,10 +169,10 @@ class Checks:
         self._orders[order.fragment, order.version] = order
         quorum = 1 if self.settings.on_quorum_loss == "degrade" else self.settings.quorum
         text = f"version {order.version} of fragment {order.fragment} was merged from "
-        text += f"{len(order.parts)} contributions, but K is {quorum}"
-        self._check("every_merge_had_its_quorum", len(order.parts) >= quorum, text)
-        for part in order.parts:
-            self._described(part.cut)
+        text += f"{len(order.contributions)} contributions, but K is {quorum}"
+        self._check("every_merge_had_its_quorum", len(order.contributions) >= quorum, text)
+        for each in order.contributions:
+            self._described(each.cut)
 
     def _merged(self, cut: Cut, version: int) -> None:
         place, life = (cut.id, cut.fragment), (cut.id.learner, cut.id.incarnation, cut.fragment)

@@ -1,0 +1,115 @@
+"""A demo file: a run file with two more tables, which only the demo reads.
+
+    [train] [train.model] ...   the built-in trainer's settings (`train/settings.py`)
+    [local]                     how many learners to start, and at what pace
+
+The tables become the sites' command, so the run sees a trainer like any other.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from atoll.core.settings import BUDGET_KEYS, SettingsError
+from atoll.run.run_file import parse, read_toml, table_of, to_plain
+from atoll.run.run_folder import RunFolder
+from atoll.run.sites import HERE, SitesFile, sites_in
+from atoll.syncer.settings import SyncerSettings, from_table
+from atoll.train.settings import Count, Positive, TrainSettings, train_settings_from, words_of
+
+STEPS_PER_LEASE = 64
+"""The usual size of a lease."""
+LEASES_PER_LEARNER = 8
+"""For small data sets, leases shrink so that each learner gets at least this many per pass."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalSettings:
+    """[local]: how the learners share this machine."""
+
+    learners: Count = 3
+    """How many learners to start. It is also the default of M."""
+    min_step_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+    """Minimum time per step, for small machines."""
+    evaluate_every_s: Positive = 30.0
+    """Time between measurements of the merged model's held-out loss."""
+    kill_at: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    """`atoll demo` kills a learner when this share of the run is done; 0: never."""
+
+
+@dataclass(frozen=True, slots=True)
+class DemoFile:
+    """The settings of the run, of its trainer, and of this machine."""
+
+    syncer: SyncerSettings
+    train: TrainSettings
+    local: LocalSettings
+
+    @property
+    def names(self) -> list[str]:
+        """The learners' names."""
+        return [f"island-{number}" for number in range(self.local.learners)]
+
+    def with_leases(self) -> SyncerSettings:
+        """The run's settings, with leases that split each pass over the data among the learners."""
+        from atoll.train.data import load_sources  # deferred, because it imports torch
+
+        train, run = self.train, self.syncer.run
+        if run.dataset_items or run.likeness == "unlike":
+            return self.syncer
+        num_items = len(load_sources(train.data, train.model.context).train)
+        fair = num_items // (LEASES_PER_LEARNER * self.syncer.protocol.M)
+        steps = max(1, min(STEPS_PER_LEASE, fair // train.batch_size))
+        lease_items = run.lease_items or steps * train.batch_size
+        return self.syncer.with_table("run", dataset_items=num_items, lease_items=lease_items)
+
+    def sites(self, folder: RunFolder) -> SitesFile:
+        """What to start for a run in this folder."""
+        own = RunFolder(folder.root.absolute())
+        command = [sys.executable, "-m", "atoll", "learner", *words_of(table_of(self.train))]
+        command += ["--min-step-s", str(self.local.min_step_s), "--tapes", str(own.tapes)]
+        sites = [
+            {
+                "name": name,
+                "on": HERE,
+                "command": shlex.join([*command, "--metrics", str(own.metrics(name))]),
+                "env": {"OMP_NUM_THREADS": "1"},
+            }
+            for name in self.names
+        ]
+        return sites_in({**to_plain(self.with_leases()), "site": sites})
+
+
+def read_demo_file(path: Path) -> DemoFile:
+    """Read and check a demo file. Raises SettingsError with a suggested fix."""
+    plain = read_toml(path)
+    try:
+        return parse_demo(plain)
+    except SettingsError as error:
+        raise SettingsError(f"{path}: {error}") from error
+
+
+def parse_demo(plain: Mapping[str, Any]) -> DemoFile:
+    """Check the tables of a demo file, and fill in the defaults."""
+    rest = dict(plain)
+    train, local, protocol = (rest.pop(key, {}) for key in ("train", "local", "protocol"))
+    for table in (train, local, protocol):
+        if not isinstance(table, Mapping):
+            raise SettingsError(f"{table!r} has to be a table of settings")
+    machine = from_table(LocalSettings, local, "local")
+    syncer = parse({**rest, "protocol": {"M": machine.learners, **protocol}})
+    if not syncer.run.budget:
+        raise SettingsError(f"the built-in trainer needs {' or '.join(BUDGET_KEYS)} in [run]")
+    built = train_settings_from({"seed": syncer.seed, **train})
+    budget_tokens = syncer.run.budget_tokens or syncer.run.budget_steps * built.step_tokens
+    optimizer = built.optimizer.shared_by(syncer.protocol.M)
+    return DemoFile(
+        syncer, replace(built, optimizer=optimizer, budget_tokens=budget_tokens), machine
+    )

@@ -1,0 +1,183 @@
+"""The report on how a run went. Its figures come from the syncer's history and the tapes.
+
+*Goodput* is the share of the learners' time that went into steps that were merged, as on the run's
+page. Downtime and dropped work reduce it, including what `receipt = "overwrite"` drops by design.
+*Participation* is the share of the live learners that took part in an average merge.
+`bytes_data_parallel` is the traffic that averaging bf16 gradients after every step would cause:
+each learner would send and receive 2 (M - 1) / M times the size of the gradient.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core import messages as msg
+from atoll.core.ids import CutId
+from atoll.demo.file import DemoFile
+from atoll.observe.page.history import Sample, is_ruined, load_history
+from atoll.observe.tape.read import Tapes
+from atoll.observe.tape.verify import LEDGER, verify
+from atoll.run.run_folder import RunFolder
+from atoll.store.disk import write_whole
+
+if TYPE_CHECKING:
+    from atoll.demo.held_out_loss import PublishedLoss
+
+SYNCER = "syncer"
+KILL = "kill"
+"""A kill only counts as healed once work from the restarted process is merged."""
+BF16_BYTES = 2
+
+
+@dataclass(slots=True)
+class Fault:
+    """A fault injected into a learner or the syncer. Times are in seconds since the run's processes
+    were started (-1: never).
+    """
+
+    who: str
+    kind: str
+    at_s: float = -1.0
+    over_s: float = -1.0
+    heal_s: float = -1.0
+    """How long it took until new work was merged. Work counts as new if it arrived after the fault
+    ended. After a learner is killed, it has to come from the restarted process.
+    """
+
+
+@dataclass(slots=True)
+class Report:
+    """A run's results. They are saved in report.json and printed as the last line of `--json`."""
+
+    run: str
+    run_dir: str
+    seconds: float
+    goodput: float
+    participation: float
+    faults: int
+    healed: int
+    loss_first: float
+    loss_best: float
+    loss_last: float
+    tokens_trained: int
+    tokens_merged: int
+    merges: int
+    thin_merges: int
+    ledger_balanced: bool
+    verified: bool
+    bytes_up: int
+    bytes_down: int
+    bytes_data_parallel: int
+    parameters: int
+    data: str
+    data_passes: int = 0
+    repeated_items: int = 0
+    receipt: str = ""
+    """With "overwrite", a learner's training during a merge is dropped by design."""
+    checks_failed: list[str] = field(default_factory=list)
+    fault_list: list[Fault] = field(default_factory=list)
+
+    @property
+    def is_good(self) -> bool:
+        """Whether all checks passed, all faults healed, and the model didn't get worse."""
+        is_whole = self.verified and self.ledger_balanced and self.healed == self.faults
+        return is_whole and not self.is_ruined
+
+    @property
+    def is_ruined(self) -> bool:
+        """Whether the model got worse during the run."""
+        return is_ruined(self.loss_last, self.loss_best)
+
+    def write(self, path: Path) -> None:
+        """Write it as JSON."""
+        write_whole(path, json.dumps(asdict(self), indent=2) + "\n")
+
+    @staticmethod
+    def read(path: Path) -> Report:
+        """Read a report from its file."""
+        plain = json.loads(path.read_text(encoding="utf-8"))
+        plain["fault_list"] = [Fault(**fault) for fault in plain["fault_list"]]
+        return Report(**plain)
+
+
+def build_report(
+    folder: RunFolder, file: DemoFile, published: PublishedLoss, faults: list[Fault]
+) -> Report:
+    """Collect all figures, and verify the tapes."""
+    past = load_history(folder.blobs())
+    status, last = past.status, past.figures[-1] if past.figures else Sample(past.at)
+    learners, trained = file.local.learners, last.trained
+    verdict = verify(folder.tapes)
+    steps = trained // file.train.step_tokens
+    gradient = BF16_BYTES * published.num_params
+    return Report(
+        run=file.syncer.name,
+        run_dir=str(folder.root),
+        seconds=round(last.asked_s / learners, 1),
+        goodput=round(last.merged_s / max(1e-9, last.asked_s), 4),
+        participation=round(status.get("participation", 0.0), 4),
+        faults=len(faults),
+        healed=sum(fault.heal_s >= 0 for fault in faults),
+        loss_first=round(published.first, 4),
+        loss_best=round(published.best, 4),
+        loss_last=round(published.last, 4),
+        tokens_trained=trained,
+        tokens_merged=last.merged,
+        merges=int(status.get("tally", {}).get("merges", 0)),
+        thin_merges=int(status.get("tally", {}).get("thin", 0)),
+        ledger_balanced=LEDGER not in verdict.failed,
+        verified=verdict.ok,
+        bytes_up=last.bytes_in,
+        bytes_down=last.bytes_out,
+        bytes_data_parallel=2 * gradient * (learners - 1) * steps // learners,
+        parameters=published.num_params,
+        data=published.data,
+        data_passes=int(status.get("data_pass", 0)),
+        repeated_items=int(status.get("repeated_items", 0)),
+        receipt=status.get("receipt", ""),
+        checks_failed=verdict.failed,
+        fault_list=faults,
+    )
+
+
+def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
+    """Set `heal_s` for each fault that the syncer's tapes show has healed."""
+    coming = sorted((each for each in faults if each.at_s >= 0), key=lambda each: -each.at_s)
+    unhealed: list[tuple[Fault, int]] = []
+    """Each fault, with its learner's incarnation when the fault began."""
+    lives: dict[str, int] = {}
+    arrived: dict[tuple[CutId, int], float] = {}
+    orders: dict[tuple[int, int], fx.Merge] = {}
+
+    def heals(each: fx.Contribution, fault: Fault, life: int) -> bool:
+        cut = each.cut
+        if fault.who not in (cut.id.learner, SYNCER):
+            return False
+        if fault.kind == KILL:
+            return cut.id.incarnation > life
+        return fault.who == SYNCER or arrived.get((cut.id, cut.fragment), -1.0) >= fault.over_s
+
+    for clock_s, entry in tapes.of_syncer():
+        at_s, event = clock_s - began_s, entry.event
+        while coming and coming[-1].at_s <= at_s:
+            fault = coming.pop()
+            unhealed.append((fault, lives.get(fault.who, 0)))
+        if isinstance(event, msg.Standing):
+            lives[event.learner] = event.incarnation
+        elif isinstance(event, ev.Arrived):
+            arrived[event.cut.id, event.cut.fragment] = at_s
+        elif isinstance(event, ev.Merged) and (event.fragment, event.version) in orders:
+            contributions = orders.pop((event.fragment, event.version)).contributions
+            for fault, life in [each for each in unhealed if each[0].over_s <= at_s]:
+                if any(heals(each, fault, life) for each in contributions):
+                    fault.heal_s = round(at_s - fault.at_s, 2)
+                    unhealed.remove((fault, life))
+        for effect in entry.effects:
+            if isinstance(effect, fx.Merge):
+                orders[effect.fragment, effect.version] = effect

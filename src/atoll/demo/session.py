@@ -1,0 +1,98 @@
+"""Follows a demo: measures its loss, lets it be disturbed, and writes its report."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import time
+from collections.abc import Callable, Generator
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import TYPE_CHECKING
+
+from atoll.control.access.invite import read_invite
+from atoll.demo.file import DemoFile
+from atoll.demo.report import KILL, Fault, Report, build_report, heal
+from atoll.launch.up import Launch
+from atoll.links import LinkError
+from atoll.observe.tape.read import read_tapes
+from atoll.run.progress import Progress
+from atoll.run.run_folder import RunFolder
+from atoll.run.watcher import tell_evaluation
+
+if TYPE_CHECKING:
+    from atoll.demo.held_out_loss import PublishedLoss
+
+
+@dataclass(slots=True)
+class Session:
+    """`disturb` is called several times a second, and may kill processes."""
+
+    file: DemoFile
+    launch: Launch
+    disturb: Callable[[Session], None] = lambda _: None
+    faults: list[Fault] = field(default_factory=list)
+    """The injected faults."""
+    published: PublishedLoss | None = None
+
+    @property
+    def folder(self) -> RunFolder:
+        """The run's folder."""
+        return self.launch.folder
+
+    def run(self) -> Generator[Progress, None, None]:
+        """Start everything, and yield the progress until all learners have exited."""
+        look_at_s, every_s, has_seen_end = 0.0, self.file.local.evaluate_every_s, False
+        try:
+            with closing(self.launch.run()) as looks:
+                for progress in looks:
+                    if progress.status and not self.folder.report.exists():
+                        now_s, has_ended = time.monotonic(), progress.phase == "ended"
+                        look_at_s = look_at_s or now_s + every_s
+                        is_due = progress.trained and now_s >= look_at_s
+                        if not has_seen_end and (has_ended or is_due):
+                            look_at_s, has_seen_end = now_s + every_s, has_ended
+                            self.look(progress)
+                        self.disturb(self)
+                    yield progress
+        finally:
+            if self.published is not None:
+                self.published.close()
+
+    def kill(self, learner: str) -> None:
+        """Kill a learner, as if its machine had failed."""
+        process = self.launch.progress.status["learners"][learner]["process"]
+        at_s = round(time.monotonic() - self.launch.began_s, 2)
+        self.faults.append(Fault(learner, KILL, at_s, at_s))
+        os.kill(int("".join(takewhile(str.isdigit, process))), signal.SIGKILL)
+        self.launch.say(learner, "was killed on purpose (SIGKILL)")
+
+    def look(self, progress: Progress) -> None:
+        """Measure the loss of the merged model, and show it on the run's page."""
+        seconds = time.monotonic() - self.launch.began_s
+        try:
+            loss = self._published().measure(progress.trained, seconds)
+        except LinkError as error:
+            self.launch.say("follower", f"can't download the model to measure its loss: {error}")
+            return
+        if not math.isnan(loss):
+            progress.loss = loss
+            tell_evaluation(read_invite(self.folder.invite), loss)
+
+    def _published(self) -> PublishedLoss:
+        from atoll.demo.held_out_loss import PublishedLoss  # deferred: it imports torch
+
+        self.published = self.published or PublishedLoss(self.folder, self.file.train)
+        return self.published
+
+    def report(self) -> Report:
+        """Write the report, unless the run was over before. Call it after `run`."""
+        if self.folder.report.exists():
+            return Report.read(self.folder.report)
+        if self.faults:
+            heal(self.faults, read_tapes(self.folder.tapes), self.launch.began_s)
+        report = build_report(self.folder, self.file, self._published(), self.faults)
+        report.write(self.folder.report)
+        return report

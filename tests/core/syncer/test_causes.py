@@ -1,0 +1,127 @@
+"""The sentences that explain why a run is degraded, and what to do about it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from atoll.core.ids import Mark
+from atoll.core.reasons import Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.causes import (
+    ANOTHER_MODEL,
+    CAUSES,
+    DISK,
+    LOSSY,
+    UNSENT,
+    causes_of,
+    merged_in,
+)
+from atoll.core.syncer.roster import AWAY, LIVE, new_member
+from atoll.core.syncer.state import Fragment, Missing, Rival, SyncerState, new_state
+
+H = 8
+
+
+def fragments(*newest: tuple[str, ...]) -> list[Fragment]:
+    """Fragments at version 5, each with these learners' work. Version 3 had work of all."""
+    found = []
+    for number, names in enumerate(newest):
+        marks = {name: Mark(name, 1, 1, 5 if name in names else 3) for name in ("a", "b", "c")}
+        found.append(Fragment(number, version=5, marks=marks))
+    return found
+
+
+def state_of(*states: str, merged: list[Fragment], step: int = 100) -> SyncerState:
+    """A run whose sites a, b and c are in these states."""
+    settings = ProtocolSettings(M=3, P=2, H=H)
+    state = new_state(settings, RunSettings("run-1", "layout-1", 10**9))
+    state.fragments, state.now_s = merged, 500.0
+    for name, doing in zip("abc", states, strict=False):
+        member = state.roster.members[name] = new_member(name, "process", 1, 2)
+        member.state, member.step, member.since_s = doing, step, 90.0
+    return state
+
+
+def causes(state: SyncerState, *outliers: str) -> dict[str, Any]:
+    blamed = {name: Reason("outlier", "") for name in outliers}
+    return causes_of(state, H, blamed, state.now_s, lambda at_s: f"{at_s:g}")
+
+
+def degraded(state: SyncerState) -> str:
+    return str(causes(state)["degraded"])
+
+
+def test_report_names_unmerged_and_missing_learners() -> None:
+    solo = fragments(("a",), ("a",))
+    assert merged_in(solo) == {"a": 2}
+    said = degraded(state_of(LIVE, LIVE, AWAY, merged=solo))
+    assert said.startswith("b is training, but none of its work is being merged")
+    assert "missing c (since 90: its connection was lost)" in said
+
+
+def test_live_learner_that_is_never_merged_is_named() -> None:
+    said = degraded(state_of(LIVE, LIVE, LIVE, merged=fragments(("a", "b"), ("b",))))
+    assert said.startswith("c is training, but none of its work is being merged")
+
+
+def test_healthy_or_new_run_is_not_degraded() -> None:
+    assert degraded(state_of(LIVE, LIVE, LIVE, merged=fragments(("a", "b"), ("c",)))) == ""
+    solo = fragments(("a",), ("a",))
+    assert degraded(state_of(LIVE, merged=solo)) == "", "alone is not degraded"
+    assert degraded(state_of(LIVE, LIVE, merged=solo, step=2 * H - 1)) == "", (
+        "they have just joined"
+    )
+    solo[0].version = 0
+    assert degraded(state_of(LIVE, LIVE, merged=solo)) == "", "not every fragment was merged yet"
+
+
+def test_site_that_joins_after_all_is_not_reported() -> None:
+    state = state_of(LIVE, LIVE, merged=fragments(("a", "b"), ("b",)))
+    blamed = {"b": Reason(ANOTHER_MODEL, "its model doesn't match the run")}
+
+    def said() -> str:
+        return str(causes_of(state, H, blamed, state.now_s, str)["degraded"])
+
+    assert said().startswith("can't join: b (its model doesn't match")
+    state.roster.members["b"].connected = True
+    assert said() == ""
+
+
+def test_missing_site_is_reported_like_an_away_one_with_the_fix() -> None:
+    state = state_of(LIVE, AWAY, merged=fragments(("a",)))
+    away = causes(state)
+    assert "atoll retire RUN b" in away["degraded"]
+    del state.roster.members["b"]
+    state.missing["b"] = Missing(90.0, "its connection was lost")
+    gone = causes(state)
+    assert gone == away, "the sentence is the same after its session has ended"
+    assert (gone["missing"], gone["expected"]) == (["b"], 2)
+    state.missing["b"].why = "\x1b[2J" * 100
+    assert "\x1b" not in degraded(state) and len(degraded(state)) < 500
+
+
+@pytest.mark.parametrize("code", [UNSENT, LOSSY, DISK])
+def test_trouble_reported_by_a_learner_appears_once(code: str) -> None:
+    state = state_of(LIVE, LIVE, merged=fragments(("a",), ("a",)))
+    member = state.roster.members["b"]
+    member.said = replace(member.said, troubles=(code,))
+    found = causes(state)
+    words = CAUSES[code].format(who="b")
+    assert words in found["degraded"]
+    assert code != UNSENT or found["degraded"] == words, (
+        "only the cause is reported, not its effect"
+    )
+    assert found["troubles"]["b"].startswith(words[:10]) or code == DISK
+
+
+def test_all_causes_are_listed_with_the_most_important_first() -> None:
+    state = state_of(LIVE, LIVE, AWAY, merged=fragments(("a", "b"), ("a", "b")))
+    state.rivals["b"] = Rival("p2", asked_s=state.now_s - 20, refused_s=state.now_s - 10)
+    found = causes(state, "a")
+    assert found["degraded"].startswith("more than one learner is called b")
+    assert {*found["troubles"]} == {"a", "b", "c"}
+    state.now_s = 5000.0
+    assert {*causes(state, "a")["troubles"]} == {"a", "c"}, "the second learner has stopped trying"

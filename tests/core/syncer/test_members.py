@@ -1,0 +1,973 @@
+"""Joining, membership, data, restarts and the end of a run, in the syncer's core alone.
+
+`test_scenarios_members.py` tests the same with learners and a network.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import words
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.ids import Cut, CutId
+from atoll.core.messages import Position, Standing
+from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
+from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.roster import LEFT
+from atoll.simulator.invariants import check_syncer
+from pair import LAYOUT, STEP_TOKENS, HandSyncer, codes, of, said, sends
+
+NEVER = float("inf")
+PROTOCOL = ProtocolSettings(M=3, P=4, H=8)
+DATA = {"dataset_items": 100, "lease_items": 10}
+
+
+def empty(**run: Any) -> HandSyncer:
+    """A syncer that waits for version 0, with the timeouts of real runs."""
+    limits = {"silence_s": 10.0, "busy_after_steps": 3.0, "look_ahead": 0}
+    run = {"budget_tokens": 1_000_000, "max_away_s": 120.0} | run
+    return HandSyncer(run=run, begun=False, M=3, P=4, H=8, K=1, **limits)
+
+
+def wait_beside(syncer: HandSyncer, seconds: float) -> None:
+    """Let time pass while learner z stays live, so that the others can be gone for good."""
+    if "z" not in syncer.life:
+        syncer.join("z")
+    for _ in range(int(seconds)):
+        syncer.beat("z")
+        syncer.wait(1.0)
+
+
+def begun(**run: Any) -> HandSyncer:
+    """A syncer with version 0 and the timeouts of real runs."""
+    syncer = empty(**run)
+    syncer.begin()
+    return syncer
+
+
+def report(syncer: HandSyncer, name: str, step: int, tokens: int) -> list[fx.Effect]:
+    return syncer(words.Report(name, syncer.life[name], step, tokens, 1.0))
+
+
+def alive(syncer: HandSyncer, name: str, seconds: float) -> list[fx.Effect]:
+    """Let time pass while this learner sends signs of life."""
+    effects: list[fx.Effect] = []
+    for _ in range(int(seconds)):
+        effects += syncer.beat(name)
+        effects += syncer.wait(1.0)
+    return effects
+
+
+# ---------------------------------------------------------------- joining
+
+
+def test_learner_joins_only_after_its_incarnation_is_durable() -> None:
+    syncer = empty()
+    syncer.hold_back = True
+    syncer(words.Hello("a", "p1", LAYOUT))
+    assert [type(effect) for effect in syncer.out] == [fx.Persist]
+    assert syncer(words.Hello("a", "p1", LAYOUT)) == [], "one incarnation for one process"
+    syncer(ev.Persisted(1))
+    welcome = words.Welcome(1, "a", 1, False, "p1")
+    assert sends(syncer.out, words.Welcome) == [(("a",), welcome)]
+
+
+def test_repeated_hello_gets_the_same_incarnation() -> None:
+    syncer = empty()
+    assert syncer.join("a", "p1") == syncer.join("a", "p1") == 1
+
+
+def test_another_layout_is_rejected_with_both_named() -> None:
+    syncer = empty()
+    syncer(words.Hello("a", "p1", "layout-2"))
+    (rejected,) = said(syncer.out, words.Rejected)
+    assert (rejected.code, rejected.final, rejected.process) == ("layout", True, "p1")
+    assert LAYOUT in rejected.sentence
+    assert "layout-2" in rejected.sentence
+    assert codes(syncer.out, fx.Refuse) == ["layout"]
+
+
+@pytest.mark.parametrize("name", ["", "a\nb", "a" * 201])
+def test_invalid_learner_name_is_rejected(name: str) -> None:
+    syncer = empty()
+    syncer(words.Hello(name, "p1", LAYOUT))
+    assert codes(syncer.out, fx.Refuse) == ["malformed"]
+    assert not syncer.core.state.roster.members
+
+
+def test_new_process_replaces_a_lost_one() -> None:
+    syncer = empty()
+    old = syncer.join("a", "p1")
+    new = syncer.join("a", "p2")
+    assert new > old
+    kinds = [type(e.message) if isinstance(e, fx.Send) else type(e) for e in syncer.out]
+    order = [words.Rejected, fx.Close, words.Welcome]
+    assert [kind for kind in kinds if kind in order] == order
+
+    syncer(words.Hello("a", "p1", LAYOUT, old))
+    (rejected,) = said(syncer.out, words.Rejected)
+    assert (rejected.code, rejected.final, rejected.process) == ("replaced", True, "p1")
+    syncer(words.Hello("a", "p1", LAYOUT))
+    assert codes(syncer.out, fx.Refuse) == ["replaced"]
+    assert syncer.core.state.roster.members["a"].incarnation == new
+
+
+def test_replaced_process_is_told_at_its_next_message() -> None:
+    syncer = begun()
+    old = syncer.join("a", "p1")
+    syncer.join("a", "p2")
+    syncer.beat("a", incarnation=old)
+    assert [(r.code, r.process) for r in said(syncer.out, words.Rejected)] == [("replaced", "p1")]
+    assert codes(syncer.out, fx.Refuse) == ["replaced"]
+
+
+def test_later_of_two_processes_wins_in_any_order_of_records() -> None:
+    syncer = empty()
+    syncer.hold_back = True
+    syncer(words.Hello("a", "p1", LAYOUT))
+    syncer(words.Hello("a", "p2", LAYOUT))
+    syncer(ev.Persisted(2))
+    assert said(syncer.out, words.Welcome)[0].process == "p2"
+    syncer(ev.Persisted(1))
+    assert said(syncer.out, words.Rejected)[0].process == "p1"
+    assert syncer.core.state.roster.members["a"].incarnation == 2
+
+
+def test_lost_process_cannot_take_its_name_back() -> None:
+    syncer = empty()
+    syncer.join("a", "p1")
+    wait_beside(syncer, 200.0)
+    assert list(syncer.core.state.roster.members) == ["z"]
+    syncer.join("a", "p2")
+    syncer(words.Hello("a", "p1", LAYOUT, 1))
+    assert codes(syncer.out, fx.Refuse) == ["replaced"]
+
+
+def test_number_of_remembered_processes_is_limited() -> None:
+    syncer = empty()
+    for number in range(5000):
+        syncer.join("a", f"p{number}")
+        syncer.lose("a")
+    assert len(syncer.core.state.replaced) == 4096
+    assert len(syncer.core.state.roster.members) == 1
+
+
+# ---------------------------------------------------------------- version 0
+
+
+def test_first_learner_uploads_version_0_then_all_begin() -> None:
+    syncer = empty()
+    syncer.join("a")
+    assert sends(syncer.out, words.Initialise) == [(("a",), words.Initialise(1))]
+    syncer.join("b")
+    assert not said(syncer.out, words.Initialise)
+    for fragment in (0, 1, 1, 2):
+        syncer(ev.InitialStored(fragment, "0"))
+    assert not said(syncer.out, words.Begin)
+    syncer(ev.InitialStored(3, "0"))
+    assert sends(syncer.out, words.Begin) == [(("a", "b"), words.Begin(1))]
+    syncer.join("c")
+    assert said(syncer.out, words.Welcome)[0].ready
+
+
+def test_learners_begin_only_after_the_record_is_durable() -> None:
+    syncer = empty()
+    syncer.join("a")
+    syncer.hold_back = True
+    for fragment in range(4):
+        syncer(ev.InitialStored(fragment, "0"))
+    assert not said(syncer.out, words.Begin)
+    syncer(ev.Persisted(syncer.core.state.record_number))
+    assert said(syncer.out, words.Begin)
+
+
+def test_next_learner_uploads_version_0_if_the_first_leaves() -> None:
+    syncer = empty()
+    syncer.join("a")
+    syncer.join("b")
+    syncer.leave("a")
+    assert sends(syncer.out, words.Initialise)[0][0] == ("b",)
+
+
+def test_silent_initialiser_is_replaced_at_its_deadline() -> None:
+    syncer = empty()
+    for name in ("a", "b", "c"):
+        syncer.join(name)
+    asked = []
+    for _ in range(400):
+        for name in ("b", "c"):
+            syncer.beat(name)
+        asked += [to for to, _ in sends(syncer.wait(1.0), words.Initialise)]
+    assert asked == [("b",), ("c",), ("b",)]
+
+
+def test_only_learner_stays_the_initialiser() -> None:
+    syncer = empty()
+    syncer.join("a")
+    alive(syncer, "a", 125)
+    assert syncer.core.state.initialiser_life == syncer.life["a"]
+    assert syncer.core.state.initialise_at_s == 240.0
+
+
+def test_each_fragment_of_version_0_extends_the_deadline() -> None:
+    syncer = empty()
+    syncer.join("a")
+    syncer.join("b")
+    for fragment in range(3):
+        for _ in range(100):
+            syncer.beat("a")
+            assert not said(syncer.wait(1.0), words.Initialise)
+        syncer(ev.InitialStored(fragment, "0"))
+
+
+def test_learners_do_not_upload_version_0_if_it_comes_from_a_file() -> None:
+    syncer = empty(initial="file")
+    syncer.join("a")
+    assert not said(syncer.out, words.Initialise)
+    assert "file" in syncer.core.status()["waiting"]
+    syncer.begin()
+    assert said(syncer.out, words.Begin)
+
+
+def test_lost_news_are_sent_again() -> None:
+    syncer = empty()
+    syncer.join("a")
+    syncer.loses_messages = True
+    syncer.begin()
+    syncer.loses_messages = False
+    assert not said(syncer.beat("a"), words.Begin), "the news may still arrive"
+    syncer.wait(syncer.settings.beat_s)
+    syncer.beat("a")
+    assert said(syncer.out, words.Begin)
+    assert [each.fragment for each in said(syncer.out, words.Published)] == [0, 1, 2, 3]
+    syncer.wait(syncer.settings.beat_s)
+    assert syncer.beat("a") == [], "nothing is sent a third time"
+
+
+# ---------------------------------------------------------------- membership
+
+
+def test_away_learner_resumes_its_session_before_the_lease_ends() -> None:
+    syncer = begun()
+    a = syncer.join("a", "p1")
+    report(syncer, "a", 5, 500)
+    syncer.lose("a")
+    assert syncer.core.status()["away"] == 1
+    syncer.wait(119.0)
+    syncer.back("a")
+    assert said(syncer.out, words.Welcome) == [words.Welcome(1, "a", a, True, "p1")]
+    assert said(syncer.out, words.Progress) == [words.Progress(1, 0, 1_000_000)]
+    alive(syncer, "a", 5.0)
+    assert syncer.core.status()["registered"] == 1
+
+
+def test_learner_away_for_longer_than_max_away_s_gets_a_new_life() -> None:
+    syncer = begun()
+    a = syncer.join("a", "p1")
+    syncer.lose("a")
+    wait_beside(syncer, 120.0)
+    assert [effect.reason.code for effect in of(syncer.out, fx.Close)] == ["lost"]
+    assert syncer.core.status()["registered"] == 1
+    syncer.beat("a")
+    (rejected,) = said(syncer.out, words.Rejected)
+    assert not rejected.final
+    assert syncer.join("a", "p1") > a
+
+
+def test_sessions_survive_if_all_learners_vanish_at_once() -> None:
+    syncer = begun()
+    lives = [syncer.join(name) for name in "ab"]
+    syncer.wait(10_000.0)
+    assert syncer.core.status()["away"] == 2, "the syncer's own network may have been down"
+    syncer.back("a")
+    assert said(syncer.out, words.Welcome)[0].incarnation == lives[0]
+    syncer.wait(5.0)
+    syncer.back("b")
+    assert said(syncer.out, words.Welcome)[0].incarnation == lives[1]
+    syncer.lose("b")
+    wait_beside(syncer, 121.0)
+    assert list(syncer.core.state.roster.members) == ["a", "z"]
+
+
+def test_stopped_run_ends_without_its_away_learners() -> None:
+    syncer = begun()
+    for name in "ab":
+        syncer.join(name)
+    syncer.wait(1000.0)
+    syncer(ev.StopAsked("stopped"))
+    syncer.wait(300.0)
+    assert syncer.core.state.phase == "ended"
+    assert not syncer.core.state.roster.members
+
+
+def test_sessions_end_if_learners_come_one_after_another() -> None:
+    syncer = begun()
+    for number in range(20):
+        name = f"spot-{number}"
+        syncer.join(name)
+        for _ in range(60):
+            syncer.beat(name)
+            syncer.wait(1.0)
+        syncer.lose(name)
+        syncer.wait(300.0)
+    assert syncer.core.status()["registered"] == 2
+
+
+def test_silent_learner_is_away_until_its_next_message() -> None:
+    syncer = begun()
+    syncer.join("a")
+    syncer.wait(11.0)
+    assert "away" in codes(syncer.out, fx.Note)
+    report(syncer, "a", 1, 10)
+    assert "back" in codes(syncer.out, fx.Note)
+    assert syncer.core.status()["live"] == 1
+
+
+def test_time_away_starts_again_after_each_reconnect() -> None:
+    syncer = begun()
+    syncer.join("a")
+    for _ in range(5):
+        syncer.lose("a")
+        syncer.wait(100.0)
+        assert syncer.core.status()["registered"] == 1
+        syncer.back("a")
+    syncer.lose("a")
+    syncer.lose("a")
+    wait_beside(syncer, 121.0)
+    assert syncer.core.status()["registered"] == 1
+
+
+def test_evaluating_learner_is_reported_as_busy_once() -> None:
+    syncer = begun()
+    syncer.join("a")
+    report(syncer, "a", 1, 10)
+    assert "busy" in codes(syncer.beat("a", busy="evaluation"), fx.Note)
+    assert codes(syncer.beat("a", busy="evaluation"), fx.Note) == []
+    assert syncer.core.status()["busy"] == 1
+    assert "steps_again" in codes(report(syncer, "a", 2, 20), fx.Note)
+
+
+def test_run_whose_learners_all_evaluate_is_not_stopped() -> None:
+    syncer = begun()
+    syncer.join("a")
+    report(syncer, "a", 1, 10)
+    syncer.beat("a", busy="evaluation")
+    noted: list[str] = []
+    for _ in range(40):
+        noted += codes(syncer.wait(1.0), fx.Note) + codes(syncer.beat("a", busy="saving"), fx.Note)
+    status = syncer.core.status()
+    assert (status["live"], status["waiting"]) == (0, "")
+    assert status["remark"] == "no merges while learners evaluate or save: a"
+    assert "quorum_lost" not in noted
+
+
+def test_learner_lost_right_after_joining_is_away() -> None:
+    syncer = begun()
+    syncer.join("a")
+    syncer.lose("a")
+    assert syncer.core.status()["away"] == 1
+
+
+# ---------------------------------------------------------------- progress and end
+
+
+def test_trained_tokens_count_every_life_once() -> None:
+    syncer = begun()
+    old = syncer.join("a", "p1")
+    syncer.join("b")
+    for tokens in (100, 300, 200, 300):
+        report(syncer, "a", tokens, tokens)
+    report(syncer, "b", 1, 50)
+    syncer.join("a", "p2")
+    syncer(words.Report("a", old, 9, 9999, 1.0))
+    assert codes(syncer.out, fx.Refuse) == ["replaced"]
+    report(syncer, "a", 1, 25)
+    assert syncer.core.state.trained == 375
+
+
+def test_merged_tokens_are_weighted_by_fragment_size() -> None:
+    syncer = begun(fragment_sizes=(1, 1, 1, 7))
+    for fragment, merged in ((3, 1000), (0, 500)):
+        syncer(ev.MergeRecovered(fx.Merge(fragment, 1, merged_tokens=merged), "1"))
+    assert syncer.core.status()["merged"] == 750
+
+
+def test_run_ends_after_last_rounds_at_the_budget() -> None:
+    syncer = HandSyncer("a", silence_s=100.0, run={"budget_tokens": 1000, "max_away_s": 120.0})
+    syncer.round("a")
+    assert sends(syncer.out, words.Progress) == [(("a",), words.Progress(1, 400, 1000))]
+    syncer.round("a")
+    syncer.report("a", 10)
+    assert not said(syncer.out, words.Finishing), "only what is merged counts"
+    syncer.arrive("a")
+    syncer.merge()
+    assert sends(syncer.out, words.Finishing) == [(("a",), words.Finishing(1))]
+    assert len(said(syncer.out, words.Call)) == 1, "one more round"
+    syncer.wait(31.0)  # no cut arrives
+    assert said(syncer.out, words.Ended) == [
+        words.Ended(1, "the budget of 1,000 tokens was reached")
+    ]
+    assert syncer.core.status()["phase"] == "ended"
+    syncer.wait(1000.0)
+    assert syncer.core.next_deadline_s() == NEVER
+
+
+@pytest.mark.parametrize("from_snapshot", [True, False])
+def test_ended_run_continues_with_a_larger_budget(from_snapshot: bool) -> None:
+    syncer = HandSyncer("a", run={"budget_tokens": 800})
+    syncer.round("a")
+    syncer.round("a")
+    syncer.leave("a")
+    syncer.wait(31.0)
+    assert syncer.core.state.phase == "ended"
+    syncer.run = replace(syncer.run, budget_tokens=1600)
+    syncer.crash(syncer.core.durable() if from_snapshot else None)
+    assert syncer.core.state.phase == "training"
+    syncer.join("b")
+    assert not said(syncer.out, words.Ended)
+    syncer.steps(4)
+    syncer.arrive("b")
+    syncer.merge()
+    assert (syncer.fragment().version, syncer.core.state.merged) == (3, 1200)
+    syncer.crash()
+    assert syncer.core.state.phase == "training", "the larger budget is durable"
+    syncer.join("c")
+    syncer.round("c")
+    syncer.leave("c")
+    syncer.wait(31.0)
+    assert syncer.core.state.phase == "ended"
+
+
+def test_stopped_run_stays_ended_after_a_restart() -> None:
+    syncer = HandSyncer("a", run={"budget_tokens": 1000})
+    syncer.round("a")
+    syncer(ev.StopAsked("enough"))
+    syncer.wait(31.0)
+    syncer.crash()
+    assert syncer.core.state.phase == "ended"
+    syncer.run = replace(syncer.run, budget_tokens=2000)
+    syncer.crash()
+    assert syncer.core.state.phase == "training"
+
+
+# ---------------------------------------------------------------- wrong token counts
+
+
+def test_huge_token_count_in_a_report_does_not_end_the_run() -> None:
+    syncer = HandSyncer("a", "guest", run={"budget_tokens": 100_000})
+    syncer.round("a")
+    syncer.round("a")
+    syncer(words.Report("guest", syncer.life["guest"], 5, 10**12, 1.0))
+    assert syncer.core.state.phase == "training"
+    assert syncer.core.state.trained < 100_000, "the claim isn't shown as trained either"
+
+
+def test_cut_with_far_too_many_tokens_is_dropped_with_the_reason() -> None:
+    syncer = HandSyncer("a", "b", run={"budget_tokens": 100_000})
+    syncer.round("a")
+    syncer.steps(4)
+    syncer.arrive("b", end_token=10**9)
+    (dropped,) = said(syncer.out, words.Dropped)
+    assert dropped.code == "miscounted"
+    assert "125,000,000 tokens per step, but 100 is typical" in dropped.sentence
+    assert "not a running total" in dropped.sentence
+    syncer.arrive("a")
+    syncer.close()
+    assert [part.cut.id.learner for part in syncer.fragment().merge.contributions] == ["a"]
+
+
+def test_learner_with_eight_times_as_many_tokens_per_step_is_merged() -> None:
+    syncer = HandSyncer("a", "b")
+    syncer.round("a")
+    syncer.steps(4)
+    syncer.arrive("b", end_token=8 * 8 * STEP_TOKENS)
+    syncer.arrive("a")
+    assert syncer.merged_names() == ["a", "b"]
+
+
+def test_large_cut_is_accepted_after_a_long_outage_but_not_from_a_new_learner() -> None:
+    syncer = HandSyncer("a", "b")
+    syncer.round("a", "b")
+    syncer.lose("b")
+    syncer.steps(5000, "a")
+    syncer.back("b")
+    syncer.join("c")
+    for name, num_steps in (("b", 5000), ("c", 2000)):
+        syncer.report(name, num_steps)
+        syncer.arrive(name)
+        codes_told = [each.code for each in said(syncer.out, words.Dropped)]
+        assert codes_told == ([] if name == "b" else ["miscounted"])
+
+
+def test_huge_first_cut_does_not_end_the_run() -> None:
+    syncer = HandSyncer("a", run={"budget_tokens": 1000})
+    syncer.steps(4)
+    syncer.arrive("a", end_token=10**12)
+    syncer.merge()
+    assert syncer.core.state.phase == "training"
+
+
+def test_others_are_merged_after_the_learner_that_miscounted_left() -> None:
+    syncer = HandSyncer("a", "b")
+    syncer.steps(4)
+    syncer.arrive("b", end_token=4)  # samples instead of tokens
+    syncer.close()
+    syncer.merge()
+    syncer.steps(4)
+    syncer.arrive("a")
+    assert [each.code for each in said(syncer.out, words.Dropped)] == ["miscounted"]
+    syncer.leave("b")
+    syncer.close()
+    assert [part.cut.id.learner for part in syncer.round("a").contributions] == ["a"]
+
+
+# ---------------------------------------------------------------- after the end
+
+
+def test_learner_gets_the_last_versions_before_the_news_of_the_end() -> None:
+    syncer = begun()
+    syncer.join("a", "p1")
+    syncer(ev.StopAsked("enough"))
+    syncer.wait(31.0)
+    syncer.lose("a")
+    for effects in (syncer(words.Hello("b", "p", LAYOUT)), syncer.back("a")):
+        told = [type(each.message) for each in of(effects, fx.Send)]
+        assert told == [words.Welcome, *[words.Published] * 4, words.Progress, words.Ended]
+
+
+def test_stop_while_the_begin_is_being_written_is_not_forgotten() -> None:
+    syncer = HandSyncer("a", begun=False)
+    syncer.hold_back = True
+    syncer(ev.InitialStored(0, "0"))
+    (record,) = of(syncer.out, fx.Persist)
+    syncer(ev.StopAsked("enough"))
+    syncer.hold_back = False
+    syncer(ev.Persisted(record.number))
+    assert syncer.core.state.phase == "finishing"
+
+
+def test_stop_before_version_0_ends_the_run_at_once() -> None:
+    syncer = empty()
+    syncer.join("a")
+    syncer(ev.StopAsked("a person asked"))
+    assert said(syncer.out, words.Ended) == [words.Ended(1, "a person asked")]
+
+
+def test_no_new_learner_joins_in_the_last_rounds() -> None:
+    syncer = begun()
+    syncer.join("a")
+    syncer(ev.StopAsked("enough"))
+    syncer(words.Hello("b", "p", LAYOUT))
+    (rejected,) = said(syncer.out, words.Rejected)
+    assert (rejected.code, rejected.final) == ("finishing", False)
+    syncer.lose("a")
+    assert said(syncer.back("a"), words.Finishing)
+
+
+# ---------------------------------------------------------------- data
+
+
+def pieces(effects: list[fx.Effect]) -> list[tuple[int, int]]:
+    return [(each.first, each.stop) for each in said(effects, words.Granted)]
+
+
+def want(syncer: HandSyncer, name: str, ahead: int) -> list[tuple[int, int]]:
+    return pieces(syncer(words.WantData(name, syncer.life[name], ahead)))
+
+
+def at(syncer: HandSyncer, name: str, tokens: int, lease: int, position: str) -> None:
+    syncer(words.DataPosition(name, syncer.life[name], tokens, lease, position, False))
+
+
+def one_fragment(*names: str, K: int = 1, **run: Any) -> HandSyncer:
+    """A syncer with one fragment, so that one merge is enough for all work."""
+    return HandSyncer(*names, K=K, run=DATA | {"max_away_s": 120.0} | run)
+
+
+def test_repeated_request_gets_no_more_leases() -> None:
+    syncer = one_fragment("a")
+    assert want(syncer, "a", 2) == [(0, 10), (10, 20)]
+    assert want(syncer, "a", 2) == []
+    at(syncer, "a", 100, 1, "3")
+    assert want(syncer, "a", 9) == [(20, 30)]
+
+
+def test_lease_is_sent_only_after_it_is_durable() -> None:
+    syncer = one_fragment("a")
+    syncer.hold_back = True
+    assert not want(syncer, "a", 1)
+    assert not want(syncer, "a", 1)
+    assert pieces(syncer(ev.Persisted(syncer.core.state.record_number))) == [(0, 10)]
+
+
+def test_unmerged_data_of_a_lost_learner_goes_to_others() -> None:
+    syncer = one_fragment("a", "b")
+    want(syncer, "a", 1)
+    for step in range(1, 9):
+        syncer.steps(1)
+        at(syncer, "a", step * 100, 1, str(step))
+        if step == 4:
+            syncer.arrive("a")
+            syncer.arrive("b")
+            syncer.merge()
+    syncer.lose("a")
+    syncer.wait(121.0)
+    assert want(syncer, "b", 2) == [(4, 10), (10, 20)]
+    assert syncer.core.status()["repeated_items"] == 4
+
+
+def test_merged_lease_ends() -> None:
+    syncer = one_fragment("a")
+    want(syncer, "a", 1)
+    syncer.round("a")
+    syncer.steps(1)
+    at(syncer, "a", 500, 1, "10")
+    assert syncer.core.status()["leases_held"] == 1
+    syncer.round("a")
+    assert syncer.core.status()["leases_held"] == 0
+    assert syncer.core.state.leases.free == []
+
+
+@pytest.mark.parametrize("merged", [True, False])
+def test_data_of_a_learner_that_left_waits_for_its_last_merge(merged: bool) -> None:
+    syncer = one_fragment("a", "b", K=2)
+    want(syncer, "a", 1)
+    syncer.steps(4)
+    at(syncer, "a", 400, 1, "4")
+    syncer.arrive("a")
+    syncer.leave("a")
+    assert syncer.core.state.roster.members["a"].state == LEFT
+    assert want(syncer, "b", 1) == [(10, 20)], "the work of a may still be merged"
+    at(syncer, "b", 10, 2, "11")
+    if merged:
+        syncer.arrive("b")
+        syncer.merge()
+        assert "a" not in syncer.core.state.roster.members
+    else:
+        syncer.wait(121.0)
+    assert want(syncer, "b", 1) == [(4, 10) if merged else (0, 10)]
+
+
+def test_stream_is_granted_again_after_its_learner_is_gone() -> None:
+    syncer = one_fragment("a", "b", dataset_items=0, lease_items=0, num_streams=1)
+    (granted,) = said(syncer(words.WantData("a", syncer.life["a"], 1)), words.Granted)
+    assert (granted.stream, granted.position, granted.stop) == (0, "", 0)
+    assert codes(syncer(words.WantData("b", syncer.life["b"], 1)), fx.Refuse) == ["no_data"]
+    syncer.steps(1)
+    at(syncer, "a", 100, granted.lease, "offset 77")
+    syncer.round("a", "b")
+    syncer.join("a")
+    (granted,) = said(syncer(words.WantData("b", syncer.life["b"], 1)), words.Granted)
+    assert granted.position == "offset 77"
+
+
+def test_run_without_shared_data_refuses_leases() -> None:
+    syncer = begun()
+    syncer.join("a")
+    syncer(words.WantData("a", syncer.life["a"], 1))
+    assert codes(syncer.out, fx.Refuse) == ["no_data"]
+
+
+# ---------------------------------------------------------------- restarts
+
+
+def test_session_continues_after_a_restart_without_a_snapshot() -> None:
+    syncer = begun(**DATA)
+    a, b = syncer.join("a", "p1"), syncer.join("b")
+    want(syncer, "a", 1)
+    report(syncer, "b", 3, 300)
+    syncer.leave("b")
+    syncer.crash()
+    assert syncer.core.state.trained == 300, "the record of a life's end has its tokens"
+    assert syncer.core.status()["away"] == 1
+    syncer.back("a")
+    assert said(syncer.out, words.Welcome) == [words.Welcome(2, "a", a, True, "p1")]
+    assert pieces(syncer.out) == [(0, 10)]
+    report(syncer, "a", 8, 800)
+    assert syncer.core.state.trained == 1100
+    assert want(syncer, "a", 2) == [(10, 20)]
+    assert syncer.join("c") > b
+
+
+def test_learners_have_max_away_s_to_return_after_a_restart() -> None:
+    syncer = begun(**DATA)
+    syncer.join("a")
+    want(syncer, "a", 1)
+    kept = syncer.core.durable()
+    syncer.now_s += 1000.0
+    syncer.crash(kept)
+    wait_beside(syncer, 119.0)
+    assert syncer.core.status()["registered"] == 2
+    wait_beside(syncer, 2.0)
+    assert syncer.core.status()["registered"] == 1
+    (free,) = syncer.core.state.leases.free
+    assert (free.turn, free.first, free.stop) == (0, 0, 10)
+
+
+def test_learner_can_return_if_its_removal_was_not_written() -> None:
+    syncer = begun()
+    a = syncer.join("a")
+    syncer.lose("a")
+    log = list(syncer.log)
+    wait_beside(syncer, 150.0)
+    assert syncer.core.status()["registered"] == 1
+    syncer.log = log
+    syncer.crash()
+    syncer.back("a")
+    assert said(syncer.out, words.Welcome)[0].incarnation == a
+
+
+@pytest.mark.parametrize("durable", [True, False])
+def test_crash_while_a_learner_joins_gives_one_life(durable: bool) -> None:
+    syncer = empty()
+    syncer.hold_back = True
+    syncer(words.Hello("a", "p1", LAYOUT))
+    kept = syncer.core.durable()
+    if not durable:
+        syncer.log.clear()
+    syncer.hold_back = False
+    syncer.crash(kept)
+    syncer(words.Hello("a", "p1", LAYOUT))
+    assert said(syncer.out, words.Welcome)[0].incarnation == 1
+    assert len(syncer.core.state.roster.members) == 1
+
+
+def test_last_rounds_and_the_end_survive_a_restart() -> None:
+    syncer = begun()
+    syncer.join("a")
+    syncer(ev.StopAsked("enough"))
+    assert syncer.core.state.phase == "finishing"
+    syncer.crash()
+    syncer.wait(syncer.run.last_round_s)
+    assert syncer.core.state.phase == "ended", "the last rounds had no learners"
+    syncer.crash()
+    assert syncer.core.state.phase == "ended"
+    assert syncer.core.status()["waiting"] == "the run has ended: enough"
+
+
+def test_lost_record_of_a_phase_is_written_again() -> None:
+    syncer = empty()
+    syncer.join("a")
+    syncer.hold_back = True
+    for fragment in range(4):
+        syncer(ev.InitialStored(fragment, "0"))
+    kept = syncer.core.durable()
+    assert kept.proposed == "training"
+    syncer.log.pop()
+    syncer.hold_back = False
+    syncer.crash(kept)
+    assert syncer.core.state.phase == "training"
+
+
+def test_pending_record_in_a_snapshot_is_applied_before_later_ones() -> None:
+    """Otherwise the record that ends b's life would come before the one that begins it."""
+    syncer = begun()
+    syncer.join("a")
+    syncer.hold_back = True
+    syncer(words.Hello("b", "p1", LAYOUT))
+    kept = syncer.core.durable()
+    (number,) = kept.pending
+    syncer.log.clear()
+    syncer.hold_back = False
+    syncer(ev.Persisted(number))
+    syncer.life["b"] = said(syncer.out, words.Welcome)[0].incarnation
+    syncer.leave("b")
+    assert len(syncer.log) == 1
+    syncer.crash(kept)
+    assert syncer.core.state.roster.present("b") is None
+
+
+def test_replaced_processes_stay_replaced_after_a_restart() -> None:
+    syncer = empty()
+    syncer.join("a", "p1")
+    syncer.join("a", "p2")
+    syncer.crash()
+    syncer(words.Hello("a", "p1", LAYOUT))
+    assert codes(syncer.out, fx.Refuse) == ["replaced"]
+
+
+def test_initialiser_is_chosen_again_after_a_restart() -> None:
+    syncer = empty()
+    syncer.join("a")
+    syncer.crash()
+    assert syncer.core.state.initialiser_life == 0
+    syncer.back("a")
+    assert sends(syncer.out, words.Initialise) == [(("a",), words.Initialise(2))]
+
+
+def test_unknown_kind_of_record_is_refused() -> None:
+    syncer = empty()
+    assert codes(syncer(ev.RecordRecovered(1, "poem", ())), fx.Refuse) == ["unknown_record"]
+
+
+# ---------------------------------------------------------------- invalid and random events
+
+GARBAGE = [
+    ev.Disconnected("a", "another process", ""),
+    ev.Persisted(12345),
+    ev.InitialStored(-1, "x"),
+    ev.InitialStored(4, "x"),
+    words.Hello("a", "p", "other"),
+    words.Report("a", 99, 1, 10, 1.0),
+    words.Report("nobody", 1, 1, 10, 1.0),
+    words.Report("a", 1, 1, -10, 1.0),
+    words.Report("a", 1, -1, 10, 1.0),
+    words.Report("a", 1, 1, 10, float("nan")),
+    words.Report("a", 1, 1, 10, float("inf")),
+    words.Beat("a", 99),
+    words.Beat("a", 1, float("nan")),
+    words.Beat("a", 1, -1.0),
+    words.Beat("a", 1, sent=(Cut(CutId("a", 1, 1), 4, 0, 0, 1, 1, 0, 1),)),
+    words.Beat("a", 1, sent=(Cut(CutId("b", 1, 1), 0, 0, 0, 1, 1, 0, 1),)),
+    words.Leave("a", 99, ""),
+    words.Leave("nobody", 1, ""),
+    words.WantData("a", 99, 2),
+    words.WantData("a", 1, -1),
+    words.DataPosition("a", 99, 10, 1, "1", False),
+]
+
+
+@pytest.mark.parametrize("garbage", GARBAGE, ids=lambda each: type(each).__name__)
+def test_garbage_changes_nothing(garbage: Any) -> None:
+    syncer = begun(**DATA)
+    syncer.join("a")
+    want(syncer, "a", 1)
+    before = syncer.core.snapshot()
+    effects = syncer(garbage)
+    assert syncer.core.snapshot() == before
+    assert all(isinstance(effect, fx.Refuse | fx.Send) for effect in effects)
+
+
+@pytest.mark.parametrize(
+    ("tokens", "lease", "position"),
+    [(10, 99, "1"), (-10, 1, "1"), (10, 1, "x" * 10_000), (10, 1, "99")],
+)
+def test_wrong_position_is_refused_but_the_rest_of_the_message_counts(
+    tokens: int, lease: int, position: str
+) -> None:
+    syncer = begun(**DATA)
+    syncer.join("a")
+    want(syncer, "a", 1)
+    before = syncer.core.snapshot().leases
+    syncer.voices["a", syncer.process_of["a", 1]].say(words.Report("a", 1, 7, 700, 1.0))
+    syncer(words.DataPosition("a", 1, tokens, lease, position, False))
+    assert codes(syncer.out, fx.Refuse) == ["malformed"]
+    assert syncer.core.state.leases == before
+    assert syncer.core.state.roster.members["a"].step == 7
+
+
+@pytest.mark.parametrize(
+    ("changes", "word"),
+    [
+        ({"run": ""}, "run"),
+        ({"budget_steps": 1}, "budget_tokens"),
+        ({"max_away_s": 0.0}, "max_away_s"),
+        ({"dataset_items": 10}, "lease_items"),
+        ({"dataset_items": 10, "lease_items": 1, "num_streams": 1}, "num_streams"),
+        ({"fragment_sizes": (1, 2)}, "fragment_sizes"),
+        ({"fragment_sizes": (1, 2, 3, 0)}, "fragment_sizes"),
+    ],
+)
+def test_invalid_run_settings_are_refused(changes: dict[str, Any], word: str) -> None:
+    with pytest.raises(SettingsError, match=word):
+        SyncerCore(PROTOCOL, replace(RunSettings("run-1", LAYOUT, 10), **changes))
+
+
+def test_state_of_other_settings_is_refused() -> None:
+    run = RunSettings("run-1", LAYOUT, 10, **DATA)
+    state = SyncerCore(PROTOCOL, run).snapshot()
+    with pytest.raises(SettingsError, match="lease_items"):
+        SyncerCore.restore(PROTOCOL, replace(run, lease_items=20), state)
+
+
+def test_status_names_what_the_run_is_waiting_for() -> None:
+    syncer = empty()
+    assert "waiting for a learner" in syncer.core.status()["waiting"]
+    syncer.join("a")
+    assert syncer.core.status()["waiting"].startswith("a is sending the initial weights: 0 of 4")
+    syncer.begin()
+    assert syncer.core.status()["waiting"] == ""
+    syncer.wait(60.0)
+    assert "0 of 1 required learners" in syncer.core.status()["waiting"]
+    msgspec.json.encode(syncer.core.status())
+
+
+def random_event(dice: random.Random, core: SyncerCore) -> Any:
+    """A random event, often of a learner that has joined."""
+    name = dice.choice("abc")
+    present = core.state.roster.present(name)
+    life = present.incarnation if present and dice.random() < 0.9 else dice.randint(0, 9)
+    tokens = dice.randint(0, 3000)
+    process = present.process if present and dice.random() < 0.7 else f"p{dice.randint(1, 5)}"
+    record = dice.randint(1, core.state.record_number + 1)
+    number = (present.said.number if present else 0) + dice.choice([-1, 1, 1, 1])
+    heard = (core.state.epoch, dice.randint(0, core.state.number))
+    stands = Standing(name, process, LAYOUT, number, life, *heard)
+    steps = replace(stands, step=tokens // 10, tokens=tokens, pace_s=1.0)
+    at = Position(dice.randint(1, 9), tokens, str(tokens % 11), False)
+    choices: list[tuple[int, object]] = [
+        (6, ev.Tick()),
+        (6, ev.Persisted(record)),
+        (4, stands if dice.random() < 0.5 else Standing(name, process, LAYOUT, number)),
+        (1, ev.Disconnected(name, process, "cut")),
+        (1, replace(stands, leaving="done")),
+        (8, steps),
+        (4, replace(stands, step_age_s=dice.random() * 9)),
+        (3, replace(stands, ahead=2)),
+        (5, replace(steps, positions=(at,))),
+        (2, ev.InitialStored(dice.randint(0, 3), "0")),
+        (1, ev.StopAsked("enough") if dice.random() < 0.1 else ev.Tick()),
+    ]
+    return dice.choices([event for _, event in choices], [weight for weight, _ in choices])[0]
+
+
+@given(st.integers(0, 1_000_000))
+@pytest.mark.slow
+def test_restored_core_behaves_the_same_for_random_events(seed: int) -> None:
+    dice, now_s, epoch = random.Random(seed), 0.0, 1
+    run = RunSettings("run-1", LAYOUT, dice.choice([2000, 1_000_000]), **DATA)
+    core, log = SyncerCore(PROTOCOL, run), []
+    kept = core.durable()
+    copy = SyncerCore.restore(PROTOCOL, run, kept)
+    for number in range(150):
+        now_s += dice.choice([0.0, 0.1, 1.0, 30.0])
+        event = random_event(dice, core)
+        effects = core.handle(now_s, event)
+        assert copy.handle(now_s, event) == effects
+        assert copy.next_deadline_s() == core.next_deadline_s()
+        log += of(effects, fx.Persist)
+        if isinstance(event, ev.Tick):
+            assert core.next_deadline_s() > now_s
+        assert check_syncer(core.state) == []
+        if number % 20 == 0:
+            kept = core.durable()
+        if dice.random() < 0.02:
+            epoch += 1
+            core = SyncerCore.restore(PROTOCOL, run, kept)
+            for each in log:
+                core.handle(now_s, ev.RecordRecovered(each.number, each.kind, each.fields))
+            core.handle(now_s, ev.Restarted(epoch))
+            assert check_syncer(core.state) == []
+            kept = core.durable()
+            copy = SyncerCore.restore(PROTOCOL, run, core.snapshot())
+
+
+def test_work_per_report_does_not_grow_with_the_number_of_learners() -> None:
+    syncer = HandSyncer(H=100, busy_after_steps=3.0, silence_s=10.0)
+    names = [f"learner-{number}" for number in range(200)]
+    for name in names:
+        syncer.join(name)
+        report(syncer, name, 1, 10)
+    entries = len(syncer.core.state.roster.heap)
+    for step in range(2, 8):
+        for name in names:
+            assert report(syncer, name, step, step * 10) == []
+    assert len(syncer.core.state.roster.heap) == entries

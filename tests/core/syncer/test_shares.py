@@ -1,0 +1,285 @@
+"""With unlike data, each site's data counts by its share, whatever its speed."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.plans import SitePlan
+from atoll.core.settings import RunSettings, SettingsError
+from atoll.core.syncer.likeness import Signs
+from atoll.simulator.payload import Payload
+from pair import Run, sail
+
+UNLIKE = {"data": "unlike"}
+STEPS = {"budget_tokens": 0, "budget_steps": 600}
+
+
+class Loops(Payload):
+    """Adds up how far each site's work moves the model, if each step has length 1."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.moved: dict[str, float] = {}
+        self.batches: dict[str, int] = {}
+        self.plans: dict[str, SitePlan] = {}
+        self.loss: Callable[[str], float] | None = None
+        self.cosine: float | None = None
+        self.subtracted: set[float] = set()
+
+    def plan(self, learner: str) -> SitePlan | None:
+        return self.plans.get(learner)
+
+    def step(self, learner: str) -> int:
+        return self.batches.get(learner, 100)
+
+    def figures(self, learner: str) -> dict[str, float]:
+        return {"loss": self.loss(learner)} if self.loss else {}
+
+    def install(self, learner: str, order: fx.InstallOrder) -> None:
+        self.subtracted |= {order.scale} if order.merged_cut else set()
+
+    def merge(self, order: fx.Merge, contributions: dict[str, bytes]) -> str:
+        whole, names = sum(part.weight for part in order.contributions), []
+        for part in order.contributions:
+            names.append(name := part.cut.id.learner)
+            moved = part.weight / whole * part.scale * part.cut.steps / 3  # P is 3
+            self.moved[name] = self.moved.get(name, 0.0) + moved
+        if self.cosine is not None and len(names) > 1:
+            self.cosines = tuple((name, self.cosine) for name in names)
+        return super().merge(order, contributions)
+
+
+def started(*paces_s: float, M: int = 0, **run: Any) -> tuple[Run, Loops]:
+    found, loops = sail(paces_s, run=run, M=M or len(paces_s)), Loops()
+    found.world.payload = loops
+    return found, loops
+
+
+def ended(run: Run) -> dict[str, Any]:
+    run.until(lambda: run.syncer.state.phase == "ended", 5000)
+    return run.syncer.status()
+
+
+def joins_late(run: Run, name: str, at_s: float) -> None:
+    run.go(0.001)
+    run[name].kill()
+    run.world.clock.at(at_s, run[name].revive)
+
+
+# ---------------------------------------------------------------- the rule
+
+
+@pytest.mark.parametrize(("pace_s", "batch"), [(1, 100), (6, 100), (24, 100), (1, 800)])
+def test_speed_and_batch_size_buy_nothing(pace_s: float, batch: int) -> None:
+    run, loops = started(1, pace_s, **UNLIKE)
+    loops.batches["b"] = batch
+    run.go(200 * pace_s)
+    assert loops.moved["a"] == pytest.approx(loops.moved["b"], rel=0.1)
+    assert loops.moved["b"] <= run["b"].step, "nobody's work is amplified"
+    assert loops.subtracted == {1.0}, "an install subtracts the cut as it was sent"
+
+
+def test_at_equal_speeds_shares_give_the_plain_mean() -> None:
+    (ours, by_shares), (theirs, by_tokens) = started(1, 1, 1, **UNLIKE), started(1, 1, 1)
+    ours.go(200), theirs.go(200)
+    assert by_shares.moved == pytest.approx(by_tokens.moved, rel=0.01)
+
+
+def test_site_that_misses_rounds_keeps_its_share() -> None:
+    run, loops = started(1, 1, **UNLIKE)
+    run["b"].island = replace(run["b"].island, link=replace(run["b"].island.link, bulk_s=7.0))
+    run.go(600)
+    assert run.share_of_rounds("b") < 0.7
+    assert loops.moved["a"] == pytest.approx(loops.moved["b"], rel=0.1)
+
+
+def test_shares_follow_the_run_file_or_else_the_sizes() -> None:
+    for given, ratio in (({}, 3), ({"b": 2.0}, 0.5)):
+        run, loops = started(1, 2, shares=given, **UNLIKE)
+        loops.plans = {"a": SitePlan(rows=900, data="x"), "b": SitePlan(rows=300, data="y")}
+        run.go(900)
+        assert loops.moved["a"] / loops.moved["b"] == pytest.approx(ratio, rel=0.1)
+
+
+def test_sites_with_the_same_data_have_one_share_and_stand_in_for_each_other() -> None:
+    run, loops = started(1, 1, 1, **UNLIKE)
+    loops.plans = {name: SitePlan(rows=9, data="cats" if name < "c" else "dogs") for name in "abc"}
+    run.go(200)
+    run["a"].kill()
+    run.go(200)
+    assert loops.moved["a"] + loops.moved["b"] == pytest.approx(loops.moved["c"], rel=0.1)
+    assert loops.moved["c"] > 180 and not run.syncer.status()["waiting"]
+
+
+def test_guest_has_no_share_whatever_it_claims() -> None:
+    run, loops = started(1, 2, 0.5, **UNLIKE)
+    run["c"].island, run["c"].boast = replace(run["c"].island, is_guest=True), 50
+    loops.plans["c"] = SitePlan(rows=10**12, data="all")
+    orders: list[Any] = []
+    run.world.recorders.append(lambda *each: orders.extend(each[-1]))
+    run.go(100)
+    for merge in (each for each in orders if isinstance(each, fx.Merge)):
+        theirs = sum(part.weight for part in merge.contributions if part.is_guest)
+        assert theirs <= 0.2001 * sum(part.weight for part in merge.contributions)
+    run["c"].kill()
+    run.go(200)
+    status = run.syncer.status()
+    assert {name: e["share"] for name, e in status["seen"].items()} == {"a": 0.5, "b": 0.5}
+    assert not status["waiting"]
+
+
+# ---------------------------------------------------------------- late and absent sites
+
+
+def test_run_is_as_long_as_its_slowest_data_needs() -> None:
+    run, loops = started(1, 6, **UNLIKE, budget_tokens=0)
+    loops.plans = {name: SitePlan(150, 3.0, 50, name) for name in "ab"}
+    seen = ended(run)["seen"]
+    assert seen["b"]["passes"] == pytest.approx(3, rel=0.1)
+    assert seen["a"]["counted"] == pytest.approx(150, rel=0.1) and seen["a"]["steps"] > 300
+
+
+@pytest.mark.parametrize("how", ["kill", "leave"])
+def test_model_is_held_for_a_missing_site_and_then_the_run_ends(how: str) -> None:
+    run, loops = started(1, 1, **UNLIKE, **STEPS, max_held_s=300.0)
+    run.go(100)
+    getattr(run["b"], how)()
+    run.go(200)
+    assert loops.moved["a"] <= loops.moved["b"] + 12 and run["a"].step > 290
+    waiting = run.syncer.status()["waiting"]
+    assert "the data of b is missing" in waiting and "atoll retire RUN b" in waiting
+    assert ended(run)["why"] == "the data of b was missing for 300 s"
+    assert 400 < run.now_s < 450 and loops.moved["a"] <= loops.moved["b"] + 12
+
+
+def test_retiring_the_site_lets_the_run_go_on() -> None:
+    run, _ = started(1, 1, **UNLIKE, **STEPS)
+    run.go(100)
+    run["b"].kill()
+    run.go(200)
+    run.world.syncer.tell(ev.RetireAsked("b"))
+    assert "budget" in ended(run)["why"]
+
+
+def test_restarts_of_the_syncer_let_nobody_run_ahead() -> None:
+    run, loops = started(1, 1)
+    loops.cosine = -0.3
+    run.go(100)
+    run["b"].kill()
+    for _ in range(10):
+        run.world.syncer.kill()
+        run.world.syncer.start()
+        run.go(40)
+    assert loops.moved["a"] <= loops.moved["b"] + 12
+
+
+def test_new_site_only_replaces_one_with_the_same_data() -> None:
+    for data, missing in (("dogs", []), ("fish", ["b"])):
+        run, loops = started(1, 1, 1, M=2, **UNLIKE)
+        loops.plans = {"b": SitePlan(data="dogs"), "c": SitePlan(data=data)}
+        joins_late(run, "c", 300)
+        run.go(50)["b"].kill()
+        assert [*run.go(300).syncer.state.missing] == missing
+
+
+def test_with_alike_data_nothing_is_held() -> None:
+    run, loops = started(1, 1)
+    loops.cosine = 0.0
+    run.go(100)
+    run["b"].kill()
+    run.go(200)
+    assert loops.moved["a"] > 240 and not run.syncer.status()["waiting"]
+
+
+def test_fast_site_gets_no_head_start_while_a_slow_one_is_compared() -> None:
+    run, loops = started(1, 6)
+    loops.cosine = 0.3
+    run.until(lambda: len(getattr(run.syncer.state.sites.get("b"), "signs", Signs()).cosines) == 15)
+    assert run.syncer.state.sites["a"].counted < 0.6 * run["a"].step
+    before = loops.moved["a"]
+    run.go(200)
+    assert loops.moved["a"] - before > 150, "the data is alike, so work counts by tokens again"
+
+
+def test_first_site_does_not_use_up_a_short_run() -> None:
+    run, loops = started(1, 1, budget_tokens=0, budget_steps=60)
+    loops.cosine, loops.loss = 0.0, lambda name: random.Random(run.now_s).gauss(name == "b", 0.05)
+    joins_late(run, "b", 100)
+    run.go(95)
+    status = run.syncer.status()
+    assert status["merged_steps"] == 30 and "half of the budget is kept" in status["remark"]
+    assert loops.moved["a"] > 70, "nothing is held meanwhile"
+    assert ended(run)["seen"]["b"]["counted"] >= 30
+
+
+def test_site_that_never_comes_only_delays_the_run() -> None:
+    run, _ = started(1, M=2, budget_tokens=0, budget_steps=60)
+    assert ended(run)["budget_steps"] == 60 and run.now_s < 120 + 60
+
+
+def test_run_grows_so_that_a_late_site_gets_its_share() -> None:
+    run, loops = started(1, 1, **STEPS)
+    loops.cosine = -0.3
+    joins_late(run, "b", 300)
+    status = ended(run)
+    assert status["budget_steps"] == pytest.approx(900, rel=0.05)
+    assert status["seen"]["b"]["counted"] == pytest.approx(300, rel=0.1)
+
+
+# ---------------------------------------------------------------- alike or not
+
+
+def is_found_unlike(loss: Callable[[str, float], float], cosine: float = 0.0, **more: Any) -> bool:
+    """`loss` gives a site's expected loss at some time. b is six times slower."""
+    run, loops = started(1, 6, **STEPS, **more.get("run", {}))
+    dice = random.Random(0)
+    loops.cosine, loops.plans = cosine, more.get("plans", {})
+    loops.loss = lambda name: dice.gauss(loss(name, run.now_s), more.get("noise", 0.1))
+    status = run.go(400).syncer.status()
+    assert ("is unlike" in status["counting"]) == status["by_shares"]
+    return bool(status["by_shares"])
+
+
+def far_apart(name: str, _: float) -> float:
+    return {"a": 0.05, "b": 4.6}[name]
+
+
+def test_signs_of_unlike_data() -> None:
+    assert is_found_unlike(far_apart)
+    assert is_found_unlike(lambda name, _: {"a": 3.0, "b": 2.4}[name])
+    assert is_found_unlike(lambda *_: 1.0, cosine=-0.1)
+
+
+def test_noise_lag_and_learning_by_heart_are_no_signs() -> None:
+    assert not is_found_unlike(lambda *_: 3.0, noise=1.0)
+    assert not is_found_unlike(lambda name, at_s: 9 * math.exp((15 * (name == "b") - at_s) / 30))
+    assert not is_found_unlike(lambda name, at_s: float(name == "b" or at_s < 200))
+
+
+def test_fingerprints_leases_and_the_run_file_overrule_the_signs() -> None:
+    assert not is_found_unlike(far_apart, plans=dict.fromkeys("ab", SitePlan(data="same")))
+    assert not is_found_unlike(far_apart, run={"dataset_items": 500, "lease_items": 50})
+    assert not is_found_unlike(far_apart, run={"data": "alike"})
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"data": "own"},
+        {"shares": {"a": 0.0}},
+        {"shares": {"a": 1.0}, "data": "alike"},
+        {"data": "unlike", "num_streams": 4},
+        {"max_held_s": 0.0},
+    ],
+)
+def test_settings_that_cannot_work_are_refused(wrong: dict[str, Any]) -> None:
+    with pytest.raises(SettingsError, match=next(iter(wrong))):
+        RunSettings("run", "layout", **wrong)
