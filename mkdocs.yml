@@ -69,18 +69,19 @@ nav:
       - Your trainer: docs/trainers.md
       - Your loop: docs/your-loop.md
       - How it works: docs/method.md
-      - Fine-tuning: docs/fine-tuning.md
-      - Sites with their own data: docs/own-data.md
-      - Several GPUs per site: docs/islands.md
-      - Several machines:
-          - By hand: docs/several-sites.md
-          - Without a server: docs/without-a-server.md
-          - Planning: docs/planning.md
-          - Security: SECURITY.md
+      - Training:
+          - Fine-tuning: docs/fine-tuning.md
+          - Sites with their own data: docs/own-data.md
+          - Several GPUs per site: docs/islands.md
       - Operation:
+          - Planning: docs/planning.md
           - Operating a run: docs/running.md
           - What fails and what it costs: docs/failures.md
           - Troubleshooting: docs/troubleshooting.md
+          - Security: SECURITY.md
+      - Other ways to start:
+          - By hand: docs/several-sites.md
+          - Without a server: docs/without-a-server.md
       - Results: docs/results.md
   - Reference:
       - Settings: docs/settings.md
@@ -92,6 +93,7 @@ nav:
       - Architecture: docs/contributing/architecture.md
       - Protocol: docs/contributing/protocol.md
       - Map of the source: docs/contributing/map.md
+      - The built-in trainer: docs/contributing/demo.md
       - Faults on purpose: docs/contributing/chaos.md
       - Tests of failures: docs/contributing/failure-tests.md
       - Measurements: docs/contributing/measurements.md

@@ -53,6 +53,7 @@ def test_leak_of_a_long_lived_process_is_found(growth: Any) -> None:
     report = run_of(growth, life).report()
     assert report["long_lives"] == [
         {"name": "island-0", "minutes": 60.0, "rss_mb": 0.0, "descriptors": 3.0, "threads": 0.0}
+        | {"memory_mb": [300.0] * 13}
     ]
     assert broken(report) == ["descriptors of island-0 at most 2 more per hour"]
     assert not growth.is_kept(report)

@@ -53,7 +53,7 @@ class Reader:
         """Type a line from a page."""
         line = re.sub(r"HOST|127.0.0.1:7420|\S+\.example\.org", lambda _: _address(), line)
         line = line.replace("s3://my-bucket", str(Path("bucket").resolve()))
-        line = line.replace("--device cuda", "--device cpu")
+        line = line.replace("--device cuda", "--device cpu").replace("=cuda", "=cpu")
         line = line.replace("examples/", f"{ROOT}/examples/")
         match shlex.split(line, comments=True):
             case ["atoll", "init", run, *options]:
@@ -106,8 +106,6 @@ class Reader:
             self._start_learner("site-b")
             self._running.pop(self._key("site-b")).kill()
             self._wait(lambda status: status["learners"]["site-b"]["state"] == "away")
-        if "--may-sync" in words:
-            self._stop(self._key("site-a"))
         if command in ("export", "move") and not self._status().get("tally", {}).get("merges"):
             self._train()
         if "19" in words:
