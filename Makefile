@@ -12,6 +12,9 @@ PYTEST_FLAGS ?=
 # Tests mostly wait for processes to start, so use three workers on two cores.
 WORKERS ?= 3
 
+# Containers often set this. Every process would then compile its imports again.
+unexport PYTHONDONTWRITEBYTECODE
+
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.atoll-ready

@@ -52,7 +52,8 @@ _INSTALLED_NAMES = """
 from importlib.metadata import distributions
 print(*{each.metadata["Name"] for each in distributions()})
 """
-_WORKS = "import numpy, torch, atoll.core, atoll.cli; torch.ones(2).sum().item()"
+# It also compiles the modules that every learner needs: an optimizer imports most of torch.
+_WORKS = "import numpy, torch, atoll.cli, atoll.learner; torch.optim.AdamW([torch.ones(2)]).step()"
 
 
 class SetupError(ValueError):
@@ -197,7 +198,8 @@ class Environment:
 
     def pip(self, *args: str) -> None:
         """Run `pip install`, and show its progress."""
-        command = [str(self.python), "-m", "pip", "install", "--disable-pip-version-check", *args]
+        command = [str(self.python), "-m", "pip", "install", "--disable-pip-version-check"]
+        command += ["--no-compile", *args]  # most modules are never imported
         if subprocess.run(command, check=False, cwd=ROOT).returncode != 0:
             raise SetupError(
                 "pip failed, see above: if it was the network, run the same command again. It "
@@ -273,7 +275,7 @@ def set_up(environment: Environment, wanted: str, extras: str, package: Path | N
 
 def check_it_works(environment: Environment) -> None:
     """Import the most important packages in the new environment."""
-    if subprocess.run([str(environment.python), "-c", _WORKS], check=False).returncode != 0:
+    if subprocess.run([str(environment.python), "-E", "-c", _WORKS], check=False).returncode != 0:
         raise SetupError(
             f"the environment doesn't work: delete {environment.folder}, and try again"
         )

@@ -42,14 +42,10 @@ def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> I
 
 def test_learner_options_reach_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     plain = options_of(tmp_path, monkeypatch)
-    assert (plain.proxy, plain.max_up_mbit_s) == ("", 0.0)
     assert plain.checkpoint == tmp_path / f"run.{socket.gethostname()}.optimizer"
     ann = options_of(tmp_path, monkeypatch, "--name", "ann")
     assert ann.checkpoint == tmp_path / "run.ann.optimizer", "the same after a crash"
-    link = ["--max-up-mbit-s", "80", "--proxy", "http://127.0.0.1:3128"]
-    named = [*link, "--checkpoint", str(tmp_path / "disk" / "state")]
-    found = options_of(tmp_path, monkeypatch, *named)
-    assert (found.proxy, found.max_up_mbit_s) == ("http://127.0.0.1:3128", 80.0)
+    found = options_of(tmp_path, monkeypatch, "--checkpoint", str(tmp_path / "disk" / "state"))
     assert found.checkpoint == tmp_path / "disk" / "state"
 
 

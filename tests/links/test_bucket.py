@@ -160,24 +160,25 @@ def test_run_in_a_bucket_survives_killed_syncers(
         folder = tmp_path / f"machine-{number}"
         machines.start(f"syncer-{number}", "syncer", folder / "reef.toml", *options)
 
-    def learn(name: str, *options: object) -> None:
+    def learn(name: str) -> None:
         invite = tmp_path / "reef" / "site-b.invite" if name == "site-b" else "s3://runs/reef"
         where = ("--invite", invite, "--name", name, "--tapes", tmp_path / "tapes")
         keys = GUEST if name == "site-b" else KEYS
-        machines.start(name, "learner", *where, *options, keys=keys)
+        machines.start(name, "learner", *where, "batch_size=8", keys=keys)
 
     def merged(share: int) -> Callable[[], bool]:
         return lambda: any(f"run {done}%" in machines.log("site-b") for done in range(share, 101))
 
     sync(0)
-    learn("site-a", "--may-sync", tmp_path / "machine-1")
+    sync(1, "--standby")
+    learn("site-a")
     learn("site-b")
     learn("site-c")
     logs = tmp_path / "site-b.log"
     wait(merged(10), "the first merges", logs)
     put_oddly("reef/in/former-guest/a\tb")
     machines.kill("syncer-0")
-    wait(merged(30), "merges under the syncer of a learner", logs)
+    wait(merged(30), "merges under the standby", logs)
     sync(2, "--standby")
     os.kill(server.pid, signal.SIGSTOP)
     time.sleep(60.0)  # longer than anybody waits
@@ -185,6 +186,7 @@ def test_run_in_a_bucket_survives_killed_syncers(
     machines.kill("site-c")
     wait(merged(50), "merges after the store was frozen", logs)
     machines.kill("site-a")
+    machines.kill("syncer-1")
     learn("site-a")
     for name in ("site-a", "site-b", "syncer-2"):  # they exit when the run is over
         assert machines.processes.pop(name).wait(LIMIT_S) == 0, machines.log(name)[-4000:]

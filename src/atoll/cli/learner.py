@@ -5,9 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -17,16 +15,9 @@ from atoll.cli.output import log_to_stderr
 from atoll.control.access import site
 from atoll.control.access.invite import INVITE
 from atoll.core.settings import LEAVE_S
-from atoll.run.begin import start_syncer
-from atoll.run.run_folder import RunFolder
 from atoll.store.log.reader import LOG
 from atoll.store.places import is_bucket
 from atoll.train.settings import table_in, train_settings_from
-
-LINGER_S = 60.0
-"""With --may-sync, this learner runs a standby syncer. After the run ends, that syncer gets this
-long to serve the final versions to the other learners.
-"""
 
 
 def learner(
@@ -59,11 +50,6 @@ def learner(
             help="File for the optimizer's state. Default: next to the invite, if possible.",
         ),
     ] = None,
-    max_up_mbit_s: Annotated[
-        float,
-        typer.Option(metavar="MBIT", min=0.0, help="Upload speed limit; 0: no limit."),
-    ] = 0.0,
-    proxy: Annotated[str, typer.Option(metavar="URL", help="Proxy, as http://HOST:PORT.")] = "",
     tapes: Annotated[
         Path | None, typer.Option(help="Record this learner's decisions in this folder.")
     ] = None,
@@ -71,17 +57,6 @@ def learner(
         float,
         typer.Option(metavar="S", help="Seconds allowed after SIGTERM to send the remaining work."),
     ] = LEAVE_S,
-    max_alone: Annotated[
-        float,
-        typer.Option(metavar="S", help="Exit after S seconds without the syncer; 0: never."),
-    ] = 0.0,
-    may_sync: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FOLDER",
-            help="If the syncer dies, take over using this copy of the run's folder.",
-        ),
-    ] = None,
     shard: Annotated[
         bool,
         typer.Option("--shard", help="With torchrun: use FSDP2 instead of DDP."),
@@ -111,28 +86,17 @@ def learner(
     if not is_first:
         metrics = tapes = None
     options = IslandOptions(
-        proxy=proxy,
-        max_up_mbit_s=max_up_mbit_s,
         tapes=tapes,
         checkpoint=checkpoint,
         leave_s=leave_s,
         leave_on=(signal.SIGTERM, signal.SIGINT),
-        max_alone_s=max_alone,
     )
-    standby = None if may_sync is None else start_syncer(RunFolder(may_sync), "--standby")
     how = loop.LoopOptions(shard, min_step_s, metrics, as_json)
     me = loop.take_part(train, invite, name, options, how)
     # `atoll run` would take the exit code 0 for a loop that is shorter than the run.
     code = site.TOLD_TO_STOP if site.is_supervised() and not me.has_ended else 0
     if not is_first:
         raise typer.Exit(code)
-    if standby is not None:
-        with suppress(subprocess.TimeoutExpired):  # others may still need the last versions
-            standby.wait(LINGER_S if me.why_over else 0)
-        standby.terminate()
-    if me.is_alone:
-        loop.say(f"this learner has stopped: {me.why_over}", sys.stderr)
-        raise typer.Exit(1)
     why = f": {me.why_over}" if me.why_over else ", but the syncer hasn't confirmed it yet"
     loop.say(f"this learner has left{why}", sys.stderr)
     raise typer.Exit(code)

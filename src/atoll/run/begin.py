@@ -43,7 +43,8 @@ def begin(
         if done.returncode:
             raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
     run = RunFolder(path)
-    syncer = start_syncer(run, "--json", stdout=subprocess.PIPE)
+    command = _command("syncer", run.written_file, "--watch-stdin", "--json")
+    syncer = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     atexit.register(_stop_syncer, syncer)
     assert syncer.stdout is not None
     ready = json.loads(syncer.stdout.readline() or b"{}")
@@ -51,12 +52,6 @@ def begin(
         why = ready.get("error", {}).get("message", "see its output above")
         raise SettingsError(f"the syncer for the run in {path} didn't start: {why}")
     return f"{run.place}/{path.resolve().name}" if run.is_shared else str(run.invite)
-
-
-def start_syncer(run: RunFolder, option: str, stdout: int | None = None) -> subprocess.Popen[bytes]:
-    """Start a run's syncer. It stops when its standard input is closed or this process exits."""
-    arguments = ["syncer", run.written_file, "--watch-stdin", option]
-    return subprocess.Popen(_command(*arguments), stdin=subprocess.PIPE, stdout=stdout)
 
 
 def _stop_syncer(syncer: subprocess.Popen[bytes]) -> None:
