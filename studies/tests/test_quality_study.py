@@ -9,7 +9,7 @@ import pytest
 import report
 import study
 import tables
-from atoll.run.run_file import parse
+from atoll.demo.file import parse_demo
 from training import Look, TrainingResult
 from trial import ResultFile, Trial
 
@@ -25,9 +25,9 @@ def keep(stored: ResultFile, trials: dict[Trial, float]) -> None:
 
 def test_rows_have_the_defaults_of_a_run_file() -> None:
     found = tables.headline().rows["M = 8"].training
-    defaults = parse({"run": {"run": "x", "budget_tokens": 1}, "protocol": {"M": 8}})
-    assert (found.protocol, found.merge) == (defaults.protocol, defaults.merge)
-    assert found.uplink == defaults.uplink
+    defaults = parse_demo({"run": {"run": "x", "budget_tokens": 1}, "protocol": {"M": 8}})
+    assert (found.protocol, found.merge) == (defaults.syncer.protocol, defaults.syncer.merge)
+    assert found.uplink == defaults.syncer.uplink
     assert found.train.optimizer.beta2 == defaults.train.optimizer.beta2
 
 

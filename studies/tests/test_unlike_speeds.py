@@ -8,6 +8,7 @@ import unlike_speeds
 from finetuning.runs import Run
 
 
+@pytest.mark.slow
 def test_workers_of_unlike_speed_share_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unlike_speeds, "NUM_STEPS", 30)
     training = unlike_speeds.Mixture(Run("merged", "keep 1/0.3"), hidden=500)

@@ -120,6 +120,7 @@ def test_export_from_a_syncer_only_needs_an_invite(trained, tmp_path, capsys):
     assert _files(tmp_path / "served") == _files(tmp_path / "store")
 
 
+@pytest.mark.slow
 def test_export_works_where_permissions_cannot_be_changed(trained, tmp_path, monkeypatch):
     def refuse(*_):
         raise PermissionError(1, "Operation not permitted")
@@ -134,6 +135,7 @@ def test_export_creates_only_one_folder(tmp_path, capsys):
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.slow
 def test_snapshot_is_listed_and_exported(trained, tmp_path, capsys):
     run_dir, report = trained
     assert export(run_dir, "--list", "--json") == 0
@@ -156,6 +158,7 @@ def _snapshot(run_dir: Path, number: int, out: Path) -> float:
     return loss_of(load_file(out / "model.safetensors"))
 
 
+@pytest.mark.slow
 def test_snapshot_can_be_exported_although_the_log_is_damaged(trained, tmp_path):
     run_dir = shutil.copytree(trained[0], tmp_path / "run")
     max(run_dir.glob("state/*/log/*")).write_bytes(b"damaged")
@@ -164,6 +167,7 @@ def test_snapshot_can_be_exported_although_the_log_is_damaged(trained, tmp_path)
     assert export(run_dir, "--snapshot", number, "--out", tmp_path / "model") == 0
 
 
+@pytest.mark.slow
 def test_missing_snapshot_points_to_the_list(trained, tmp_path, capsys):
     assert export(trained[0], "--snapshot", 99999, "--out", tmp_path / "x") == 2
     assert "--list" in capsys.readouterr().err
@@ -175,6 +179,7 @@ def _files(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.slow
 def test_export_overwrites_nothing(trained, tmp_path, capsys):
     (tmp_path / "kept").write_text("mine")
     assert export(trained[0], "--out", tmp_path) == 2
@@ -182,6 +187,7 @@ def test_export_overwrites_nothing(trained, tmp_path, capsys):
     assert _files(tmp_path) == {"kept": b"mine"}
 
 
+@pytest.mark.slow
 def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
     def fails(*_: object) -> None:
         raise OSError("no room")
@@ -192,6 +198,7 @@ def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_an_invite_to_a_syncer_that_is_gone_names_the_fix(trained, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("atoll.run.parameters.FOLLOW_S", 0.2)
     assert export(trained[0] / "run.invite", "--out", tmp_path / "model") == 2

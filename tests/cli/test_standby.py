@@ -108,6 +108,7 @@ def test_syncer_needs_the_folder_that_init_made(tmp_path, capsys):
     assert not misspelt.exists()
 
 
+@pytest.mark.slow
 def test_run_whose_port_is_taken_can_start_at_another(tmp_path, capsys):
     folder = RunFolder(tmp_path / "reef")
     file = folder.root / "reef.toml"

@@ -33,7 +33,7 @@ def test_systemd_unit_has_a_valid_command_and_restart_rule(
     group = typer.main.get_command(build_app([name]))
     command = group.commands[name]  # type: ignore[attr-defined]
     assert command.make_context(name, arguments).params, "click takes these arguments"
-    final = {"syncer": {MISTAKE, FENCED}, "learner": {MISTAKE}}[name]
+    final = {"syncer": {MISTAKE, FENCED}, "run": {MISTAKE}}[name]
     assert {*map(int, settings["RestartPreventExitStatus"].split())} == final
     assert settings["Restart"] == "on-failure"
 

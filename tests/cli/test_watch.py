@@ -161,6 +161,7 @@ def test_folder_without_an_invite_names_the_fix(tmp_path, capsys):
     assert "pass the run.invite file or the run's folder" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_finished_run_is_shown_even_if_another_has_its_port(tmp_path, capsys):
     over, present = RunFolder(tmp_path / "over"), RunFolder(tmp_path / "present")
     port = free_port()

@@ -121,6 +121,7 @@ def test_with_k_1_a_learner_a_hundred_times_slower_is_still_merged() -> None:
     assert set(fates) <= {"merged", "in_flight", "open"}
 
 
+@pytest.mark.slow
 def test_slow_learner_is_merged_into_every_one_of_many_fragments() -> None:
     run = with_a_slow_one(10.0, 1, P=12, seconds=800.0)
     merged = [h.ledger.merged / run["d"].core.state.tokens for h in run["d"].core.state.holdings]
@@ -157,6 +158,7 @@ def toy(receipt: str, tau: int) -> Run:
     return sail(paces, WIDE, P=24, H=24, tau=tau, receipt=receipt).go(240.0)
 
 
+@pytest.mark.slow
 def test_keep_merges_nearly_everything_and_overwrite_loses_a_little() -> None:
     keep, over = toy("keep", 2), toy("overwrite", 2)
     for name in "abcd":

@@ -139,6 +139,7 @@ def test_calls_are_almost_exactly_h_steps_apart(eight: Run) -> None:
     assert min(pacing) >= 22, "the others may be one or two steps behind the fastest"
 
 
+@pytest.mark.slow
 def test_with_p_equal_to_h_one_fragment_is_called_per_step(eight: Run) -> None:
     times = [call.at_s for call in eight.calls if call.at_s > 30]
     assert (times[-1] - times[0]) / (len(times) - 1) == pytest.approx(23 / 24, abs=0.04)

@@ -184,8 +184,9 @@ def test_guest_that_stops_reading_holds_few_files_and_delays_only_itself(
 def test_tls_hello_may_arrive_in_pieces(tmp_path: Path) -> None:
     made, files = make_certificate("run", ["127.0.0.1"]), (tmp_path / "pem", tmp_path / "key")
     write_credentials(made, *files)
-    options = {"new": True, "tls": server_context(*files), "layout": layout_of()}
+    options = {"new": True, "tls": server_context(*files)}
     with serving(tmp_path, settings_of(), **options) as service:
+        service.driver.lay_out_now(layout_of()).result()
         # Only the syncer itself has this page.
         for word, status in ((LANE[1:], b" 401 "), ("", b" 200 ")):
             incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -218,7 +219,8 @@ def test_limits_and_revocations_hold_across_merger_processes(
     layout = layout_of(P=8, rows=128, tile_numel=256)  # each fragment is in one lane
     num_bytes = layout.tiles[0][0].file_bytes("bf16")
     settings = replace(settings_of(P=8, memory_bytes=5 * 8 * num_bytes), tile_numel=256)
-    with serving(tmp_path, settings, new=True, layout=layout) as service, ExitStack() as stack:
+    with serving(tmp_path, settings, new=True) as service, ExitStack() as stack:
+        service.driver.lay_out_now(layout).result()
         for each in service.driver.mergers.mergers:
             each.call("ping").result()
         client = stack.enter_context(closing(begun(service.address.port, layout=layout)))

@@ -40,6 +40,7 @@ from syncer.processes import Process, syncer
 from syncer.processes import running as running_process
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("said", [b"GET /a", b"GET /healthz HTTP/1.1\r\nHost: x\r\nX-Slow: "])
 def test_incomplete_request_is_closed_but_learners_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, said: bytes
@@ -59,6 +60,7 @@ def test_incomplete_request_is_closed_but_learners_stay(
         client.close()
 
 
+@pytest.mark.slow
 def test_new_connections_per_address_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -72,6 +72,7 @@ def leaves_and_joins(run: Run) -> None:
         run.world.clock.at(second + 1.5, run.x.revive)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lie", [claims_speed, claims_tokens, claims_both, leaves_and_joins])
 @pytest.mark.parametrize("others", ["abc", "a"])
 def test_lying_guest_counts_at_most_like_a_trusted_learner(
@@ -186,6 +187,7 @@ def test_guest_with_tiny_steps_does_not_make_others_look_like_liars() -> None:
     assert "miscounted" not in run.state.tally.dropped
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_guest", [True, False])
 def test_guest_cannot_use_up_the_shared_data(is_guest: bool) -> None:
     run = Run(replace(FAST, is_guest=is_guest), dataset_items=10**6, lease_items=40)

@@ -77,6 +77,7 @@ def joins_late(run: Run, name: str, at_s: float) -> None:
 # ---------------------------------------------------------------- the rule
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pace_s", "batch"), [(1, 100), (6, 100), (24, 100), (1, 800)])
 def test_speed_and_batch_size_buy_nothing(pace_s: float, batch: int) -> None:
     run, loops = started(1, pace_s, **UNLIKE)
