@@ -137,11 +137,11 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
         assert ready["tls"] is True
         assert watch(folder.root, "--once", "--json") == 0
         document = json.loads(capsys.readouterr().out)
-        assert document["answers"] and document["phase"] == "initialising"
-        assert "waiting for a learner to send the initial weights" in document["waiting"]
+        assert document["answers"] and document["phase"] == "starting"
+        assert "waiting for the first learner" in document["waiting"]
         assert watcher.look().answers
         assert watch(folder.invite, "--save", tmp_path / "page.html") == 0
-        assert "waiting for a learner" in (tmp_path / "page.html").read_text()
+        assert "waiting for the first learner" in (tmp_path / "page.html").read_text()
         assert watch(folder.invite, "--save", tmp_path / "nowhere" / "page.html") == 2
         assert "can't write the page" in capsys.readouterr().err
         stranger = invite_to("reef", watcher.invite.addresses, watcher.invite.ca_pem, new_secret())
