@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,9 +25,9 @@ import msgspec
 import pytest
 
 from atoll.chaos.orders import DISK_FULL, obeying, pid_of
-from atoll.cli.up import read_sites
 from atoll.control.access.addresses import Address
 from atoll.control.access.invite import read_invite, text_of
+from atoll.demo.file import parse_demo
 from atoll.launch.part import Part
 from atoll.launch.up import Launch
 from atoll.observe.tape.verify import verify
@@ -103,12 +104,12 @@ class Story:
 @pytest.fixture(scope="module")
 def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     home = tmp_path_factory.mktemp("story")
-    file = home / "small.toml"
-    text = RUN.format(budget=10**9, port=0, standby=0, max_away_s=20.0)
-    file.write_text(text.replace('standby = "127.0.0.1:0"', "") + "learners = 2\n")
     folder, syncer_port, orders = RunFolder(home / "run"), free_port(), home / "orders"
     orders.mkdir()
-    file.write_text(file.read_text().replace("port = 0", f"port = {syncer_port}"))
+    text = RUN.format(budget=10**9, port=syncer_port, standby=0, max_away_s=20.0, num_items=0)
+    plain = tomllib.loads(text.replace('standby = "127.0.0.1:0"', ""))
+    train = {"batch_size": 4, "data": {"max_megabytes": 0.5}}
+    file = parse_demo({**plain, "train": train, "local": {"learners": 2, "min_step_s": 0.05}})
     link = subprocess.Popen(
         [sys.executable, "-m", "atoll.chaos.proxy", str(syncer_port), "1"],
         stdin=subprocess.PIPE,
@@ -130,7 +131,7 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
         table, text = replace(part.table, command=command), text_of(invite).decode()
         return msgspec.structs.replace(part, table=table, invite=text, expects_kills=True)
 
-    launch = Launch(read_sites(file), folder, adapt=adapt)
+    launch = Launch(file.sites(folder), folder, adapt=adapt)
     made = Story(launch, looks := launch.run(), link, orders)
     try:
         made.wait("both learners", lambda: made.status and min(made.life(A), made.life(B)) > 0)
