@@ -124,7 +124,8 @@ def counted(
 ) -> tuple[tuple[Contribution, ...], tuple[tuple[str, float], ...]]:
     """Apply the rule to a merge. Returns its contributions, and the fragment's new leads.
 
-    A *lead* says how far some data is ahead of the last, in steps divided by its share.
+    A *lead* says how far some data is ahead of the last, in steps of the data with the largest
+    share. In that unit it stays within a round when sites come and go.
     """
     shares = shares_of(state, settings, run)
     data = {name: data_of(name, site, run) for name, site in expected(state).items()}
@@ -132,12 +133,12 @@ def counted(
     if not ours:
         return tuple(contributions), tuple(fragment.leads.items())
     before = {each: fragment.leads.get(each, 0.0) for each in shares}
-    offered = dict.fromkeys(shares, 0.0)
+    offered, largest = dict.fromkeys(shares, 0.0), max(shares.values())
     for each in ours:
         source = data[each.cut.id.learner]
-        offered[source] += each.cut.steps * each.scale / shares[source]
+        offered[source] += each.cut.steps * each.scale * largest / shares[source]
     last = min(before[each] + offered[each] for each in shares)
-    limit = last + settings.period_steps(fragment.version) / max(shares.values())
+    limit = last + settings.period_steps(fragment.version)
     gained = {each: min(offered[each], max(0.0, limit - before[each])) for each in shares}
 
     step_weight = _step_weight(state, shares, data)
