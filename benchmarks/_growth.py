@@ -192,12 +192,15 @@ def slope(points: Points) -> float:
 
 
 def usage(pid: int) -> dict[str, float]:
-    """What a process uses now. Empty if it is gone."""
+    """What a process uses now. Empty if it is gone.
+
+    Its memory is without mapped files: the system drops those at times, which would hide growth.
+    """
     home = Path("/proc") / str(pid)
     try:
         status = dict(line.split(":", 1) for line in (home / "status").read_text().splitlines())
         descriptors = len(list((home / "fd").iterdir()))
-        rss_mb, threads = int(status["VmRSS"].split()[0]) / 1024, int(status["Threads"])
+        rss_mb, threads = int(status["RssAnon"].split()[0]) / 1024, int(status["Threads"])
     except (OSError, KeyError, ValueError):
         return {}
     return {"rss_mb": rss_mb, "descriptors": float(descriptors), "threads": float(threads)}

@@ -24,7 +24,7 @@ def test_demo_files_of_the_project_are_valid() -> None:
 @pytest.mark.parametrize(
     ("tables", "fix"),
     [
-        ({"train": 3}, "3 has to be a table"),
+        ({"train": 3}, "train = 3: this has to be a table"),
         ({"run": {"run": "x"}}, "needs budget_tokens or budget_steps"),
         ({"local": {"learners": 0}}, ">= 1"),
     ],

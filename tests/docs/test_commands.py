@@ -18,9 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from torch import nn
 
-import atoll
 import forked
 from atoll.run.run_folder import free_port
 from atoll.run.watcher import watcher_at
@@ -107,21 +105,15 @@ class Reader:
             self._running.pop(self._key("site-b")).kill()
             self._wait(lambda status: status["learners"]["site-b"]["state"] == "away")
         if command in ("export", "move") and not self._status().get("tally", {}).get("merges"):
-            self._train()
+            self._start_learner("site-c")
         if "19" in words:
             self._wait(lambda _: bool(self._snapshots()))
             words[words.index("19")] = str(self._snapshots()[0]["number"])
 
-    def _train(self) -> None:
-        if self._status().get("phase") == "training":
-            self._start_learner("site-c")
-        else:  # the reader brings a model
-            model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(8)))
-            with atoll.join(model, invite=f"{self._run}/run.invite", name="site-c") as learner:
-                learner.step(tokens=1)
-
     def _start_learner(self, name: str) -> None:
-        self._start("learner", "--invite", f"{self._run}/run.invite", "--name", name)
+        self._start(
+            "learner", "--invite", f"{self._run}/run.invite", "--name", name, "batch_size=4"
+        )
 
     def _snapshots(self) -> Any:
         return json.loads(self._finish("export", self._run, "--list", "--json"))["snapshots"]

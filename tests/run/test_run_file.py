@@ -66,7 +66,7 @@ def test_missing_settings_are_chosen_to_fit_the_others() -> None:
 
 
 def test_missing_run_file_names_the_fix(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="atoll init"):
+    with pytest.raises(SettingsError, match="check the name"):
         read_run_file(tmp_path / "none.toml")
 
 

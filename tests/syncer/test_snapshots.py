@@ -270,7 +270,7 @@ def test_merge_on_a_full_disk_gets_the_room_of_the_older_snapshot(tmp_path: Path
     site = Site(tmp_path)
     with site.served():
         site.until_folded(2)
-        older = tmp_path / RUN / site.blobs.names("snap")[0]
+        older = tmp_path / RUN / next(filter(is_fold, site.blobs.names("f/01")))
         site.disk.before = lambda name: refuse() if ".step." in name and older.exists() else None
         site.rounds()
     site.check(site.blobs)

@@ -22,7 +22,7 @@ from atoll.run.run_folder import RunFolder
 
 def demo(
     file: Annotated[
-        Path | None, typer.Argument(help="Other settings for the run and the built-in trainer.")
+        Path | None, typer.Argument(help="Settings of your own: see docs/contributing/demo.md.")
     ] = None,
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Run folder. Default: a new one in runs/.")

@@ -27,7 +27,7 @@ class RunDisplay:
     def __init__(self) -> None:
         self.console = Console(stderr=True)
         self._live = Live(console=self.console, refresh_per_second=2)
-        self._seen = 0
+        self._seen = self._tenths = 0
         self._stage = StartupStage("")
 
     def show(self, progress: Progress) -> None:
@@ -42,6 +42,9 @@ class RunDisplay:
             self.show_stage(progress.doing)
             return
         self._live.update(view(progress), refresh=True)
+        if not self.console.is_terminal and self._tenths < (tenths := int(10 * progress.share)):
+            self._tenths = tenths  # a log file gets no live display
+            self.console.print(f"{tenths}0% of the run is done")
 
     def show_stage(self, what: str) -> None:
         """Show the current startup stage, which may take a while on a slow machine."""

@@ -33,7 +33,8 @@ def learner(
     settings: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="KEY=VALUE...", help="Such as batch_size=8, model.preset=micro or device=cuda."
+            metavar="KEY=VALUE...",
+            help="Such as model.preset=micro: see docs/contributing/demo.md.",
         ),
     ] = None,
     min_step_s: Annotated[

@@ -99,10 +99,11 @@ def read_demo_file(path: Path) -> DemoFile:
 def parse_demo(plain: Mapping[str, Any]) -> DemoFile:
     """Check the tables of a demo file, and fill in the defaults."""
     rest = dict(plain)
-    train, local, protocol = (rest.pop(key, {}) for key in ("train", "local", "protocol"))
-    for table in (train, local, protocol):
+    tables = {key: rest.pop(key, {}) for key in ("train", "local", "protocol")}
+    for key, table in tables.items():
         if not isinstance(table, Mapping):
-            raise SettingsError(f"{table!r} has to be a table of settings")
+            raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
+    train, local, protocol = tables.values()
     machine = from_table(LocalSettings, local, "local")
     syncer = parse({**rest, "protocol": {"M": machine.learners, **protocol}})
     if not syncer.run.budget:

@@ -1,4 +1,4 @@
-"""The health of a run in one word, with the reason: what `watch`, `train` and the page show first.
+"""The health of a run in one word, with the reason: what `watch`, `up` and the page show first.
 
 Health is derived from the status about once a second. Little is remembered between checks: when the
 state last changed, the recent merges, and how many learners took part in them.

@@ -31,10 +31,10 @@ from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status, store_of
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
-from atoll.store.log import TileDamaged
-from atoll.store.log.chain import Chain
+from atoll.store.log import LogDamaged, TileDamaged
+from atoll.store.log.chain import VERSIONS, Chain
 from atoll.store.log.reader import read_run, read_run_in
-from atoll.store.log.snapshots import SNAPSHOTS, read_snapshot, snapshot_name
+from atoll.store.log.snapshots import read_snapshot, snapshot_name
 from atoll.store.log.versions import stored_model
 from atoll.syncer.model_files import load_model_files
 from atoll.syncer.settings import SyncerSettings
@@ -129,15 +129,26 @@ def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
     name, retention = settings.run.run, settings.retention
     try:
         blobs, run = read_run_in(folder.place, name)
-        names = blobs.names(SNAPSHOTS)  # on a full disk, some were deleted early
+        files = {each.rpartition(".")[0] for each in blobs.names(VERSIONS)}
+        kept = () if run.snapshot is None else run.snapshot.kept
+        whole = [each for each in kept if _has_model(blobs, each.entry, files)]
     except StoreError as error:
         raise NotPublishedError(f"can't read run {name!r} in {folder.root}: {error}") from error
-    kept = () if run.snapshot is None else run.snapshot.kept
     found = []
-    for each in (each for each in kept if snapshot_name(each.entry) in names):
+    for each in whole:
         why = retention.reason(each, kept) or "will be deleted at the next snapshot"
         found.append(KeptSnapshot(each.entry, each.tokens, each.written_s, each.num_bytes, why))
     return found
+
+
+def _has_model(blobs: Blobs, entry: int, files: set[str]) -> bool:
+    """Whether a snapshot's model can still be read. On a full disk, some are deleted early."""
+    try:
+        snapshot = read_snapshot(blobs, snapshot_name(entry))
+    except LogDamaged:
+        return False
+    chains = snapshot.chains.values() if snapshot else ()
+    return snapshot is not None and all(e.name in files for chain in chains for e in chain.needed)
 
 
 def from_snapshot(folder: RunFolder, number: int) -> Parameters:

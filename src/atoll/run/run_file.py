@@ -44,13 +44,16 @@ def read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
-        raise SettingsError(f"there is no run file {path}: `atoll init` writes one") from None
+        raise SettingsError(
+            f"there is no run file {path}: check the name. docs/settings.md says what one contains"
+        ) from None
     except IsADirectoryError:
         raise SettingsError(f"{path} is a folder: use the run file in it, NAME.toml") from None
     except UnicodeDecodeError as error:
         raise SettingsError(f"{path} isn't a run file: `atoll init` writes one") from error
     except tomllib.TOMLDecodeError as error:
-        raise SettingsError(f'{path}: {error}. Strings need quotes, as in rule = "mean"') from error
+        hint = '. Strings need quotes, as in rule = "mean"' * ("Invalid value" in str(error))
+        raise SettingsError(f"{path}: {error}{hint}") from error
     except OSError as error:
         raise SettingsError(f"can't read the run file {path}: {error.strerror}") from error
 
@@ -68,7 +71,10 @@ def parse(plain: Mapping[str, Any]) -> SyncerSettings:
     """Check the tables of a run file, and fill in the defaults."""
     for key, value in plain.items():
         if key in ("train", "local"):
-            raise SettingsError(f"only `atoll demo` and `atoll chaos` read [{key}]: remove it")
+            raise SettingsError(
+                f"only `atoll demo` and `atoll chaos` read [{key}]: remove it. "
+                "`atoll learner` takes KEY=VALUE instead"
+            )
         if key not in SYNCER_KEYS:
             raise SettingsError(unknown_key(key, SYNCER_KEYS))
         if key not in TOP_LEVEL_KEYS and not isinstance(value, Mapping):

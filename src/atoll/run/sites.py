@@ -127,9 +127,10 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
     tables = plain.get("site", [])
     if not isinstance(tables, list):
         raise SettingsError("[site]: write [[site]], once for each site")
-    for table in (*tables, *(plain.get(key, {}) for key in ("launch", SYNCER, *SYNCER_TABLES))):
+    named = ((key, plain.get(key, {})) for key in ("launch", SYNCER, *SYNCER_TABLES))
+    for key, table in (*(("site", each) for each in tables), *named):
         if not isinstance(table, Mapping):
-            raise SettingsError(f"{table!r} has to be a table of settings")
+            raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
     settings["run"] = {"run": name, **settings.get("run", {})}
     launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
     syncer = _table(plain.get(SYNCER, {}), plan.SyncerPlace, SYNCER, launch)

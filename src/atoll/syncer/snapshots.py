@@ -223,7 +223,7 @@ class Snapshots:
         return self._blobs.free_bytes() if isinstance(self._blobs, FolderBlobs) else sys.maxsize
 
     def make_room(self) -> None:
-        """The disk is short: keep only the newest snapshot, and the permanent ones."""
+        """The disk is short: keep only the models of the newest and the permanent snapshots."""
         if self.newest is not None and self.newest is not self._trimmed:
             with suppress(StoreError):  # the write that needs the room reports the trouble
                 self.newest = self._trimmed = make_room(self._blobs, self.newest)

@@ -12,6 +12,7 @@ from typing import Literal, get_args
 
 from atoll.core.settings import INTERNAL, Receipt
 
+# A name has four letters: they are part of each file's header (`tile_files.py`).
 Codec = Literal["fp32", "bf16", "int8", "int4"]
 CODECS: tuple[Codec, ...] = get_args(Codec)
 Rule = Literal["isotropic", "rda", "mean"]

@@ -45,7 +45,7 @@ def test_long_run_keeps_few_files_but_all_facts(tmp_path: Path) -> None:
     assert len(blobs.names("log")) == 5 + 4
 
 
-def test_snapshot_without_room_replaces_the_older_one(tmp_path: Path) -> None:
+def test_run_survives_a_damaged_snapshot_after_a_full_disk(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path)
     writer, snapshot = begin_run(blobs, "run", {}), None
     for number in range(2):
@@ -53,7 +53,8 @@ def test_snapshot_without_room_replaces_the_older_one(tmp_path: Path) -> None:
         snapshot = snapshot_of(blobs, writer, list(range(number + 1)), snapshot)
     assert snapshot is not None
     assert make_room(blobs, snapshot).kept == snapshot.kept[-1:]
-    assert len(blobs.names("snap")) == len(blobs.names("f")) == 1
+    assert len(blobs.names("f")) == 1, "the older snapshot's model has made room"
+    (tmp_path / blobs.names("snap")[-1]).write_bytes(b"damaged")
     assert facts_of(read_run(blobs)) == [0, 1]
 
 

@@ -51,19 +51,17 @@ class Retention:
         return f"{now / self.num_permanent:.0%}" if now > before else ""
 
 
-def remove_unneeded(blobs: Blobs, newest: Snapshot, is_urgent: bool = False) -> None:
+def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
     """Delete everything that isn't needed for a restart or by a kept snapshot.
 
     This is safe even if the syncer hasn't yet noticed that another one has taken over. Its newest
     snapshot is older than the new owner's, so it only deletes what the new owner doesn't need
     either.
-
-    If it `is_urgent` because the disk is short, only the newest snapshot is kept for a restart.
     """
     stays = {snapshot_name(each.entry) for each in newest.kept}
     old = [name for name in blobs.names(SNAPSHOTS) if number_in(name) < newest.entry]
     unneeded = [name for name in old if name not in stays]
-    oldest = newest if is_urgent else _oldest_to_recover_from(blobs, newest)
+    oldest = _oldest_to_recover_from(blobs, newest)
     if oldest is not None:
         owners = {entry_name(number) for number in newest.owners}
         entries = [name for name in blobs.names(LOG) if number_in(name) <= oldest.entry]
@@ -105,10 +103,13 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
 
 
 def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
-    """Free disk space: delete the older snapshots that aren't permanent, and what only they need.
-    Returns the newest snapshot, with its shorter list of kept ones.
+    """Free disk space: delete the model of the older snapshots that aren't permanent. Returns the
+    newest snapshot, with its shorter list of kept ones.
+
+    The snapshots themselves and the log are small, and stay: if the newest snapshot gets damaged,
+    a restart needs them, but not their model.
     """
     kept = tuple(each for each in newest.kept if each.mark or each.entry == newest.entry)
     newest = msgspec.structs.replace(newest, kept=kept)
-    remove_unneeded(blobs, newest, is_urgent=True)
+    blobs.delete(_old_versions(blobs, newest, newest))
     return newest
