@@ -223,11 +223,11 @@ class OwnData(Payload):
             self.ahead = {key: n for key, n in self.ahead.items() if key[0] != order.fragment}
         for one, other in permutations(gained, 2):
             key = (order.fragment, one, other)
-            self.ahead[key] = max(0.0, self.ahead.get(key, 0.0) + gained[one] - gained[other])
+            # A round is one of the largest data, and that changes when a larger one joins.
             largest = max(self.sizes.get(each, 1.0) for each in gained)
-            assert self.ahead[key] * largest <= 2 * self.settings.H + 1e-6, (
-                f"{one} ran ahead of {other}"
-            )
+            more = (gained[one] - gained[other]) * largest
+            self.ahead[key] = max(0.0, self.ahead.get(key, 0.0) + more)
+            assert self.ahead[key] <= 2 * self.settings.H + 1e-6, f"{one} ran ahead of {other}"
         return super().merge(order, contributions)
 
 
