@@ -18,6 +18,12 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.atoll-ready
+TOOLS := dev
+# A first `make demo` doesn't wait for the developers' tools.
+ifeq ($(MAKECMDGOALS)$(wildcard $(STAMP)),demo)
+STAMP := $(VENV)/.atoll-demo
+TOOLS :=
+endif
 EXTRAS := dev,browser,deepspeed,s3-server,hf,jax,lightning,plots,ray,sentences
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
@@ -45,7 +51,7 @@ help:
 
 $(STAMP): pyproject.toml constraints.txt scripts/setup_venv.py
 	@$(PYTHON) scripts/setup_venv.py --venv $(VENV) --torch '$(TORCH)' \
-		--venv-flags='$(VENV_FLAGS)' --stamp $@
+		--venv-flags='$(VENV_FLAGS)' --extras '$(TOOLS)' --stamp $@
 
 # Run setup again if TORCH or VENV_FLAGS is given and differs from the last setup.
 ifneq ($(filter-out file undefined,$(origin TORCH) $(origin VENV_FLAGS)),)

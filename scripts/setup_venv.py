@@ -261,11 +261,9 @@ def set_up(environment: Environment, wanted: str, extras: str, package: Path | N
     site_names = frozenset(normal_name(name) for name in names)
     pins.write_text(pins_for(constraints, torch_version, site_names), encoding="utf-8")
     size = "about 0.8 GB; minutes" if "hf" in extras else "about 0.1 GB besides torch; a minute"
-    what = [str(package)] if package else ["--editable", f".[{extras}]"]
-    say(
-        f"installing {package.name if package else f'Atoll with [{extras}]'} "
-        f"and its dependencies, {size}"
-    )
+    extras = f"[{extras}]" if extras else ""
+    what = [str(package)] if package else ["--editable", f".{extras}"]
+    say(f"installing {package.name if package else f'atoll{extras}'} and its dependencies, {size}")
     pinned_quietly = ["-qq", "--constraint", str(pins)]
     # Install the build tool first. Otherwise pip downloads another one.
     environment.pip(*pinned_quietly, "--no-deps", BUILD_TOOL)

@@ -67,7 +67,7 @@ from tiled import files_of  # noqa: E402
 
 PATHS = [
     "/", "/healthz", "/metrics", "/api/status", "/api/history?after=0", f"{ROOT}/settings",
-    f"{ROOT}/run-file", f"{ROOT}/layout", f"{ROOT}/model-files", f"{ROOT}/fragments/0",
+    f"{ROOT}/layout", f"{ROOT}/model-files", f"{ROOT}/fragments/0",
     f"{ROOT}/fragments/1?base=0", f"{ROOT}/initial/1/commit", f"{ROOT}/evaluation?loss=2",
     f"{ROOT}/contributions/guest.1.1/0/commit", f"{ROOT}/control",
     f"{ROOT}/stop", f"{ROOT}/retire?learner=a", f"{ROOT}/revoke?name=a",

@@ -48,8 +48,8 @@ def _kill_one(session: Session) -> None:
     progress, file = session.launch.progress, session.file
     if not session.faults and 0 < file.local.kill_at <= progress.share < 1:
         there = [name for name in file.names if name in progress.status["learners"]]
-        for name in there[len(there) // 2 :][:1]:
-            session.kill(name)
+        if there:
+            session.kill(there[len(there) // 2])
 
 
 def finish(report: Report, as_json: bool) -> None:

@@ -52,7 +52,8 @@ def read_toml(path: Path) -> dict[str, Any]:
     except UnicodeDecodeError as error:
         raise SettingsError(f"{path} isn't a run file: `atoll init` writes one") from error
     except tomllib.TOMLDecodeError as error:
-        hint = '. Strings need quotes, as in rule = "mean"' * ("Invalid value" in str(error))
+        is_value = "Invalid value" in str(error)
+        hint = '. Strings need quotes, as in rule = "mean"' if is_value else ""
         raise SettingsError(f"{path}: {error}{hint}") from error
     except OSError as error:
         raise SettingsError(f"can't read the run file {path}: {error.strerror}") from error

@@ -101,9 +101,7 @@ class ModelShard:
             shared = _empty(len(portion.shared) * ALIGN).view(-1, ALIGN)
             for at, overlaps in windows:
                 work, published = _empty(at.stop - at.start), values[at]
-                if sum(overlap.there.stop - overlap.there.start for overlap in overlaps) < len(
-                    work
-                ):
+                if sum(each.there.stop - each.there.start for each in overlaps) < len(work):
                     work.zero_()
                 for overlap in overlaps:
                     now, old = copied[overlap.of][overlap.there].to(HOST), published[overlap.here]
@@ -153,7 +151,7 @@ class ModelShard:
                             target.copy_(new[overlap.here])
 
     def advance(self, fragment: int, updates: list[TileUpdate]) -> int:
-        """Become the next version. Returns this process's overlap of its `tile_files.checksum`.
+        """Become the next version. Returns this process's part of its `tile_files.checksum`.
 
         This empties `updates`, so that a full copy is freed as the shard fills up.
         """
