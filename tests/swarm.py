@@ -219,8 +219,11 @@ class OwnData(Payload):
             )
             gained[data] += steps / self.sizes.get(data, 1.0)
             self.counted[data] += steps
-        if not order.leads:  # a trial is over
-            self.ahead = {key: n for key, n in self.ahead.items() if key[0] != order.fragment}
+        self.ahead = {  # data starts afresh after a trial, or if the run has stopped expecting it
+            key: steps
+            for key, steps in self.ahead.items()
+            if key[0] != order.fragment or {*key[1:]} <= present
+        }
         for one, other in permutations(gained, 2):
             key = (order.fragment, one, other)
             # A round is one of the largest data, and that changes when a larger one joins.
