@@ -124,7 +124,9 @@ def flaw_of_script(words: list[str]) -> str:
         return "no such script"
     text = script.read_text(encoding="utf-8")
     text += "".join(
-        path.read_text("utf-8") for path in script.parent.glob("[!_]*.py") if path.name in text
+        path.read_text("utf-8")
+        for path in script.parent.glob("*.py")
+        if path.name in text or f"from {path.stem} import" in text
     )
     options = [word for word in words if word.startswith("--")]
     unknown = [option for option in options if f'"{option}"' not in text]
