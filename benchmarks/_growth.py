@@ -3,11 +3,17 @@
 A leak ends with its process. So only processes that ran for more than half of the campaign have to
 stay within limits. For the others there are figures by role. A short run isn't judged, because its
 slopes mean nothing.
+
+Descriptors and threads also follow the learners: each brings 13 connections, and six of those have
+a thread at the syncer. So their slope mostly shows who happened to be dead when. `usage` leaves out
+what live connections explain. What remains still jumps up for a moment, as when a connection has
+broken and nobody has noticed yet. But only a leak raises its *lowest* value, so that is compared.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -28,6 +34,8 @@ JUDGED_S = 900.0
 RESOURCES = ("rss_mb", "descriptors", "threads")
 MAX_PER_HOUR = {"rss_mb": 20.0, "descriptors": 2.0, "threads": 2.0}
 """Limits for long-lived processes. For memory, the first quarter of their life is left out."""
+LIVE_STATES = ("01", "0A")
+"""ESTABLISHED and LISTEN in /proc/net/tcp. Both ends of every connection are on this machine."""
 MAX_FILE_GROWTH = 1.25
 """The log grows between snapshots and is trimmed after each, so we compare the peaks of the run's
 two halves. The lows mean nothing: two snapshots in quick succession leave almost no log."""
@@ -61,11 +69,12 @@ class Life:
 
     def slopes(self) -> dict[str, float]:
         """The growth of each resource per hour."""
-        result = {}
-        for name in RESOURCES:
-            from_s = max(WARM_S, self.lasted_s / 4) if name == "rss_mb" else WARM_S
-            result[name] = round(slope(self.points(name, from_s)) * 3600, 2)
-        return result
+        per_s = {
+            "rss_mb": slope(self.points("rss_mb", max(WARM_S, self.lasted_s / 4))),
+            "descriptors": slope(floors(self.points("descriptors", WARM_S))),
+            "threads": slope(floors(self.points("threads", WARM_S))),
+        }
+        return {name: round(3600 * value, 2) for name, value in per_s.items()}
 
 
 @dataclass
@@ -184,6 +193,15 @@ def describe(points: Points) -> dict[str, float]:
     }
 
 
+def floors(points: Points) -> Points:
+    """The lowest value of the first quarter of a series and of the last, with their times."""
+    if not points:
+        return []
+    quarter = max(1, len(points) // 4)
+    parts = (points[:quarter], points[-quarter:])
+    return [(part[0][0], min(value for _, value in part)) for part in parts]
+
+
 def slope(points: Points) -> float:
     """The slope of a least-squares line, per second."""
     if len({at_s for at_s, _ in points}) < 2:
@@ -195,15 +213,36 @@ def usage(pid: int) -> dict[str, float]:
     """What a process uses now. Empty if it is gone.
 
     Its memory is without mapped files: the system drops those at times, which would hide growth.
+    Its descriptors are without live connections. One whose other end is gone does count.
     """
     home = Path("/proc") / str(pid)
     try:
         status = dict(line.split(":", 1) for line in (home / "status").read_text().splitlines())
-        descriptors = len(list((home / "fd").iterdir()))
-        rss_mb, threads = int(status["RssAnon"].split()[0]) / 1024, int(status["Threads"])
+        rss_mb = int(status["RssAnon"].split()[0]) / 1024
+        # In this order, a connection that ends meanwhile is counted once too often, never too few.
+        opened = [str(path.readlink()) for path in (home / "fd").iterdir()]
+        live = live_sockets()
+        descriptors = len([target for target in opened if target not in live])
+        names = [path.read_text().strip() for path in home.glob("task/*/comm")]
     except (OSError, KeyError, ValueError):
         return {}
-    return {"rss_mb": rss_mb, "descriptors": float(descriptors), "threads": float(threads)}
+    return {"rss_mb": rss_mb, "descriptors": float(descriptors), "threads": num_threads(names)}
+
+
+def live_sockets() -> set[str]:
+    """The TCP sockets that listen or have a peer, as the links in /proc/PID/fd name them."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    return {f"socket:[{row[9]}]" for row in rows if row[3] in LIVE_STATES}
+
+
+def num_threads(names: list[str]) -> float:
+    """How many threads may be a leak, given their names.
+
+    One that serves a connection holds its descriptor, and is counted there. A pool fills slowly,
+    up to its size, with threads such as `bulk_3`. Only a second `bulk_3` is one too many.
+    """
+    in_pools = {name for name in names if re.search(r"_\d+$", name)}
+    return float(len(names) - len(in_pools) - names.count("serve"))
 
 
 def children_of(pid: int) -> list[int]:

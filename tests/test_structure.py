@@ -102,6 +102,12 @@ def test_core_never_iterates_over_a_set() -> None:
     assert_none(listed(sources("core"), lambda tree, _: rules.core_set_iteration(tree)))
 
 
+def test_threads_and_tasks_are_started_in_one_way() -> None:
+    paths = set(sources()) - set(sources("simulator"))  # it has a Timer of its own, and no threads
+    paths.remove(SOURCE / "threads.py")
+    assert_none(listed(sorted(paths), lambda tree, _: rules.background_work(tree)))
+
+
 def test_wire_has_no_sockets() -> None:
     assert_none(listed(sources("control/wire"), lambda tree, _: rules.wire_imports(tree)))
 

@@ -285,3 +285,23 @@ def _walked_by(node: ast.AST) -> list[ast.expr]:
         if isinstance(node.func, ast.Attribute) and node.func.attr == "pop" and not node.args:
             return [node.func.value]
     return []
+
+
+STARTERS = {
+    "Thread": "new_thread",
+    "Timer": "new_thread",
+    "start_new_thread": "new_thread",
+    "create_task": "start_task",
+    "ensure_future": "start_task",
+    "ThreadPoolExecutor": "thread_pool",
+}
+"""What starts work in the background, and what to use from `atoll.threads` instead."""
+
+
+def background_work(tree: ast.AST) -> Iterator[Complaint]:
+    """Threads and tasks are started through `atoll.threads`, so that none of them dies quietly."""
+    for node in ast.walk(tree):
+        used = [node.func] if isinstance(node, ast.Call) else getattr(node, "bases", [])
+        for name in map(_last_name, used):
+            if name in STARTERS:
+                yield Complaint(node.lineno, f"use atoll.threads.{STARTERS[name]}, not {name}")

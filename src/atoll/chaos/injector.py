@@ -17,6 +17,7 @@ from atoll.chaos.faults import Struck, Targets
 from atoll.chaos.kinds import SYNCER
 from atoll.demo.report import KILL
 from atoll.observe.status import Status
+from atoll.threads import new_thread
 
 PATIENCE_S = 90.0
 """The longest that a fault waits for its target to recover from the previous one."""
@@ -52,7 +53,7 @@ class Injector:
     def begin(self) -> None:
         """Start the thread. Fault times are measured from now."""
         self.begun_s = self.clock()
-        self._thread = threading.Thread(target=self._run, name="atoll-faults", daemon=True)
+        self._thread = new_thread("faults", self._run, on_crash=self._crashed)
         self._thread.start()
 
     @property
@@ -107,20 +108,20 @@ class Injector:
 
     def _run(self) -> None:
         waiting = list(self.faults)
-        try:
-            while (waiting or self._active()) and not self._stop.is_set():
-                now_s = self.clock() - self.begun_s
-                for fault in [each for each in waiting if each.at_s <= now_s]:
-                    if self._inject_if_ready(fault, now_s - fault.at_s):
-                        waiting.remove(fault)
-                for each in self._active():
-                    if self.clock() >= each.done_s + each.fault.for_s:
-                        self.targets.lift(each.fault)
-                        each.lifted_s = self.clock()
-                time.sleep(TICK_S)
-            self.left_out = waiting
-        except BaseException as error:  # noqa: BLE001  # `Campaign` raises it in the main thread
-            self.error = error
+        while (waiting or self._active()) and not self._stop.is_set():
+            now_s = self.clock() - self.begun_s
+            for fault in [each for each in waiting if each.at_s <= now_s]:
+                if self._inject_if_ready(fault, now_s - fault.at_s):
+                    waiting.remove(fault)
+            for each in self._active():
+                if self.clock() >= each.done_s + each.fault.for_s:
+                    self.targets.lift(each.fault)
+                    each.lifted_s = self.clock()
+            time.sleep(TICK_S)
+        self.left_out = waiting
+
+    def _crashed(self, error: Exception) -> None:
+        self.error = error  # `Campaign` raises it in the main thread
 
     def _inject_if_ready(self, fault: PlannedFault, late_s: float) -> bool:
         """Inject a fault if its target is ready. Returns whether it was injected."""

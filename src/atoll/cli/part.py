@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -24,6 +23,7 @@ from atoll.observe.status import load_status
 from atoll.run.run_folder import RunFolder
 from atoll.run.sites import HERE
 from atoll.store import StoreError
+from atoll.threads import exit_on_crash, new_thread
 
 
 def part(
@@ -48,7 +48,7 @@ def _serve(me: Part, home: Path) -> int:
         (folder.root / name).parent.mkdir(parents=True, exist_ok=True)
         replace_private(folder.root / name, text.encode())
     if me.max_alone_s and not me.keeps_serving:
-        threading.Thread(target=_stop_after_end, args=(me, folder), daemon=True).start()
+        new_thread("after-end", lambda: _stop_after_end(me, folder), on_crash=exit_on_crash).start()
     try:
         syncer(folder.run_file if is_here else folder.root / SETTINGS, host=me.host)
     except typer.Exit as end:

@@ -12,10 +12,10 @@ import os
 import shlex
 import signal
 import socket
-import threading
 import time
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from atoll.control.access import site
@@ -31,6 +31,7 @@ from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.run.sites import HERE
 from atoll.run.watcher import Look, RefusedHereError, Watcher
 from atoll.store.log import OtherRun
+from atoll.threads import exit_on_crash, new_thread
 
 CANT_REACH = "can't reach the syncer"
 """`atoll up` looks for these words at the end of a new site's log."""
@@ -89,7 +90,8 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> tuple[int, str]:
             healthy_s=0.0 if part.expects_kills else HEALTHY_S,
         )
         alone: list[str] = []
-        threading.Thread(target=_stop_if_alone, args=(part, watcher, alone), daemon=True).start()
+        watch = partial(_stop_if_alone, part, watcher, alone)
+        new_thread("alone", watch, on_crash=exit_on_crash).start()
         verdict = Supervisor(me).run()
         return (site.MISTAKE, alone[0]) if alone else verdict
 

@@ -10,7 +10,6 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -30,6 +29,7 @@ from atoll.run.run_file import dump, read_run_file, to_plain
 from atoll.run.run_folder import LOOPBACK, RunFolder
 from atoll.run.sites import HERE, SitesFile, SiteTable
 from atoll.syncer.settings import SyncerSettings
+from atoll.threads import thread_pool
 
 NUM_CALLS = 8
 """How many engines are called at once. An SSH server turns away more than ten logins."""
@@ -57,7 +57,7 @@ class Places:
 
 def at_once(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Call a function for all items in threads. An error is raised once all calls are over."""
-    with ThreadPoolExecutor(NUM_CALLS) as threads:
+    with thread_pool("engine", NUM_CALLS) as threads:
         calls = [threads.submit(function, each) for each in items]
     return [each.result() for each in calls]
 

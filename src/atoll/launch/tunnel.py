@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from atoll.control.access.private import replace_private
 from atoll.launch.part import SshTunnel
 from atoll.run.run_folder import LOOPBACK
+from atoll.threads import exit_on_crash, new_thread
 
 CONNECT_S = 5
 SSH = ("ssh", "-T", "-oBatchMode=yes", f"-oConnectTimeout={CONNECT_S}", "-oServerAliveInterval=5")
@@ -87,7 +88,7 @@ class Forward:
         self._commands = commands
         self._errors: dict[int, str] = {}
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name="atoll-tunnel", daemon=True)
+        self._thread = new_thread("tunnel", self._keep, on_crash=exit_on_crash)
 
     @property
     def why_not(self) -> str:

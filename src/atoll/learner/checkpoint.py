@@ -38,6 +38,7 @@ from atoll.core.syncer.causes import DISK
 from atoll.learner.island.devices import has_streams, on_stream, side_stream
 from atoll.tensors.describe import is_sharded, local_shard
 from atoll.tensors.raw_bytes import byte_view
+from atoll.threads import log_crash, new_thread
 
 REWARM_STEPS = 20
 """Number of warm-up steps after a fresh start."""
@@ -170,7 +171,7 @@ class Checkpoint:
         self._stopping = threading.Event()
         self._asked = deque[Tensor](), queue.SimpleQueue[Tensor | None]()
         """Tensors for the training thread to copy to the host, and where to put the copies."""
-        self._thread = threading.Thread(target=self._run, name="atoll-checkpoint", daemon=True)
+        self._thread = new_thread("checkpoint", self._run, on_crash=log_crash)
 
     def start(self, tell: Callable[[ev.Trouble], None] = lambda _: None) -> None:
         """Start writing the file periodically. Disk problems are reported to `tell`."""

@@ -32,6 +32,7 @@ from atoll.links import describe_failure
 from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
+from atoll.threads import new_thread
 
 FIRST_PAUSE_S = 0.2
 LONGEST_PAUSE_S = 5.0
@@ -74,9 +75,7 @@ class ControlLink:
         self._connect_wanted.set()
         if not self._threads:
             for task in (self._receive, self._send):
-                thread = threading.Thread(
-                    target=self._run, args=(task,), name="atoll-control", daemon=True
-                )
+                thread = new_thread("control", task, on_crash=self._tell)
                 self._threads.append(thread)
                 thread.start()
 
@@ -96,12 +95,6 @@ class ControlLink:
             _drop(connection)
 
     # ------------------------------------------------------------ the link's own threads
-
-    def _run(self, task: Callable[[], None]) -> None:
-        try:
-            task()
-        except BaseException as error:  # noqa: BLE001  # report any crash to the driver
-            self._tell(error)
 
     def _receive(self) -> None:
         where, addresses = self.endpoint.where, self.endpoint.addresses

@@ -40,6 +40,7 @@ from atoll.store.interface import Blobs
 from atoll.store.log import OtherRun
 from atoll.store.log.identity import check_run
 from atoll.store.places import store_at
+from atoll.threads import new_thread
 
 GAP_S = 1.0
 """How long to delay a letter that only carries a new frame. Buckets charge for every write."""
@@ -71,6 +72,8 @@ class Conversation:
         """When the last reply came, or the first letter was written. Infinite until then."""
         self._store: Blobs | None = None
         self._threads: list[threading.Thread] = []
+        self._crash: Exception | None = None
+        """What has ended one of the threads. No command can be answered after that."""
 
     def store(self) -> Blobs:
         """The store. It is opened on first use, because a bucket client starts threads that
@@ -95,6 +98,8 @@ class Conversation:
         with self._changed:
             if self._is_closing:
                 raise GivenUpError("this learner has left")
+            if self._crash is not None:
+                raise self._crash
             asked = Asked(next(self._numbers), request.method, request.path, bytes(request.body))
             self._asked[asked.number] = (asked, answered)
             self._write_within(0.0)
@@ -136,7 +141,7 @@ class Conversation:
         self._write_at_s = min(self._write_at_s, time.monotonic() + delay_s)
         if not self._threads:
             for task in (self._write, self._read):
-                thread = threading.Thread(target=task, name="atoll-letters", daemon=True)
+                thread = new_thread("letters", task, on_crash=self._crashed)
                 self._threads.append(thread)
                 thread.start()
         self._changed.notify_all()
@@ -145,7 +150,13 @@ class Conversation:
     def _is_waiting(self) -> bool:
         return self._wants_news or bool(self._asked)
 
-    def _fail(self, error: LinkError) -> None:
+    def _crashed(self, error: Exception) -> None:
+        with self._changed:
+            self._crash = error
+            self._tell(error)
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
         """The syncer can't be reached: fail all open commands, and stop waiting for news."""
         with self._changed:
             asked, self._asked, self._silent_since_s = self._asked, {}, math.inf

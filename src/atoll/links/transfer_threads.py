@@ -21,6 +21,7 @@ from concurrent.futures import Future
 from typing import Protocol
 
 from atoll.links.bulk_connection import Answer, Request
+from atoll.threads import OnCrash, new_thread
 
 
 class Connection(Protocol):
@@ -58,7 +59,7 @@ class TransferThreads:
         self,
         num_threads: int,
         connect: Callable[[], Connection],
-        on_crash: Callable[[BaseException], None],
+        on_crash: OnCrash,
     ):
         self.num_threads = num_threads
         self._connect = connect
@@ -73,8 +74,7 @@ class TransferThreads:
     def submit(self, task: Task) -> Future[None]:
         """Run a task when a thread is free, with that thread's connection."""
         for number in range(0 if self._threads else self.num_threads):
-            name = f"atoll-bulk-{number}"
-            self._threads.append(threading.Thread(target=self._work, name=name, daemon=True))
+            self._threads.append(new_thread(f"bulk-{number}", self._work, on_crash=self._on_crash))
             self._threads[-1].start()
         done: Future[None] = Future()
         self._tasks.put((task, done))
@@ -146,7 +146,5 @@ class TransferThreads:
                     finally:  # the waiting thread may now reuse its memory
                         done.set_result(None)
                 del item, task  # an idle thread mustn't keep a fragment's tiles in memory
-        except BaseException as error:  # noqa: BLE001  # report any crash to the driver
-            self._on_crash(error)
         finally:
             connection.close()

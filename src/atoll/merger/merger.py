@@ -58,6 +58,7 @@ from atoll.tensors.raw_bytes import fresh_bytes
 from atoll.tensors.settings import LARGE_NUMEL
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
+from atoll.threads import thread_pool
 
 READERS = 16
 """How many files to read from a bucket at once."""
@@ -105,9 +106,9 @@ class Merger:
         ]
         self._use = kernels(fast=layout.numel >= LARGE_NUMEL)  # loading them takes a second or more
         self._owed = OwedTiles(assignment.state_bytes, assignment.scratch)
-        self._threads = ThreadPoolExecutor(assignment.num_threads, "atoll-tiles")
-        self._folders = ThreadPoolExecutor(assignment.num_threads, "atoll-fold")
-        self._readers = ThreadPoolExecutor(READERS, "atoll-read")
+        self._threads = thread_pool("tiles", assignment.num_threads)
+        self._folders = thread_pool("fold", assignment.num_threads)
+        self._readers = thread_pool("read", READERS)
         self._lock = threading.Lock()
         self._uploads: dict[int, _Held] = {}
         self._dropped: OrderedDict[int, None] = OrderedDict()

@@ -20,6 +20,7 @@ import msgspec
 
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.orders import Failure, OnLost
+from atoll.threads import new_thread
 
 StartCall = Callable[[str, tuple[Any, ...]], Future[Any] | None]
 """Starts a call without blocking. Returns None if the call needs no answer."""
@@ -65,8 +66,8 @@ class Pipe:
         """Start the threads. The other end reads `first`, if given, with `read_first`."""
         if first is not None:
             self._unsent.put(first)
-        for work in (self._read, self._write):
-            threading.Thread(target=work, name="atoll-pipe", daemon=True).start()
+        new_thread("pipe", self._read, on_crash=self._end).start()
+        new_thread("pipe", self._write, on_crash=self._end).start()
 
     def call(self, method: str, *args: Any) -> Future[Any]:
         """Start a call. Never blocks."""
@@ -95,14 +96,14 @@ class Pipe:
                 self._sock.sendall(len(body).to_bytes(4, "big") + body)
 
     def _read(self) -> None:
-        lost: Exception = MergerLost("a merger's process has ended")
-        try:
-            with self._sock, self._sock.makefile("rb") as file, suppress(OSError):
-                while size := int.from_bytes(file.read(4), "big"):
-                    if len(body := file.read(size)) == size:
-                        self._handle(msgspec.msgpack.decode(body, type=_Message))
-        except Exception as error:  # noqa: BLE001  # edge of the thread: both sides end with it
-            lost = error
+        with self._sock, self._sock.makefile("rb") as file, suppress(OSError):
+            while size := int.from_bytes(file.read(4), "big"):
+                if len(body := file.read(size)) == size:
+                    self._handle(msgspec.msgpack.decode(body, type=_Message))
+        self._end(MergerLost("a merger's process has ended"))
+
+    def _end(self, lost: Exception) -> None:
+        """Fail all calls, now and later."""
         self._unsent.put(None)
         with self._lock:
             self._lost, waiting, self._waiting = lost, self._waiting, {}

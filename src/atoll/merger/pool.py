@@ -42,6 +42,7 @@ from atoll.store.log.chain import Chain, Saved, Stored, files_of, place_of
 from atoll.tensors import Layout
 from atoll.tensors.settings import LARGE_NUMEL, Codec
 from atoll.tensors.trust import Sums
+from atoll.threads import new_thread
 
 OWN_PROCESS_TILES = 16
 """A model with this many tiles' worth of values gets merger processes."""
@@ -112,7 +113,7 @@ class MergerPool:
         else:
             start = options.start_gate_call
             self.mergers = [MergerProcess(each, start, self._lost) for each in assignments]
-        threading.Thread(target=self._watch, name="atoll-mergers", daemon=True).start()
+        new_thread("mergers", self._watch, on_crash=self._lost).start()
 
     def close(self) -> None:
         """Stop the mergers."""

@@ -15,7 +15,7 @@ import socket
 import struct
 import subprocess
 import sys
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ import msgspec
 from atoll.merger import MergerLost
 from atoll.merger.orders import Assignment, GateCalls, MergerCalls, OnLost, Permit, TileRequest
 from atoll.merger.pipe import Pipe, StartCall, read_first
+from atoll.threads import thread_pool
 
 HANDED = struct.Struct("<QI")
 """What comes with a connection: its number, and its lane."""
@@ -116,7 +117,7 @@ def main(calls: socket.socket, connections: socket.socket) -> None:
     assignment = msgspec.msgpack.decode(body, type=Assignment)
     logging.basicConfig(format=f"%(asctime)s %(levelname)s merger {assignment.number}: %(message)s")
     merger = Merger(assignment, store_at(assignment.store))
-    threads = ThreadPoolExecutor(MAX_CALLS, "atoll-call")
+    threads = thread_pool("call", MAX_CALLS)
 
     def start(method: str, arguments: tuple[Any, ...]) -> Future[Any]:
         return threads.submit(getattr(merger, method), *arguments)

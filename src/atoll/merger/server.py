@@ -34,6 +34,7 @@ from atoll.merger.orders import (
 from atoll.store import DiskFailed, StoreError
 from atoll.store.interface import Body
 from atoll.tensors.raw_bytes import byte_view
+from atoll.threads import new_thread
 
 HEAD_S = 10.0
 STALL_S = 30.0
@@ -121,7 +122,7 @@ class TileServer:
     def serve(self, sock: socket.socket, number: int, lane: int) -> None:
         """Serve a connection in a new thread."""
         client = _Client(sock, number, lane)
-        thread = threading.Thread(target=self._run, args=(client,), name="atoll-serve", daemon=True)
+        thread = new_thread("serve", lambda: self._run(client), on_crash=self._on_bug)
         self._enter(client, ("", 0), MAX_NEW)
         with self._lock:
             self._threads[client] = thread
@@ -174,8 +175,6 @@ class TileServer:
                 client.until_s = time.monotonic() + STALL_S
         except (OSError, MergerLost) as error:
             log.debug("a connection for tiles has ended: %s", error)
-        except Exception as error:  # noqa: BLE001  # edge of the thread: the merger ends with it
-            self._on_bug(error)
         finally:
             self._leave(client)
 

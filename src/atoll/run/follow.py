@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from threading import Event
@@ -23,6 +22,7 @@ from atoll.links import LinkBrokenError, LinkError
 from atoll.run.run_folder import invite_at
 from atoll.run.watcher import UnreachableError, Watcher, ask_to_stop, tell_evaluation
 from atoll.tensors.describe import describe
+from atoll.threads import thread_pool
 
 POLL_S = 1.0
 LONGEST_SILENCE_S = 600.0
@@ -54,7 +54,7 @@ class FollowedRun:
         """
         while self._phase() not in ("training", "finishing", "ended"):
             time.sleep(POLL_S)
-        with follow_run(self._watcher.invite) as follower, ThreadPoolExecutor(1) as pool:
+        with follow_run(self._watcher.invite) as follower, thread_pool("follow", 1) as pool:
             evaluated: tuple[int, ...] = ()
             while True:
                 self._look(follower, fetches=not self._wants_stop)

@@ -16,7 +16,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import lru_cache
@@ -25,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from atoll.store import BucketFailed, StoreError
 from atoll.store.interface import ANY, Body
+from atoll.threads import thread_pool
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
@@ -113,7 +113,7 @@ class BucketBlobs:
                 return []
             level = self._store.list_with_delimiter(folder)
         below = [each for each in level["common_prefixes"] if f"{each}0" > after]
-        with ThreadPoolExecutor(LISTING_THREADS) as pool:
+        with thread_pool("list", LISTING_THREADS) as pool:
             lists = pool.map(lambda each: self.names(each, after, most), below)
             names = chain((each["path"] for each in level["objects"]), *lists)
             return sorted(name for name in names if name > after)[:most]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import secrets
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from atoll.store import LateListing, StoreError
@@ -12,6 +11,7 @@ from atoll.store.bucket import SCHEMES, BucketBlobs
 from atoll.store.disk import Disk
 from atoll.store.folder import FolderBlobs
 from atoll.store.interface import Blobs
+from atoll.threads import thread_pool
 
 _BUCKET = re.compile(rf"^({'|'.join(SCHEMES)}):/+(?=[^/])")
 
@@ -62,7 +62,7 @@ def check_store(blobs: Blobs) -> None:
     write from the same client; others only fail if many clients write at the same time.
     """
     name = f"probe/{secrets.token_hex(8)}"
-    with ThreadPoolExecutor(NUM_WRITERS) as pool:
+    with thread_pool("race", NUM_WRITERS) as pool:
         bodies = [str(number).encode() for number in range(NUM_WRITERS)]
         wins = list(pool.map(lambda body: blobs.create(name, body), bodies))
     wins.append(blobs.create(name, b"once more"))

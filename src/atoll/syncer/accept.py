@@ -26,6 +26,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from atoll.control.wire.protocol import LANE
+from atoll.threads import log_crash, start_task
 
 log = logging.getLogger("atoll.syncer")
 
@@ -206,7 +207,7 @@ class Connections:
         if not self.has_room(protocol, str(address[0])):
             connection.close()
             return
-        task = self._loop.create_task(self._serve(connection, protocol))
+        task = start_task(self._serve(connection, protocol), on_crash=log_crash)
         self._arriving.add(task)
         task.add_done_callback(partial(self._arrived, connection))
 

@@ -20,7 +20,6 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -55,6 +54,7 @@ from atoll.syncer.commands import Call, Command, PassChecks, Result, price_of
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.hearing import hear
 from atoll.syncer.link import GOING_AWAY, Link
+from atoll.threads import OnCrash, log_crash, start_task, thread_pool
 
 SILENT_S = 30.0
 """A process that waits for no answer, and hasn't written for this long, is forgotten."""
@@ -101,19 +101,14 @@ class SyncerMailbox:
         self._commands = [
             (re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", each.path)), each) for each in commands
         ]
-        self._pool = ThreadPoolExecutor(MAX_THREADS, "atoll-mailbox")
+        self._pool = thread_pool("mailbox", MAX_THREADS)
         self._tasks: set[asyncio.Task[None]] = set()
         self._log_again_s: dict[str, float] = {}
 
     def open(self) -> None:
         """Start reading letters."""
-
-        def ended(task: asyncio.Task[None]) -> None:  # a syncer that is deaf must not look alive
-            if not task.cancelled() and isinstance(error := task.exception(), Exception):
-                self._on_fatal(error)
-
         for loop in (self._poll(), self._sweep()):
-            self.start(loop).add_done_callback(ended)
+            self.start(loop, on_crash=self._on_fatal)  # a syncer that is deaf must not look alive
 
     async def close(self) -> None:
         """Stop. Letters that arrive from now on are for the next syncer."""
@@ -123,9 +118,15 @@ class SyncerMailbox:
             await asyncio.wait(self._tasks)
         await asyncio.to_thread(self._pool.shutdown)
 
-    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a task until it ends or the mailbox closes."""
-        task = asyncio.create_task(work)
+    def start(
+        self, work: Coroutine[Any, Any, None], on_crash: OnCrash = log_crash
+    ) -> asyncio.Task[None]:
+        """Run a task until it ends or the mailbox closes.
+
+        A crash over one sender's letter is only logged. The letter stays in the store, so it would
+        stop every later syncer too.
+        """
+        task = start_task(work, on_crash=on_crash)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

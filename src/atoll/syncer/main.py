@@ -39,6 +39,7 @@ from atoll.syncer.accept import listen
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import LOOK_S, OVER, TRY, WAIT, OwnerWatch, Turn
+from atoll.threads import exit_on_crash, new_thread
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
 MAX_LOSSES = 5
@@ -57,7 +58,7 @@ def serve_run(
     process = _Process(settings, options, process_options)
     process.stop_on_signals()
     if process_options.watches_stdin:
-        threading.Thread(target=process.watch_stdin, name="atoll-parent", daemon=True).start()
+        new_thread("parent", process.watch_stdin, on_crash=exit_on_crash).start()
     try:
         return (
             process.stand_by()
@@ -112,7 +113,7 @@ class _Process:
 
         def on_signal(*_: object) -> None:
             # Not in the handler itself: the main thread may hold the lock that this needs.
-            threading.Thread(target=self.stop, daemon=True).start()
+            new_thread("signal", self.stop, on_crash=exit_on_crash).start()
 
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, on_signal)

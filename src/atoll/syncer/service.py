@@ -56,6 +56,7 @@ from atoll.syncer.status import status_of
 from atoll.syncer.threads import ControlThread, LogThread, Workers
 from atoll.syncer.transfers import TransferDesk
 from atoll.tensors import Layout
+from atoll.threads import start_task
 
 log = logging.getLogger("atoll.syncer")
 
@@ -300,7 +301,7 @@ class SyncerService:
             **logs,
         )
         self._connections.open(listener, tls, handler, self._hand_over)
-        self._sweeping = asyncio.create_task(self._sweep())
+        self._sweeping = start_task(self._sweep(), on_crash=self._fail)
         if self.options.letters:
             self._mailbox = SyncerMailbox(self.driver, self.options.secret, commands, self._fail)
             self._mailbox.open()
@@ -308,7 +309,7 @@ class SyncerService:
     # ------------------------------------------------------------ running
 
     async def _sweep(self) -> None:
-        """Every second: drop uploads that have stalled, and update the history and log."""
+        """Every second: enforce the limits, drop stalled uploads, and update history and log."""
         context = self.driver.context
         idle_s = context.settings.service.upload_idle_s
         while True:

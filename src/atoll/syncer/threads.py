@@ -20,7 +20,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -35,6 +35,7 @@ from atoll.store.log.entries import Fact, Stopped
 from atoll.store.log.identity import check_run
 from atoll.store.log.writer import Writer
 from atoll.syncer import Refusal, starting
+from atoll.threads import new_thread, thread_pool
 
 BULK_THREADS = 4
 MAX_CHECKS = 32
@@ -61,7 +62,7 @@ class ControlThread:
 
     def __init__(self, on_fatal: Callable[[Exception], None]) -> None:
         self.loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._run, name="atoll-control", daemon=True)
+        self._thread = new_thread("control", self._run, on_crash=on_fatal)
         self._zero_s = time.monotonic()
         self._on_fatal = on_fatal
         self._next_deadline_s: Callable[[], float] = lambda: NEVER
@@ -157,11 +158,11 @@ class Workers:
     """The thread pools. Snapshots have their own, so that they don't delay merges or uploads."""
 
     def __init__(self, on_fatal: Callable[[Exception], None]) -> None:
-        self.bulk = ThreadPoolExecutor(BULK_THREADS, "atoll-bulk")
-        self.checks = ThreadPoolExecutor(MAX_CHECKS, "atoll-check")
-        self.merge = ThreadPoolExecutor(1, "atoll-merge")
+        self.bulk = thread_pool("bulk", BULK_THREADS)
+        self.checks = thread_pool("check", MAX_CHECKS)
+        self.merge = thread_pool("merge", 1)
         """One fragment at a time, because its tiles keep all cores busy."""
-        self.snapshot = ThreadPoolExecutor(1, "atoll-snapshot")
+        self.snapshot = thread_pool("snapshot", 1)
         self.stopping = threading.Event()
         """Set when the service stops. Threads that are waiting for disk space then give up."""
         self._on_fatal = on_fatal
@@ -241,7 +242,7 @@ class LogThread:
         self._numbers = count(1)
         self._is_over = False
         self._late: Future[None] | None = None
-        self._thread = threading.Thread(target=self._run, name="atoll-log", daemon=True)
+        self._thread = new_thread("log", self._run, on_crash=self._crashed)
 
     @property
     def place(self) -> EntryId:
@@ -300,14 +301,13 @@ class LogThread:
     # ------------------------------------------------------------ in the thread
 
     def _run(self) -> None:
-        try:
-            while self._write_next():
-                pass
-        except Exception as error:  # noqa: BLE001  # edge of the thread: the service ends with it
-            self._on_fatal(error)
-        finally:
-            self._is_over = True
-            self._refuse_all()
+        while self._write_next():
+            pass
+        self._refuse_all()
+
+    def _crashed(self, error: Exception) -> None:
+        self._on_fatal(error)
+        self._refuse_all()
 
     def _write_next(self) -> bool:
         """Write one entry, retrying until it succeeds. Returns False if it was the last."""
@@ -346,6 +346,7 @@ class LogThread:
         return found, False
 
     def _refuse_all(self) -> None:
+        self._is_over = True
         with suppress(queue.Empty):
             while True:
                 if (item := self._queue.get_nowait()) is not None:

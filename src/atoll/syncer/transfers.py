@@ -55,6 +55,7 @@ from atoll.syncer.commands import Call, Command, PassChecks, Result
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.uploads import Reserved
 from atoll.tensors.tiles import Tile, bytes_of, file_bytes
+from atoll.threads import log_crash, start_task
 
 COMMIT_BYTES = 1 << 16
 DIGEST_BYTES = 40
@@ -138,8 +139,7 @@ class TransferDesk:
             if reserved.sealed:
                 return Committed()
             checking = self._check(reserved, target, body.tiles, said, pass_)
-            reserved.checking = asyncio.create_task(checking)
-            reserved.checking.add_done_callback(lambda done: done.cancelled() or done.exception())
+            reserved.checking = start_task(checking, on_crash=_log_unless_refusal)
         done, _ = await asyncio.wait([reserved.checking], timeout=READING_S)
         return done.pop().result() if done else Committed(is_reading=True)
 
@@ -396,3 +396,9 @@ def cut_in(body: Commit, target: UploadTarget) -> Cut:
         text = f"the path is for {target.cut}/{target.fragment}, the body {cut.id}/{cut.fragment}"
         raise Refusal(422, "malformed", text)
     return cut
+
+
+def _log_unless_refusal(error: Exception) -> None:
+    """A refusal is an answer. The learner gets it with its next commit, if it still asks."""
+    if not isinstance(error, Refusal):
+        log_crash(error)

@@ -16,7 +16,6 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from math import prod
@@ -28,6 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 from atoll.tensors.canonical_names import canonical_names
 from atoll.tensors.pieces import QUANTIZED, Kind, TensorSpec
 from atoll.tensors.raw_bytes import byte_view
+from atoll.threads import thread_pool
 
 DIGEST_SLICE_NUMEL = 1 << 20
 DIGEST_THREADS = 8
@@ -113,7 +113,7 @@ def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
         if not is_wanted:
             return ""
         slices = torch.split(whole.detach().cpu().reshape(-1), DIGEST_SLICE_NUMEL)
-        with ThreadPoolExecutor(DIGEST_THREADS) as threads:
+        with thread_pool("digest", DIGEST_THREADS) as threads:
             hasher.update(b"".join(threads.map(_digest_of_slice, slices)))
     return hasher.hexdigest()
 

@@ -23,6 +23,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn
 
+from atoll.threads import exit_on_crash, new_thread
+
 INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
 EVENTS, LEAVE_S, CURVE = "ATOLL_EVENTS", "ATOLL_LEAVE_S", "ATOLL_CURVE"
 """Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
@@ -57,7 +59,7 @@ def tell(kind: Kind, text: str = "") -> None:
         _has_left.set()
     elif kind == "joining":
         _has_left.clear()
-        threading.Thread(target=_leave_when_told, name="atoll-run", daemon=True).start()
+        new_thread("run", _leave_when_told, on_crash=exit_on_crash).start()
     with suppress(OSError), Path(os.environ[EVENTS]).open("a", encoding="utf-8") as file:
         file.write(json.dumps(SiteEvent(kind, os.getpid(), text)) + "\n")
 

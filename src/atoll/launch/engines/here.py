@@ -13,7 +13,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -25,6 +24,7 @@ from atoll.launch.engines import LIST_GPUS, Engine, EngineError, call, last_line
 from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, part_in, script_of
 from atoll.run.run_folder import LOOPBACK, RunFolder
 from atoll.run.sites import SYNCER
+from atoll.threads import log_crash, new_thread
 
 TAIL_BYTES = 1000
 """How much of a log to read for each line."""
@@ -90,7 +90,7 @@ class Here(Engine):
             (home / "pid").write_text(str(process.pid))
         if is_tied:
             self._tied[part.name] = process
-        threading.Thread(target=process.wait, daemon=True).start()  # so that it leaves no zombie
+        new_thread("reaper", process.wait, on_crash=log_crash).start()  # or it leaves a zombie
 
     def _environment(self, part: Part) -> dict[str, str]:
         threads = max(1, (os.cpu_count() or 1) // self._num_sites)

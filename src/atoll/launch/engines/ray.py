@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
+from atoll import threads
 from atoll.control.access.addresses import Address
 from atoll.launch.engines import CALL_S, Engine, EngineError, last_line, ray_actors
 from atoll.launch.part import PART, STOP_S, Part, PartState, part_in, script_of
@@ -68,6 +69,7 @@ class Ray(Engine):
 
     def _connect(self, ray: Any) -> Any:
         ray.cloudpickle.register_pickle_by_value(ray_actors)
+        ray.cloudpickle.register_pickle_by_value(threads)
         quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
         if not self._host:
             return ray.init("auto", namespace=f"atoll-{self.run}", **quiet)
@@ -76,16 +78,12 @@ class Ray(Engine):
         answers = queue.SimpleQueue[Any]()
 
         def connect() -> None:
-            try:
-                answers.put(
-                    ray.init(address, namespace=f"atoll-{self.run}", allow_multiple=True, **quiet)
-                )
-            except Exception as error:  # noqa: BLE001  # top of the thread: it is raised below
-                answers.put(error)
+            namespace = f"atoll-{self.run}"
+            answers.put(ray.init(address, namespace=namespace, allow_multiple=True, **quiet))
 
         # Now and then the head fails to start its server for a client, which then hangs for ever.
         for _ in range(TRIES):
-            threading.Thread(target=connect, daemon=True).start()
+            threads.new_thread("ray", connect, on_crash=answers.put).start()
             with suppress(queue.Empty):
                 if isinstance(answer := answers.get(timeout=ANSWER_S), Exception):
                     raise answer

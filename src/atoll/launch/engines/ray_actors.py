@@ -1,5 +1,5 @@
-"""The Ray actors that keep a part running. Ray gets their code by value, and they only use the
-standard library, because the part's setup may be what installs Atoll.
+"""The Ray actors that keep a part running. Ray gets their code and `atoll.threads` by value.
+They use nothing else of ours, because the part's setup may be what installs Atoll.
 
 A `PartActor` lives on the head node. It reserves the part's nodes and starts a `NodeActor` on each.
 If one of them fails or is lost, it starts over, with whichever nodes there are by then.
@@ -16,6 +16,8 @@ from collections import deque
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+from atoll.threads import new_thread
 
 POLL_S = 1.0
 KEPT_LINES = 5000
@@ -89,7 +91,7 @@ class PartActor:
         self._files: dict[str, bytes] = {}
         self._lines: deque[str] = deque(maxlen=KEPT_LINES)
         self._stopping = threading.Event()
-        self._thread = threading.Thread()
+        self._thread: threading.Thread | None = None
         self._phase, self._stamp = "stopped", ""
 
     def prepare(self, files: dict[str, bytes]) -> None:
@@ -110,17 +112,21 @@ class PartActor:
 
     def start(self, bundles: list[dict[str, float]], stamp: str) -> None:
         """Keep the part running, on a node for each bundle of resources."""
-        if not self._thread.is_alive():
+        if self._thread is None or not self._thread.is_alive():
             self._stopping.clear()
             self._phase, self._stamp = "running", stamp
-            self._thread = threading.Thread(target=self._keep, args=(bundles,), daemon=True)
+            self._thread = new_thread("keep", lambda: self._keep(bundles), on_crash=self._crashed)
             self._thread.start()
 
     def stop(self) -> None:
         """Stop the part, and wait until it has."""
         self._stopping.set()
-        if self._thread.is_alive():
+        if self._thread is not None:
             self._thread.join()
+
+    def _crashed(self, error: Exception) -> None:
+        self._lines.append(f"atoll: can't keep {self._name} running: {error!r}\n")
+        self._phase = "stopped"
 
     def _keep(self, bundles: list[dict[str, float]]) -> None:
         import ray

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -46,6 +47,7 @@ from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN
+from atoll.threads import new_thread
 
 NAP_S = 0.5
 
@@ -174,7 +176,7 @@ class Jobs:
             "after": self._finish,
         }
         self._threads = [
-            threading.Thread(target=self._run, args=(work,), name=f"atoll-{name}", daemon=True)
+            new_thread(name, partial(self._run, work), on_crash=self._crashed)
             for name, work in works.items()
         ]
 
@@ -206,14 +208,15 @@ class Jobs:
         return not self._open
 
     def _run(self, work: Callable[[], None]) -> None:
-        try:
-            with torch.no_grad(), on_stream(self.model.side):
-                work()
-        except Exception as error:  # top of the thread: the training thread re-raises it
-            if not self._stopped and self._ranks.is_at_work:
-                trace = None if isinstance(error, LinkError) else error
-                log.error("can't cut or install any more: %s", error, exc_info=trace)
-                self._on_crash(error)
+        with torch.no_grad(), on_stream(self.model.side):
+            work()
+
+    def _crashed(self, error: Exception) -> None:
+        """Have the training thread raise the error, unless it only comes from shutting down."""
+        if not self._stopped and self._ranks.is_at_work:
+            trace = None if isinstance(error, LinkError) else error
+            log.error("can't cut or install any more: %s", error, exc_info=trace)
+            self._on_crash(error)
 
     @contextmanager
     def _timed(self, stage: str) -> Iterator[None]:

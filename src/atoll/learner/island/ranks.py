@@ -29,6 +29,7 @@ from atoll.learner.errors import JoinError
 from atoll.learner.island.devices import HOST
 from atoll.links import LinkError
 from atoll.tensors.raw_bytes import byte_view
+from atoll.threads import log_crash, new_thread
 
 FOREVER = timedelta(days=300)
 WARN_S = 10.0
@@ -122,9 +123,13 @@ class Ranks:
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
         self._store = PrefixStore("atoll", store)
         self._store.set(f"{self._turn}/{self.rank}", "")
-        warning = threading.Timer(WARN_S, lambda: log.warning("%s", self._who_is_late()))
-        warning.daemon = True
-        warning.start()
+        has_waited = threading.Event()
+
+        def warn_if_late() -> None:
+            if not has_waited.wait(WARN_S):
+                log.warning("%s", self._who_is_late())
+
+        new_thread("late", warn_if_late, on_crash=log_crash).start()
         try:
             self._meetings = dist.new_group(backend="gloo", timeout=timedelta(seconds=join_s))
             dist.barrier(self._meetings)
@@ -138,7 +143,7 @@ class Ranks:
                 retryable=True,
             ) from error
         finally:
-            warning.cancel()
+            has_waited.set()
         self.steps, self._outward, self._inward = (
             dist.new_group(backend="gloo", timeout=FOREVER) for _ in range(3)
         )

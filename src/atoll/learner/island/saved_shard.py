@@ -16,7 +16,6 @@ import logging
 import math
 import queue
 import shutil
-import threading
 import time
 import zlib
 from collections.abc import Iterator, Sequence
@@ -29,6 +28,7 @@ from torch import Tensor
 from atoll.learner.checkpoint import WRITTEN_PER_S, begin_file
 from atoll.tensors.published import Version
 from atoll.tensors.raw_bytes import byte_view
+from atoll.threads import log_crash, new_thread
 
 EVERY_S = 5.0
 """A fragment is saved at most this often."""
@@ -44,7 +44,7 @@ class SavedShard:
         self._saved_s = [-math.inf] * len(values)
         self._current: list[Version | None] = [None] * len(values)
         self._wanted = queue.SimpleQueue[tuple[int, Version] | None]()
-        self._thread = threading.Thread(target=self._run, name="atoll-shard", daemon=True)
+        self._thread = new_thread("shard", self._run, on_crash=log_crash)
 
     def load(self, fragment: int) -> tuple[int, str] | None:
         """Read a fragment into the shard. Returns its version and digest, if the file is usable."""

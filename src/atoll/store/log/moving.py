@@ -8,7 +8,6 @@ the target are left as they are.
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 
 from atoll.store.interface import Blobs
 from atoll.store.log import RunExists
@@ -17,6 +16,7 @@ from atoll.store.log.entries import Moved
 from atoll.store.log.reader import LOG, Recovered, read_run
 from atoll.store.log.snapshots import SNAPSHOTS
 from atoll.store.log.writer import take_from_syncer
+from atoll.threads import thread_pool
 
 COPIES = 8
 """How many files to copy at the same time."""
@@ -43,6 +43,6 @@ def move_run(source: Blobs, target: Blobs, place: str, say: Callable[[int, int],
         if body is not None:
             target.create(name, body)
 
-    with ThreadPoolExecutor(COPIES) as pool:
+    with thread_pool("copy", COPIES) as pool:
         for done, _ in enumerate(pool.map(copy, names), 1):
             say(done, len(names))

@@ -1,0 +1,74 @@
+"""The one way to start a thread, a task or a pool of threads. None of them may die quietly.
+
+Whoever starts a thread or a task says where its exception goes: usually to something that stops the
+syncer or the learner, because others would wait for that thread for ever. A pool's exceptions go to
+whoever reads its futures. `tests/test_structure.py` checks that nothing is started in another way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+OnCrash = Callable[[Exception], object]
+
+log = logging.getLogger("atoll")
+
+
+def new_thread(name: str, work: Callable[[], object], *, on_crash: OnCrash) -> threading.Thread:
+    """A thread that isn't started yet. It doesn't keep the process from exiting."""
+
+    def run() -> None:
+        _show_name()
+        try:
+            work()
+        except Exception as error:  # noqa: BLE001  # the top of the thread
+            on_crash(error)
+        except SystemExit as error:  # outside the main thread, Python would just drop it
+            on_crash(RuntimeError(f"the thread {name!r} tried to exit with {error.code!r}"))
+
+    return threading.Thread(target=run, name=f"atoll-{name}", daemon=True)
+
+
+def start_task(work: Coroutine[Any, Any, T], *, on_crash: OnCrash) -> asyncio.Task[T]:
+    """Start a task on this thread's event loop. Cancelling it isn't a crash."""
+
+    def ended(task: asyncio.Task[T]) -> None:
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception):
+            on_crash(error)
+
+    task = asyncio.create_task(work)
+    task.add_done_callback(ended)
+    return task
+
+
+def thread_pool(name: str, num_threads: int) -> ThreadPoolExecutor:
+    """A pool whose threads start when they are first needed."""
+    return ThreadPoolExecutor(num_threads, f"atoll-{name}", initializer=_show_name)
+
+
+def log_crash(error: Exception) -> None:
+    """An `on_crash` for work that the run can do without, such as one client's request."""
+    log.error("a background task has crashed; everything else continues", exc_info=error)
+
+
+def exit_on_crash(error: Exception) -> None:
+    """An `on_crash` for work that the process needs. Exit code 1 has it started again."""
+    log.error("a thread that this process needs has crashed; exiting", exc_info=error)
+    os._exit(1)
+
+
+def _show_name() -> None:
+    """Tell Linux the thread's name, for `top -H` and for the storms, which count threads."""
+    name = threading.current_thread().name.removeprefix("atoll-")
+    with suppress(OSError):
+        Path("/proc/thread-self/comm").write_text(name, encoding="utf-8")
