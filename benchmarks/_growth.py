@@ -16,6 +16,7 @@ import os
 import re
 import statistics
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
@@ -220,13 +221,22 @@ def usage(pid: int) -> dict[str, float]:
         status = dict(line.split(":", 1) for line in (home / "status").read_text().splitlines())
         rss_mb = int(status["RssAnon"].split()[0]) / 1024
         # In this order, a connection that ends meanwhile is counted once too often, never too few.
-        opened = [str(path.readlink()) for path in (home / "fd").iterdir()]
+        opened = open_files(home)
         live = live_sockets()
         descriptors = len([target for target in opened if target not in live])
         names = [path.read_text().strip() for path in home.glob("task/*/comm")]
     except (OSError, KeyError, ValueError):
         return {}
     return {"rss_mb": rss_mb, "descriptors": float(descriptors), "threads": num_threads(names)}
+
+
+def open_files(home: Path) -> list[str]:
+    """What a process's descriptors lead to."""
+    targets = []
+    for link in (home / "fd").iterdir():
+        with suppress(FileNotFoundError):  # it was closed just now
+            targets.append(str(link.readlink()))
+    return targets
 
 
 def live_sockets() -> set[str]:

@@ -34,7 +34,7 @@ QUIET = "#d9dde1"
 def draw(
     campaign: Campaign, costs: Costs, found: Measured, path: Path, without: float | None
 ) -> None:
-    """Write the picture. `without` is the goodput without faults. Needs `atoll[plots]`."""
+    """Write the picture. `without` is the goodput without faults. Needs matplotlib."""
     import matplotlib as mpl
 
     mpl.use("Agg")

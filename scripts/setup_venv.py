@@ -263,7 +263,7 @@ def set_up(environment: Environment, wanted: str, extras: str, package: Path | N
     size = "about 0.8 GB; minutes" if "hf" in extras else "about 0.1 GB besides torch; a minute"
     extras = f"[{extras}]" if extras else ""
     what = [str(package)] if package else ["--editable", f".{extras}"]
-    say(f"installing {package.name if package else f'atoll{extras}'} and its dependencies, {size}")
+    say(f"installing {package.name if package else f'.{extras}'} and its dependencies, {size}")
     pinned_quietly = ["-qq", "--constraint", str(pins)]
     # Install the build tool first. Otherwise pip downloads another one.
     environment.pip(*pinned_quietly, "--no-deps", BUILD_TOOL)

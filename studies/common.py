@@ -37,7 +37,7 @@ def write_results(study: str, results: Mapping[str, Any]) -> None:
 
 @contextmanager
 def picture(name: str, size: tuple[float, float]) -> Iterator[Any]:
-    """A matplotlib figure, saved in `pictures/`. Needs `pip install 'atoll[plots]'`."""
+    """A matplotlib figure, saved in `pictures/`. Needs `pip install '.[plots]'`."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
 

@@ -3,7 +3,7 @@
 A small language model is trained on Python's standard library. Then two learners fine-tune it with
 LoRA on documentation, and their adapters are merged as in a run. In each row of the results, the
 learners have their base in other precisions. The merged adapter is tested on held-out text, with
-the base as it was stored and with the one in 4 bits. This needs `pip install 'atoll[hf]'
+the base as it was stored and with the one in 4 bits. This needs `pip install '.[hf]'
 bitsandbytes`, but no GPU.
 """
 

@@ -214,6 +214,15 @@ def test_version_is_the_same_everywhere() -> None:
     assert in_project[1] == in_package[1]
 
 
+def test_nobody_is_told_to_install_atoll_by_its_name() -> None:
+    """The project isn't on PyPI. Whoever registered that name there would get to run code."""
+    by_name = re.compile(r"atoll\[\w|install +['\"]?atoll\b")
+    folders = ("src", "docs", "examples", "benchmarks", "studies", "scripts")
+    paths = [path for folder in folders for path in (ROOT / folder).rglob("*")]
+    texts = [path for path in [*paths, *ROOT.iterdir()] if path.suffix in (".py", ".md", ".toml")]
+    assert [path for path in texts if by_name.search(path.read_text(encoding="utf-8"))] == []
+
+
 def test_links_between_pages_work() -> None:
     pages = [
         page for folder in ("docs", "examples", "studies") for page in (ROOT / folder).rglob("*.md")
@@ -372,6 +381,19 @@ def test_iteration_over_a_set_is_found(snippet: str) -> None:
 )
 def test_other_uses_of_sets_are_allowed(snippet: str) -> None:
     assert complaints_about(rules.core_set_iteration, snippet) == []
+
+
+@pytest.mark.parametrize(
+    "snippet",
+    [
+        "threading.Thread(target=work).start()",
+        "class Own(Thread): ...",
+        "loop.create_task(work())",
+        "with ThreadPoolExecutor(2) as pool: ...",
+    ],
+)
+def test_bare_thread_or_task_is_found(snippet: str) -> None:
+    assert len(complaints_about(rules.background_work, snippet)) == 1
 
 
 def test_socket_in_wire_is_found() -> None:

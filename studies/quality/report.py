@@ -96,7 +96,7 @@ def _charts(stored: ResultFile) -> None:
 
 
 def _pyplot() -> Any:
-    """Matplotlib without a window. Needs `pip install 'atoll[plots]'`."""
+    """Matplotlib without a window. Needs `pip install '.[plots]'`."""
     import matplotlib as mpl
 
     mpl.use("Agg")

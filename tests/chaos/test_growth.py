@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import importlib
+import os
+import socket
 import sys
 from pathlib import Path
 from typing import Any
@@ -99,3 +101,30 @@ def test_short_run_is_not_judged(growth: Any) -> None:
     life = growth.Life("syncer", "syncer", looks(0, 600, descriptors=100.0))
     report = run_of(growth, life, lasted_s=600.0).report()
     assert report["limits"] == {} and growth.is_kept(report)
+
+
+def test_counts_that_jump_for_a_while_are_no_leak(growth: Any) -> None:
+    steady = looks(0, HOUR_S)
+    for _, used in steady[200::2]:
+        used["descriptors"] += 13
+    assert growth.is_kept(run_of(growth, growth.Life("syncer", "syncer", steady)).report())
+
+
+def test_full_pools_and_serving_threads_are_not_counted_but_a_second_pool_is(growth: Any) -> None:
+    names = ["python", "log", "bulk_0", "bulk_1", "serve", "serve"]
+    assert growth.num_threads(names) == 2
+    assert growth.num_threads([*names, "bulk_0", "log"]) == 4
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_connection_counts_once_its_other_end_is_gone(growth: Any) -> None:
+    def num_descriptors() -> float:
+        return float(growth.usage(os.getpid())["descriptors"])
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        before = num_descriptors()
+        with socket.create_connection(server.getsockname()) as leaked:
+            with server.accept()[0]:
+                assert num_descriptors() == before
+            assert leaked.recv(1) == b""
+            assert num_descriptors() == before + 1

@@ -71,9 +71,9 @@ def test_a_kernel_without_bbr_is_a_warning_with_the_fix(monkeypatch):
 
 
 def test_finding_with_brackets_is_printed_unchanged(capsys):
-    found = Finding("torch", "ok", "none", "pip install 'atoll[hf]'")
+    found = Finding("torch", "ok", "none", "pip install '.[hf]'")
     doctor_module.show([found], Console(width=200))
-    assert "'atoll[hf]'" in capsys.readouterr().out
+    assert "'.[hf]'" in capsys.readouterr().out
 
 
 def test_device_that_torch_cannot_use_fails_with_the_reason(capsys):

@@ -20,6 +20,7 @@ class RunFileError(ValueError):
 
     __module__ = "atoll.run"
     fix = "write steps = 100"
+    retryable = False
 
 
 def run(monkeypatch: pytest.MonkeyPatch, error: BaseException, *options: str) -> int:
@@ -44,6 +45,13 @@ def test_user_error_is_one_line_and_the_fix(monkeypatch, capsys):
     assert written.out == ""
 
 
+def test_error_is_temporary_unless_it_says_otherwise(monkeypatch):
+    class NewError(Exception):
+        __module__ = "atoll.store"
+
+    assert run(monkeypatch, NewError("nobody has thought about this")) == 1
+
+
 def test_user_error_is_a_json_document(monkeypatch, capsys):
     assert run(monkeypatch, RunFileError("steps is missing"), "--json") == 2
     error = json.loads(capsys.readouterr().out)["error"]
@@ -60,7 +68,7 @@ def test_disk_error_is_one_line_and_the_fix(monkeypatch, capsys, tmp_path):
         (tmp_path / "file" / "keys").mkdir()
     assert run(monkeypatch, caught.value) == 2
     assert "keys: Not a directory\n  fix: name a folder" in capsys.readouterr().err
-    assert run(monkeypatch, OSError(errno.ENOSPC, "No space left on device")) == 2
+    assert run(monkeypatch, OSError(errno.ENOSPC, "No space left on device")) == 1
     assert "atoll: No space left on device\n  fix: free some disk space" in capsys.readouterr().err
     with pytest.raises(OSError, match="Bad file"):
         run(monkeypatch, OSError(errno.EBADF, "Bad file descriptor"))

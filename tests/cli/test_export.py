@@ -322,3 +322,21 @@ def test_export_to_a_full_disk_says_so_and_leaves_nothing(tmp_path: Path) -> Non
     with pytest.raises(SettingsError, match="use another --out"), no_room():
         write_model(tmp_path / "model", found)
     assert not any(tmp_path.iterdir())
+
+
+def test_instructions_of_an_export_fail_if_they_would_load_nothing(tmp_path):
+    trained = torch.nn.Sequential(torch.nn.Linear(4, 4))
+    layout = Layout.from_module(trained, 1)
+    found = Parameters("reef", layout, tensors_of(trained), (1,), "store", ModelFiles())
+    write_model(tmp_path / "model", found)
+    code = (tmp_path / "model/README.md").read_text().split("```")[1].removeprefix("python")
+
+    def load(model: torch.nn.Module, folder: Path) -> None:
+        exec(code.replace("path/of/this/folder", str(folder)), {"model": model})
+
+    load(same := torch.nn.Sequential(torch.nn.Linear(4, 4)), tmp_path / "model")
+    assert torch.equal(same[0].weight, trained[0].weight)
+    with pytest.raises(AssertionError, match=r"has no tensor 0\."):
+        load(torch.nn.Sequential(same), tmp_path / "model")
+    with pytest.raises(AssertionError, match="no weights"):
+        load(same, tmp_path)

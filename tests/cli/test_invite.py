@@ -56,7 +56,7 @@ def test_invite_says_who_is_a_guest(run: Path, capsys: pytest.CaptureFixture[str
 def test_next_syncer_knows_what_was_revoked_without_one(
     run: Path, port: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert command("revoke", run, "site-a") == 2, "nobody has begun the run"
+    assert command("revoke", run, "site-a") == 1, "nobody has begun the run"
     assert "restart the syncer" in capsys.readouterr().err
     with serving(run / "state", settings_of(port=port), new=True):
         begun(port).leave()

@@ -39,7 +39,7 @@ def test_stopped_run_is_finished_in_its_folder_too(
         assert f"run '{RUN}' finished: " in said and " of 1.0 B tokens merged (" in said
         assert f"next: atoll export {folder.root} --out model" in said
         assert "refused" not in said
-    assert command("stop", folder.invite) == 2
+    assert command("stop", folder.invite) == 1
     assert "can't end the run, because the syncer" in capsys.readouterr().err
 
 

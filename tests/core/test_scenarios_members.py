@@ -5,13 +5,15 @@
 
 from __future__ import annotations
 
+from itertools import cycle
+
 import pytest
 
 import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import CutId
-from atoll.core.learner.core import LearnerCore
+from atoll.core.learner.core import LAST_VERSIONS_S, LearnerCore
 from atoll.core.syncer.core import SyncerCore
 from pair import LAYOUT, HandLearner, HandSyncer, Run, codes, event_of, of, refused, said, sail
 
@@ -590,12 +592,45 @@ def test_learner_leaves_after_it_has_fetched_the_last_version() -> None:
     assert said(learner(ev.Fetched(0, 1)), words.Leave)
 
 
-def test_learner_leaves_without_the_last_version_after_a_while() -> None:
-    learner = HandLearner()
+def behind_at_the_end() -> HandLearner:
+    """A learner that is still downloading both fragments when the run ends."""
+    learner = HandLearner(P=2)
     learner.announce(0, 1)
+    learner.announce(1, 1)
     learner(words.Ended(1, "the budget is reached"))
-    learner.now_s = learner.core.state.end_at_s
-    assert said(learner(ev.Tick()), words.Leave)
+    return learner
+
+
+def test_learner_waits_for_the_final_model_as_long_as_it_is_arriving() -> None:
+    learner = behind_at_the_end()
+    learner.now_s += 10 * LAST_VERSIONS_S
+    assert not of(learner(ev.Tick()), fx.Over), "a download that stalls would have failed"
+    learner(ev.Fetched(0, 1))
+    for _ in range(3):
+        learner.now_s += 10 * LAST_VERSIONS_S
+        learner(ev.FetchFailed(1, 1, "the link broke", False, has_moved=True))
+        learner.now_s += learner.settings.retry_s
+        assert of(learner(ev.Tick()), fx.Fetch)
+    (over,) = of(learner(ev.Fetched(1, 1)), fx.Over)
+    assert (over.failed, over.reason.code) == (False, "ended")
+
+
+@pytest.mark.parametrize("is_linked", [True, False])
+def test_learner_fails_if_the_final_model_stops_arriving(is_linked: bool) -> None:
+    learner = behind_at_the_end()
+    began_s, effects = learner.now_s, list[fx.Effect]()
+    if not is_linked:
+        learner(ev.LinkDown("the syncer is gone"))
+    for fragment in cycle([0, 1]):  # in turn, so that one download is always under way
+        learner.now_s += 20
+        effects += learner(ev.FetchFailed(fragment, 1, "it stalled", False))
+        learner.now_s += learner.settings.retry_s
+        effects += learner(ev.Tick())
+        if of(effects, fx.Over) or learner.now_s > began_s + 2 * LAST_VERSIONS_S:
+            break
+    (over,) = of(effects, fx.Over)
+    assert (over.failed, over.reason.code) == (True, "no_final_model")
+    assert learner.now_s >= began_s + LAST_VERSIONS_S
 
 
 def facts(syncer: HandSyncer) -> object:

@@ -585,13 +585,39 @@ def test_last_cut_is_repeated_if_the_previous_one_was_merged_meanwhile() -> None
     assert len(said(learner(ev.Uploaded(announce.cut.id)), words.Leave)) == 1
 
 
-def test_last_cut_includes_a_previous_one_that_was_not_merged() -> None:
-    learner, cut = after_a_cut()
-    learner(ev.Uploaded(cut.id))
+def leaving_after_a_late_cut() -> tuple[HandLearner, Any, Any]:
+    """A learner whose first cut has missed version 1, and which is uploading its last cut."""
+    learner, first = after_a_cut()
+    learner.publish(0, 1)
+    learner.boundary(0)
     learner(ev.LeaveAsked("the loop is over", 30.0))
-    learner(words.Published(1, 0, 1, "1"))
     (announce,) = said(learner.boundary(0), words.Announce)
-    assert (announce.cut.first_token, announce.cut.end_token) == (0, 700)
+    return learner, first, announce.cut
+
+
+def test_last_cut_includes_a_previous_one_that_was_not_merged() -> None:
+    learner, first, last = leaving_after_a_late_cut()
+    assert (last.first_token, last.end_token) == (0, 700)
+    assert not said(learner(ev.Uploaded(last.id)), words.Leave), "the first may be merging"
+    assert said(learner.drop(first, "replaced"), words.Leave)
+
+
+@pytest.mark.parametrize("how", ["the upload is refused", "it arrives during the merge"])
+def test_last_steps_are_sent_again_if_a_late_cut_wins_the_race(how: str) -> None:
+    learner, first, last = leaving_after_a_late_cut()
+    if how == "the upload is refused":
+        learner(ev.UploadFailed(last.id, "version 2 has some of its work", True, "counted"))
+        learner.boundary(0)  # it hasn't heard of version 2, so it tries once more
+        (last,) = [cut for cut in learner.last.sending if cut != last]
+    else:
+        learner(ev.Uploaded(last.id))
+    assert learner.core.state.phase == "leaving"
+    learner.announce(0, 2, first)
+    (fetch,) = of(learner.drop(last, "counted"), fx.Fetch)
+    learner(ev.Fetched(0, fetch.version))
+    (announce,) = said(learner.boundary(0) + learner.boundary(0), words.Announce)
+    assert (announce.cut.base, announce.cut.first_token, announce.cut.end_token) == (2, 500, 700)
+    assert said(learner(ev.Uploaded(announce.cut.id)), words.Leave)
 
 
 def test_last_cut_waits_at_most_half_of_the_time_to_leave() -> None:

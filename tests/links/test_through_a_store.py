@@ -26,6 +26,7 @@ from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
 from atoll.learner.follower import follow_run
 from atoll.learner.run_terms import FirstContact
 from atoll.links import conversation
+from atoll.links.bulk_connection import Request
 from atoll.links.endpoint import endpoint_of, find_invite
 from atoll.links.letters import (
     IN,
@@ -384,3 +385,16 @@ def test_silent_process_is_forgotten_and_its_replies_are_deleted(
     with serving(tmp_path, settings_of(), new=True, letters=True):
         reply_to(blobs, pass_, post(blobs, pass_, Letter()))
         until(lambda: not blobs.names(TO), "the sweep")
+
+
+def test_crash_of_a_thread_fails_all_commands_and_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(conversation, "check_run", lambda *_: 1 / 0)
+    invite, told = invite_to(RUN, (), "", SECRET, str(tmp_path)), list[object]()
+    talk = conversation.Conversation(endpoint_of(invite), told.append)
+    for _ in range(2):
+        with pytest.raises(ZeroDivisionError):
+            talk.ask(Request("GET", STATUS), limit_s=5.0)
+    talk.close(5.0)
+    assert [type(item) for item in told] == [ZeroDivisionError]

@@ -38,7 +38,7 @@ def test_run_on_a_server_is_told_to_move(tmp_path: Path) -> None:
 
 def test_missing_ray_names_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "ray", None)
-    assert "pip install 'atoll[ray]'" in refusal(tmp_path, "auto")
+    assert "pip install 'ray[client]'" in refusal(tmp_path, "auto")
 
 
 def test_actor_that_cannot_see_the_run_says_so(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ import atoll
 import forked
 from atoll.control.access.invite import invite_to, read_invite
 from atoll.control.access.tls import make_certificate, server_context, write_credentials
-from atoll.merger import machine
+from atoll.merger import MergerLost, machine, pool
 from atoll.run.parameters import from_syncer
 from atoll.run.run_folder import free_port
 from atoll.run.watcher import fetch_status
@@ -123,6 +123,24 @@ def test_syncer_replaces_killed_mergers_and_merges_all_work_once(tmp_path: Path)
         assert process.errors().count("starting again with new mergers") == 2
         assert "Traceback" not in process.errors() and " has ended with" not in process.errors()
         assert not any(map(is_running, last)) and read_run(blobs).snapshot
+
+
+def test_frozen_merger_is_named_in_the_status_and_then_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "PING_S", 0.1)
+    with serving(tmp_path, counting.settings(), new=True) as service, ExitStack() as stack:
+        counter = Counter(operators_invite(service.address.port))
+        stack.callback(counter.learner.close, 0.0)
+        counter.train(2)
+        monkeypatch.setattr(pool, "REPORT_S", 0.5)
+        os.kill(mergers_of(os.getpid())[0], signal.SIGSTOP)
+        until(lambda: fetch_status(counter.invite)["trouble"], "a word of it")
+        health = fetch_status(counter.invite)["health"]
+        assert health["state"] == "stopped" and "the syncer's merger" in health["why"]
+        monkeypatch.setattr(pool, "SILENCE_S", 1.0)
+        assert service.wait(LIMIT_S) and isinstance(service.error, MergerLost)
+        service.error = None
 
 
 def test_syncer_gives_up_if_its_mergers_keep_dying(tmp_path: Path) -> None:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from atoll.store.log.entries import Usage
 from atoll.syncer import SyncerError, bill
 from atoll.syncer.settings import ServiceSettings
-from syncer.client import serving, settings_of, until
+from syncer.client import RUN, begun, serving, settings_of, until
 
 
 def test_sites_count_while_they_are_in_the_run_and_downtime_counts_too(
@@ -22,12 +25,12 @@ def test_sites_count_while_they_are_in_the_run_and_downtime_counts_too(
     first = bill.Bill(service)
     for hours[0], learners in ((2, ["lab", "guest"]), (3, ["lab"])):
         first.look("training", learners)
-    saved = {"cost": first.total(4 * 10**9), "price_per_hour": first.per_hour}
-    assert saved == {"cost": 2 + 11 + 2, "price_per_hour": 11}
+    saved = Usage(3 * 3600, first.total(4 * 10**9), first.per_hour, None)
+    assert (saved.cost, saved.price_per_hour) == (2 + 11 + 2, 11)
 
     hours[0] = 5
     second = bill.Bill(service)
-    second.resume(saved, 3 * 3600)
+    second.resume(saved)
     for hours[0], phase in ((5, "training"), (6, "ended"), (99, "ended")):
         second.look(phase, [])
     assert second.total(0) == 15 + 2 * 11 + 1
@@ -40,3 +43,30 @@ def test_syncer_that_nobody_joins_stops_at_the_cost_limit(tmp_path: Path) -> Non
         serving(tmp_path, settings, new=True) as service,
     ):
         until(lambda: service.error, "its end")
+
+
+@pytest.mark.parametrize("ending", ["a stop", "a kill"])
+def test_cost_and_hours_survive_without_the_history_and_the_status(
+    tmp_path: Path, ending: str
+) -> None:
+    settings, root = settings_of(price_per_gb=1e6), tmp_path / "first"
+    with serving(root, settings, new=True) as service:
+        client = begun(service.address.port)
+        client.download(0)
+        until(lambda: service.driver.cost, "the bill for the download")
+        before = client.http.status()
+        until(lambda: service.driver.context.log.place.entry > before["entry"] + 1, "the log")
+        shutil.copytree(root, tmp_path / "killed", ignore=shutil.ignore_patterns(".new"))
+        client.close()
+    root = root if ending == "a stop" else tmp_path / "killed"
+    shutil.rmtree(root / RUN / "doc")
+    with serving(root, settings) as service:
+        assert service.driver.cost == pytest.approx(before["cost"]) and before["cost"] > 0
+        assert service.driver.times["training"] == before["times"]["training"]
+
+
+def test_syncer_stops_if_it_can_no_longer_enforce_its_limits(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(max_hours=1.0, upload_idle_s=0.1), new=True) as service:
+        with mock.patch.object(service._history, "look", side_effect=ZeroDivisionError):
+            assert service.wait(5) and isinstance(service.error, ZeroDivisionError)
+        service.error = None

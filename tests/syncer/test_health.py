@@ -11,11 +11,13 @@ from atoll.core.settings import ProtocolSettings
 from atoll.observe.health import LOSSES, Health
 
 PROTOCOL = ProtocolSettings(M=2, P=2, H=8, K=1)
+LEARNER = {"state": "live", "step": 50, "tokens": 5000, "pace_s": 0.5}
+LEARNER |= {"incarnation": 1, "in_model": 0}
 
 
 def status(merges: int, merged: int, live: int = 0, **other: Any) -> dict[str, Any]:
     """The status of a run with two learners, 100 tokens per step and two steps per second."""
-    learner = {"state": "live", "step": 50, "tokens": 5000, "pace_s": 0.5}
+    learner = LEARNER
     tally = {"merges": merges, "learners_merged": merges, "learners_live": live or merges}
     return {
         "phase": "training",
@@ -73,7 +75,7 @@ def test_rising_loss_is_noticed() -> None:
 
     def look(second: int, loss: float) -> str:
         noisy = loss + (-1) ** second * 0.4 + second / 1e6
-        learner = {"state": "live", "step": 50, "tokens": 5000, "pace_s": 0.5}
+        learner = LEARNER
         learners = {"a": learner | {"figures": {"loss": noisy}}, "b": learner}
         why: str = health.look(float(second), status(second, second, learners=learners))["why"]
         return why
@@ -91,7 +93,7 @@ def test_rising_loss_is_noticed() -> None:
 @pytest.mark.parametrize("growth", [1.02, 1.2, 3.0])
 def test_loss_that_keeps_growing_is_noticed(growth: float, num_calm: int) -> None:
     health, dice = Health(PROTOCOL), random.Random(0)
-    learner = {"state": "live", "step": 50, "tokens": 5000, "pace_s": 0.5}
+    learner = LEARNER
     for second in range(1200):
         usual = min(1e9, 2.0 * growth ** min(600, max(0, second - num_calm)))
         learners = {"a": learner | {"figures": {"loss": usual * dice.lognormvariate(0, 0.3)}}}
@@ -102,7 +104,7 @@ def test_loss_that_keeps_growing_is_noticed(growth: float, num_calm: int) -> Non
 
 def test_noisy_loss_of_small_batches_is_not_a_rise() -> None:
     health, dice = Health(PROTOCOL), random.Random(0)
-    learner = {"state": "live", "step": 50, "tokens": 5000, "pace_s": 0.5}
+    learner = LEARNER
     for second in range(5000):
         learners = {"a": learner | {"figures": {"loss": dice.gauss(2.0, 0.4)}}}
         assert not health.look(second, status(second, second, learners=learners))["why"]
@@ -130,7 +132,7 @@ def test_single_fragment_without_merges_is_named() -> None:
 
 def test_long_and_abandoned_rounds_are_still_healthy() -> None:
     """Rounds take three minutes, and the first fragment misses two of them."""
-    health, learner = Health(PROTOCOL), {"state": "live", "step": 9, "tokens": 900, "pace_s": 20.0}
+    health, learner = Health(PROTOCOL), LEARNER | {"step": 9, "tokens": 900, "pace_s": 20.0}
     for second in range(0, 1800, 10):
         turn = second // 180
         versions = fragments(turn if turn < 4 else max(3, turn - 2), turn)
@@ -202,3 +204,38 @@ def test_model_that_only_suits_one_site_is_noticed(
         found = health.look(second, status(second, 1, learners=learners, by_shares=by_shares))
     assert found["state"] == ("degraded" if advice else "healthy")
     assert advice in found["why"] and ("4.6 at b, but 0.05" in found["why"]) == bool(advice)
+
+
+def states_with(shares: list[float]) -> list[str]:
+    """The run's state after each step, if this share of b's step is merged a round later."""
+    health, states = Health(PROTOCOL), []
+    for step in range(1, len(shares)):
+        merged_steps = max(0, step - PROTOCOL.H) // PROTOCOL.H * PROTOCOL.H
+        done = LEARNER | {"step": step, "tokens": 100 * step}
+        learners = {
+            "a": done | {"in_model": 100 * merged_steps},
+            "b": done | {"in_model": round(100 * sum(shares[:merged_steps]))},
+        }
+        found = health.look(2.0 * step, status(step, step, learners=learners))
+        assert "a's" not in found["why"]
+        states.append(found["state"])
+    return states
+
+
+@pytest.mark.parametrize("share", [0.02, 0.22])
+def test_run_is_degraded_while_little_of_a_site_is_merged_and_recovers(share: float) -> None:
+    states = states_with([share] * 300 + [1.0] * 100)
+    assert set(states[4 * PROTOCOL.H : 300]) == {"degraded"}
+    assert set(states[-30:]) == {"healthy"}
+
+
+@pytest.mark.parametrize("share", [0.6, 1.0])
+def test_work_that_is_on_its_way_or_partly_overwritten_is_healthy(share: float) -> None:
+    assert set(states_with([share] * 300)) == {"healthy"}
+
+
+def test_what_the_syncer_knows_comes_before_what_it_guesses() -> None:
+    health = Health(PROTOCOL)
+    health.look(0.0, status(0, 0))
+    found = health.look(1.0, status(4, 400, trouble="a tile is damaged", degraded="b is missing"))
+    assert found["why"].splitlines() == ["a tile is damaged", "b is missing"]

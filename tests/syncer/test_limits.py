@@ -39,6 +39,7 @@ from syncer.client import (
     Client,
     Http,
     Merger,
+    Reply,
     announce,
     begun,
     is_closed,
@@ -166,13 +167,13 @@ def test_announced_but_unsent_tiles_leave_room_for_others(
 @pytest.mark.parametrize("what", [LAYOUT, MODEL_FILES])
 def test_memory_for_large_bodies_is_limited(tmp_path: Path, what: str) -> None:
     with serving(tmp_path, settings_of(), new=True) as service, ExitStack() as s:
-        port = service.address.port
+        port, role = service.address.port, Role.TRUSTED  # a guest's large body isn't even read
         before = resident_bytes()
         for _ in range(8):
-            s.enter_context(announce(port, f"PUT {ROOT}/{what}", LAYOUT_BYTES, "guest"))
+            s.enter_context(announce(port, f"PUT {ROOT}/{what}", LAYOUT_BYTES, "site", role))
         until(lambda: service.counts.refused.get("busy", 0) == 7, "the refusals")
         for n in range(8):
-            s.enter_context(announce(port, f"PUT {ROOT}/{what}", LAYOUT_BYTES, f"site-{n}"))
+            s.enter_context(announce(port, f"PUT {ROOT}/{what}", LAYOUT_BYTES, f"site-{n}", role))
         num_refused = 7 + 9 - LARGE_BODIES
         until(lambda: service.counts.refused.get("busy", 0) == num_refused, "the refusals")
         assert resident_bytes() < before + LAYOUT_BYTES
@@ -238,7 +239,7 @@ def test_guest_that_asks_too_much_is_refused_and_others_are_not(
 
 
 def test_all_names_of_an_invite_have_one_share_of_the_memory() -> None:
-    memory = uploads_of(100)
+    memory = uploads_of(200)
     memory.open((CutId("gpu-1", 1, 1), 0), 30, "gpu-*")
     with pytest.raises(Refusal, match="its limit"):
         memory.open((CutId("gpu-2", 2, 1), 0), 30, "gpu-*")
@@ -336,3 +337,34 @@ def test_uploads_with_falling_numbers_do_not_pile_up() -> None:
         memory.open((CutId("guest", 1, number), 0), 10)
     with pytest.raises(Refusal, match="replaced"):
         memory.open((CutId("guest", 1, 7), 0), 10)
+
+
+def test_guests_share_one_limit_and_make_way_for_trusted_work() -> None:
+    memory = uploads_of(1000)
+    for guest in "xy":
+        memory.open((CutId(guest, 1, 1), 0), 250, guest)
+    with pytest.raises(Refusal) as refused:
+        memory.open((CutId("z", 1, 1), 0), 250, "z")
+    assert refused.value.code == "share"
+    memory.find((CutId("x", 1, 1), 0)).sealed = True  # the core has it, so it stays
+    for name in "abc":
+        memory.open((CutId(name, 1, 1), 0), 250)
+    assert memory.find((CutId("x", 1, 1), 0)) and not memory.find((CutId("y", 1, 1), 0))
+
+
+def test_guest_that_comes_first_does_not_describe_the_model(tmp_path: Path) -> None:
+    def put(http: Http, what: str, plain: object) -> Reply:
+        return http.ask("PUT", f"{ROOT}/{what}", json.dumps(plain).encode())
+
+    bad_files = {"texts": {"config.json": "{}"}, "names": {"t0": "t1", "t1": "t0"}}
+    with serving(tmp_path, settings_of(), new=True) as service:
+        port = service.address.port
+        with closing(Http(port, name="guest")) as guest, closing(Http(port)) as owner:
+            put(guest, MODEL_FILES, bad_files)
+            waits = put(guest, LAYOUT, layout_of(rows=3).to_dict())
+            assert (waits.status, waits.code) == (503, "guest_first")
+            assert put(owner, LAYOUT, layout_of().to_dict()).status == 201
+            put(guest, MODEL_FILES, bad_files)
+            assert put(guest, LAYOUT, layout_of().to_dict()).status == 200
+            saved = owner.ask("GET", f"{ROOT}/{MODEL_FILES}").plain
+            assert not saved["texts"] and not saved["names"]

@@ -5,16 +5,21 @@ moves, on disks that are short, and with readers and replaced syncers in between
 from __future__ import annotations
 
 import errno
+import json
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
+from atoll.control.access.invite import write_invite
 from atoll.learner.follower import follow_run
+from atoll.run import parameters
 from atoll.run.parameters import NotPublishedError, from_store, from_syncer
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.store import DiskFull
@@ -30,6 +35,7 @@ from atoll.store.log.versions import stored_model
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.flat import gather
+from cli.served import command
 from syncer.client import (
     RUN,
     SECRET,
@@ -353,8 +359,51 @@ def test_readers_continue_after_snapshots_have_replaced_their_files(
                 site.settle()
                 follower.poll()
             assert torch.equal(follower.published(0).values, site.held[0].values)
-        fragment = next(p for p, e in enumerate(LAYOUT.fragments) if e.pieces[0].name == "t1")
-        assert torch.equal(export.tensors["t1"].view(-1), site.held[fragment].values)
+        with pytest.raises(NotPublishedError, match="before it was read to the end"):
+            export.tensors["t1"]
+
+
+@pytest.mark.parametrize("num_folds", [1, 4])
+def test_export_has_the_versions_that_it_names_although_the_run_goes_on(
+    tmp_path: Path, num_folds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site, asked, read = Site(tmp_path / "state"), list[str](), parameters._LazyTensors.__getitem__
+
+    def slowly(tensors: Any, name: str) -> torch.Tensor:
+        asked.append(name)
+        if len(asked) == 2:
+            site.until_folded(num_folds)
+        return read(tensors, name)
+
+    with site.served() as service:
+        site.rounds(2)
+        write_invite(tmp_path / "run.invite", operators_invite(service.address.port))
+        monkeypatch.setattr(parameters._LazyTensors, "__getitem__", slowly)
+        assert command("export", tmp_path / "run.invite", "--out", tmp_path / "model") == 0
+    assert len(asked) == (2 if num_folds == 1 else 4), "it only starts again if it has to"
+    versions = json.loads((tmp_path / "model/atoll.json").read_text())["versions"]
+    tensors = load_file(tmp_path / "model/model.safetensors")
+    for fragment, version in enumerate(versions):
+        assert digest_of(gather(LAYOUT, fragment, tensors)) == site.seen[fragment, version]
+
+
+def test_last_good_snapshot_stays_while_damage_prevents_full_copies(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    with site.served() as service:
+        site.until_folded()
+        good = service.driver.snapshots.newest.entry
+        site.rounds(2)
+        for file in site.chains()[0].newest.files[:2]:
+            (tmp_path / RUN / file).write_bytes(b"damaged")
+        goal = service.counts.snapshots + 3
+        while service.counts.snapshots < goal:
+            site.merger.round()
+            site.settle()
+        assert "is damaged" in site.merger.client.http.status()["health"]["why"]
+    roll_back(site.blobs, good)
+    for fragment, chain in stored_model(read_run(site.blobs)).chains.items():
+        values = copy_of(site.blobs.get, LAYOUT.tiles[fragment], chain).values
+        assert digest_of(values) in site.seen.values()
 
 
 @pytest.mark.parametrize("source", ["syncer", "store"])

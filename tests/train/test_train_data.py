@@ -113,7 +113,7 @@ def test_missing_files_are_named(tmp_path: Path) -> None:
 
 def test_a_missing_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(ValueError, match=r"pip install 'atoll\[hf\]'"):
+    with pytest.raises(ValueError, match="pip install datasets"):
         load(kind="huggingface", path="somewhere")
 
 

@@ -9,6 +9,7 @@ Rules for every command:
 
 * Exit codes: 0 success; 1 a check failed, or the same command may work later; 2 the user has to
   change something; 130 Ctrl-C. A supervisor should restart a command after 1, but not after 2.
+  An error leads to 1 unless it says otherwise (`atoll/errors.py`).
 * If the user can fix an error, raise one of our own exception classes. Put the fix in its message
   or in its `fix` attribute. The error is printed here without a traceback. Any other exception,
   including a failed assertion, is a bug in Atoll and keeps its traceback.
@@ -33,6 +34,7 @@ from rich.markup import escape
 
 from atoll import __version__
 from atoll.cli.output import print_json
+from atoll.errors import is_temporary
 
 GROUPS: Final[dict[str, dict[str, str]]] = {
     "Start here": {
@@ -96,16 +98,19 @@ def main(argv: Sequence[str] | None = None) -> int:
         if error.errno not in DISK_FIXES:
             raise
         path = f"{error.filename}: " if error.filename else ""
-        return _report(arguments, error, f"{path}{error.strerror}", DISK_FIXES[error.errno])
+        fix = DISK_FIXES[error.errno]
+        _report(arguments, error, f"{path}{error.strerror}", fix)
+        return 1 if fix == FREE_SPACE else 2  # whatever filled the disk may clean up again
     except Exception as error:  # print our own errors; any other is a bug, so keep its traceback
         if not is_users_mistake(error):
             raise
-        return _report(arguments, error, str(error), str(getattr(error, "fix", "")))
+        _report(arguments, error, str(error), str(getattr(error, "fix", "")))
+        return 1 if is_temporary(error) else 2
     return 0
 
 
-def _report(arguments: list[str], error: Exception, message: str, fix: str) -> int:
-    """Print an error, and return the exit code. `fix` is empty if the message includes one."""
+def _report(arguments: list[str], error: Exception, message: str, fix: str) -> None:
+    """Print an error. `fix` is empty if the message includes one."""
     if "--json" in arguments:
         kind = type(error).__name__
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
@@ -115,7 +120,6 @@ def _report(arguments: list[str], error: Exception, message: str, fix: str) -> i
         print("atoll:", *message.split(), file=sys.stderr)  # on one line
         if fix:
             print(f"  fix: {fix}", file=sys.stderr)
-    return 1 if getattr(error, "retryable", False) else 2
 
 
 def build_app(arguments: Sequence[str]) -> typer.Typer:

@@ -160,7 +160,7 @@ def _speed(timed: Timed, params: int) -> Finding:
     )
     note = "scaled up from one fragment. With faster steps, this site is merged less often"
     if params >= LARGE_NUMEL and not find_spec("numba"):
-        return Finding("speed", "warn", value, f"{note}. pip install 'atoll[fast]' halves this")
+        return Finding("speed", "warn", value, f"{note}. pip install numba halves this")
     return Finding("speed", "ok", value, note)
 
 

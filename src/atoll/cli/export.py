@@ -48,8 +48,8 @@ def export(
     tensors, and an adapter stays an adapter. Models that aren't from transformers, PEFT or
     sentence-transformers are saved as safetensors, under their original tensor names.
     """
-    from atoll.run.export import write_model  # deferred: importing torch takes seconds
-    from atoll.run.parameters import parameters_at, snapshots_of
+    from atoll.run.export import export_run  # deferred: importing torch takes seconds
+    from atoll.run.parameters import snapshots_of
 
     if only_list:
         _show(run, snapshots_of(RunFolder(run)), as_json)
@@ -61,13 +61,13 @@ def export(
         refuse_taken(out, "--out")
         if not out.absolute().parent.is_dir():
             raise SettingsError(f"{out.parent} doesn't exist: create it, or use another --out")
-    parameters = parameters_at(run, snapshot)
     if bucket:
         with TemporaryDirectory() as temporary:
-            exported = write_model(Path(temporary) / "model", parameters, base, partial)
-            copy_folder(Path(temporary) / "model", bucket)
+            folder = Path(temporary) / "model"
+            parameters, exported = export_run(run, snapshot, folder, base, partial)
+            copy_folder(folder, bucket)
     else:
-        exported = write_model(out, parameters, base, partial)
+        parameters, exported = export_run(run, snapshot, out, base, partial)
     count, loader = parameters.layout.numel, exported.loader
     if as_json:
         document = {"command": "export", "run": parameters.run, "out": bucket or str(out)}

@@ -19,6 +19,8 @@ from atoll.core.ids import is_name
 class SettingsError(ValueError):
     """Settings that can't work. The message says how to fix them."""
 
+    retryable = False
+
 
 INTERNAL = {"internal": True}
 """Marks a field that a run file can't set, because Atoll computes it or nobody would need a

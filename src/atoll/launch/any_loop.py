@@ -1,7 +1,8 @@
 """Joins a run from a training loop that Atoll knows nothing about. This is a best effort.
 
 An optimizer's first step shows that training has begun, and which parameters are trained. The model
-is the smallest module that has them all, which leaves out wrappers and averaged copies.
+is the outermost module that has them all and isn't a wrapper, because the export has to load into
+it by name. With LoRA, the smallest such module is often only the list of blocks.
 
 A loop may have several optimizers, as in a GAN. Their updates are skipped until each has stepped
 once. Then the last one is known, after whose step it is safe to install new weights, and the model
@@ -39,6 +40,15 @@ FOUND = (
     "own steps, what it saves includes work that isn't merged, and it is ended when the run is "
     "over. Get the result with `atoll export`"
 )
+WRAPPERS = (
+    "DataParallel",
+    "DeepSpeedEngine",
+    "DistributedDataParallel",
+    "OptimizedModule",
+    "_FabricModule",
+)
+"""Modules that only say how the model inside them runs."""
+LISTS = (nn.ModuleList, nn.ModuleDict)
 BY_HAND = "Call atoll.attach(model, optimizer) in the script instead"
 
 log = logging.getLogger("atoll.learner")
@@ -95,8 +105,9 @@ class AnyLoop:
             }:
                 del working[each]
         modules = [each for each in _all(nn.Module) if "_modules" in vars(each)]
-        owners = [_owner_of(each, modules) for each in working.values()]
-        if len(working) > 1 and (whole := _owner_of(set().union(*working.values()), modules)):
+        trained = set[int]().union(*working.values())
+        owners = [_owner_of(own, trained, modules) for own in working.values()]
+        if len(working) > 1 and (whole := _owner_of(trained, trained, modules)):
             owners = [whole] if hasattr(type(whole), "save_pretrained") else owners
         models = [each for each in dict.fromkeys(owners) if each is not None]
         if None in owners:
@@ -149,12 +160,40 @@ def _trained_by(optimizer: Optimizer) -> set[int]:
     return {id(each) for each in tensors if isinstance(each, nn.Parameter) and each.requires_grad}
 
 
-def _owner_of(trained: set[int], modules: list[nn.Module]) -> nn.Module | None:
-    """The smallest module with these parameters, or the transformers or PEFT model around it."""
-    owners = [each for each in modules if trained <= {*map(id, each.parameters())}]
-    owners.sort(key=lambda each: sum(1 for _ in each.modules()))
-    pretrained = [each for each in owners if hasattr(type(each), "save_pretrained")]
-    return pretrained[-1] if pretrained else next(iter(owners), None)
+def _owner_of(own: set[int], trained: set[int], modules: list[nn.Module]) -> nn.Module | None:
+    """The model with one optimizer's `own` parameters. `trained` has those of all optimizers."""
+    owners = [module for module in modules if own <= _ids_in(module)]
+    owners.sort(key=lambda module: len(list(module.modules())))
+    pretrained = [module for module in owners if hasattr(type(module), "save_pretrained")]
+    if pretrained:
+        return pretrained[-1]
+    model = owners[0] if owners else None
+    for outer in owners[1:]:
+        if _has_spare_copy(outer, trained):
+            break
+        if not isinstance(outer, LISTS) and type(outer).__name__ not in WRAPPERS:
+            model = outer
+    return model
+
+
+def _has_spare_copy(outer: nn.Module, trained: set[int]) -> bool:
+    """Whether a module keeps an untrained copy of a trained network, such as a moving average or a
+    target network. Each site updates its copy by itself, so the copy can't be part of the run.
+    """
+    if isinstance(outer, (*LISTS, nn.Sequential)):
+        return False  # blocks look like copies of each other, and only some may be trained
+    networks = [child for child in outer.children() if list(child.children())]
+    forms = [_form_of(network) for network in networks if trained & _ids_in(network)]
+    untrained = [module for module in outer.modules() if not trained & _ids_in(module)]
+    return any(_form_of(module) in forms for module in untrained)
+
+
+def _form_of(module: nn.Module) -> tuple[type, list[torch.Size]]:
+    return type(module), [parameter.shape for parameter in module.parameters()]
+
+
+def _ids_in(module: nn.Module) -> set[int]:
+    return {id(parameter) for parameter in module.parameters()}
 
 
 def _all(kind: type[T]) -> list[T]:

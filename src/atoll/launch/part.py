@@ -30,6 +30,10 @@ SETTINGS = "settings.toml"
 """The run file among the syncer's `files`."""
 STOP_S = 45
 """How long a part gets after SIGTERM. A learner takes up to 25 s to send its remaining work."""
+WORKED_S = 600
+"""A part that has run for this long was working, whatever ended it."""
+GIVE_UP_S = 3600
+"""A part that keeps failing for this long isn't started again, because its machine costs money."""
 
 
 class SshTunnel(msgspec.Struct, frozen=True):
@@ -157,6 +161,8 @@ def script_of(part: Part) -> str:
         setup=table.setup.strip() or ": no setup",
         checks="".join(checks),
         atoll=atoll,
+        worked_s=WORKED_S,
+        give_up_s=GIVE_UP_S,
     )
 
 
@@ -211,7 +217,7 @@ trap - EXIT
 [ "$atoll_mode" = check ] && exit 0
 [ "$atoll_mode" = probe ] && exec {atoll} part --probe "$atoll_home/part.json"
 
-pause=1
+pause=1 worked_at=$SECONDS
 while :; do
     began=$SECONDS
     {atoll} part "$atoll_home/part.json" &
@@ -221,6 +227,11 @@ while :; do
     case $code in 0 | 2) finish $code ;; esac
     # If the engine can start it elsewhere, don't go on failing on this node.
     [ $code = 1 ] && [ -n "$ATOLL_CAN_MOVE" ] && finish 1
+    # Only count failures of its own: a signal or a request to stop (75) isn't one.
+    if ((code != 1 || SECONDS - began >= {worked_s})); then worked_at=$SECONDS; fi
+    if ((SECONDS - worked_at >= {give_up_s})); then
+        refuse "{part.name} has kept failing for {give_up_s} s: see above, then repeat 'atoll up'"
+    fi
     # The pause grows while it fails by itself. A signal says nothing about it.
     pause=$((code > 128 || SECONDS - began > 60 ? 1 : pause < 30 ? 2 * pause : 60))
     echo "atoll: {part.name} ended with code $code; starting it again in $pause s" >&2

@@ -16,15 +16,17 @@ T = TypeVar("T")
 class DriverDiedError(LinkError):
     """The thread that talks to the syncer crashed. `__cause__` holds the original exception."""
 
-    retryable = True
-
 
 class LearnerOverError(LinkError):
     """This learner can't continue."""
 
+    retryable = False
+
 
 class JoinError(LinkError):
     """This process can't join the run. The message gives the address and the reason."""
+
+    retryable = False
 
 
 def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
@@ -61,6 +63,8 @@ class OptimizerError(JoinError):
 
 class DataError(LinkError, ValueError):
     """This run can't use the data in this way. The message says how to fix it."""
+
+    retryable = False
 
 
 class TrainingOver(SystemExit, KeyboardInterrupt):

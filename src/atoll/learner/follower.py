@@ -15,6 +15,7 @@ from typing import TypeVar
 from torch import Tensor
 
 from atoll.control.access.invite import Invite
+from atoll.errors import is_temporary
 from atoll.learner.run_terms import FirstContact
 from atoll.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import endpoint_of
@@ -74,7 +75,7 @@ class Follower(AbstractContextManager["Follower"]):
             if isinstance(self._transport, StoreTransport):
                 check_run(self._transport.store(), self._transport.endpoint.run_id)
         except OtherRun as error:
-            raise LinkError(str(error)) from error
+            raise LinkError(str(error), retryable=False) from error
         except StoreError as error:
             raise LinkBrokenError(str(error)) from error
 
@@ -153,7 +154,7 @@ def follow_run(
             return Follower(transport, layout or transport.layout())
         except StoreError as error:
             place = f" in {invite.store}" if invite.store else ""
-            raise LinkError(f"run {invite.run!r}{place}: {error}") from error
+            raise LinkError(f"run {invite.run!r}{place}: {error}", is_temporary(error)) from error
     with closing(FirstContact(endpoint, time.monotonic() + timeout_s)) as syncer:
         layout = syncer.layout()
     if layout is None:

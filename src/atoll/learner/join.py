@@ -35,6 +35,7 @@ from atoll.control.access.invite import Invite
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import SitePlan
 from atoll.core.settings import LEAVE_S
+from atoll.errors import is_temporary
 from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.data.batches import DataGroup
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
@@ -242,7 +243,7 @@ def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str =
         found = invite if isinstance(invite, Invite) else find_invite(invite, options.join_s)
         return replace(endpoint_of(found, proxy=options.proxy), learner=name)
     except (AccessError, LinkError) as error:
-        raise JoinError(str(error), getattr(error, "retryable", False)) from None
+        raise JoinError(str(error), is_temporary(error)) from None
 
 
 # ---------------------------------------------------------------- what to merge
@@ -414,7 +415,7 @@ def _agree_on_run(
             if terms.conventions is None or wrong:
                 syncer.send_model_files(files)
             if wrong:  # raise even if the syncer didn't refuse the files
-                raise LinkError(wrong)
+                raise LinkError(wrong, retryable=False)
         return dict(theirs.frozen_digests)
 
     answer = ranks.exchange(ranks.agreed(ask_for_terms))[0]
@@ -452,7 +453,8 @@ def _cannot_join(
 ) -> JoinError:
     """The error to raise. It names the run, the address and the fix, if known."""
     at = "" if endpoint is None or str(endpoint) in str(why) else f" at {endpoint}"
-    retryable = retryable or getattr(why, "retryable", False)
+    if isinstance(why, Exception):
+        retryable = is_temporary(why)
     if isinstance(why, LinkBrokenError) and not (endpoint and endpoint.store):
         why = f"{why}; {CHECK_SYNCER}"
     elif isinstance(why, RefusedError) and why.status == 401:

@@ -71,7 +71,7 @@ class FirstContact:
         try:
             return Layout.from_dict(plain)  # type: ignore[arg-type]
         except ValueError as error:
-            raise LinkError(f"can't read the run's layout: {error}") from error
+            raise LinkError(f"can't read the run's layout: {error}", retryable=False) from error
 
     def agree(self, mine: Layout) -> Layout:
         """Send our layout if the run has none, or else compare them. Returns the run's layout.
@@ -91,7 +91,8 @@ class FirstContact:
         if difference := first_difference(mine.beside(theirs), theirs):
             raise LinkError(
                 f"this model doesn't match the run: {difference}. Use the model that the run "
-                "started with, or start a new run with `atoll init FOLDER`"
+                "started with, or start a new run with `atoll init FOLDER`",
+                retryable=False,
             )
         return theirs
 
@@ -108,7 +109,8 @@ class FirstContact:
         try:
             return model_files_in(self._ask("GET", MODEL_FILES))
         except WireError as error:
-            raise LinkError(f"can't read the model's files: {error.sentence}") from error
+            text = f"can't read the model's files: {error.sentence}"
+            raise LinkError(text, retryable=False) from error
 
     def _ask(self, method: str, what: str, body: bytes = b"") -> bytes:
         """Send a request, retrying if necessary, and return the response body."""
@@ -181,6 +183,7 @@ def terms_from(plain: Any) -> RunTerms:
     except (msgspec.ValidationError, SettingsError) as error:
         raise LinkError(
             f"can't use the syncer's settings ({error}): install the same version of Atoll on both "
-            "sides"
+            "sides",
+            retryable=False,
         ) from error
     return terms

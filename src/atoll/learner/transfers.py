@@ -136,6 +136,7 @@ class Transfers:
 
         kept_base, kept = self._kept.pop(fragment, (None, {}))
         kept = kept if kept_base is base else {}
+        received_before = self.transport.num_received
         try:
             found = self.transport.fetch(
                 own, self._layout, fragment, base, version, own_files, kept
@@ -144,7 +145,9 @@ class Transfers:
             self._kept[fragment] = base, kept
             is_bad = isinstance(error, BadCopyError)
             full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
-            return ev.FetchFailed(fragment, version, str(error), full)
+            # Bytes of a bad copy are no progress: the same ones would arrive for ever.
+            has_moved = not full and self.transport.num_received > received_before
+            return ev.FetchFailed(fragment, version, str(error), full, has_moved)
         if found.version < version:
             why = f"got version {found.version} instead of {version}"
             return ev.FetchFailed(fragment, version, why, False)

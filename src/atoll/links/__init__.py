@@ -34,7 +34,7 @@ class LinkError(Exception):
     `retryable` means that trying again later may help, so it is worth restarting the process.
     """
 
-    retryable = False
+    retryable = True
 
     def __init__(self, text: str, retryable: bool | None = None):
         super().__init__(text)
@@ -43,8 +43,6 @@ class LinkError(Exception):
 
 class LinkBrokenError(LinkError):
     """A connection couldn't be made, or broke."""
-
-    retryable = True
 
 
 class OtherServerError(LinkBrokenError):

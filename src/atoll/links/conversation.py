@@ -92,7 +92,8 @@ class Conversation:
         if len(request.body) > LONGEST_BYTES - (1 << 16):
             raise LinkError(
                 f"{request.path} has {len(request.body)} bytes, but a run in a store takes only "
-                f"{LONGEST_BYTES}: use a run with a server"
+                f"{LONGEST_BYTES}: use a run with a server",
+                retryable=False,
             )
         answered: Future[Answer] = Future()
         with self._changed:

@@ -156,5 +156,5 @@ def _proxy(text: str) -> Address | None:
         return None
     parts = urlsplit(text)
     if parts.scheme != "http" or not parts.hostname or not parts.port:
-        raise LinkError(f"proxy {text!r}: write http://host:port")
+        raise LinkError(f"proxy {text!r}: write http://host:port", retryable=False)
     return Address(parts.hostname, parts.port)

@@ -96,7 +96,7 @@ def connect(address: str) -> None:
     try:
         import ray
     except ImportError as error:
-        raise ValueError("[service] ray needs Ray: run pip install 'atoll[ray]'") from error
+        raise ValueError("[service] ray needs Ray: run pip install 'ray[client]'") from error
     on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
         if (head := urlsplit(f"//{address.rpartition('/')[2]}")).port:  # Ray would try for minutes

@@ -49,8 +49,10 @@ OWN_PROCESS_TILES = 16
 MIN_THREADS = 3
 """A merger has at least this many, because they also wait for the disk."""
 PING_S = 1.0
-SILENCE_S = 300.0
-"""A merger that doesn't answer for this long counts as dead. Its start may take a minute."""
+START_S = 300.0
+"""How long a merger may take to answer its first ping. Importing torch can take a minute."""
+REPORT_S, SILENCE_S = 10.0, 30.0
+"""When the status names a merger that has stopped answering, and when that counts as dead."""
 
 log = logging.getLogger("atoll.syncer")
 
@@ -84,8 +86,10 @@ class MergerPool:
     def __init__(self, layout: Layout, options: PoolOptions) -> None:
         self._options, self._layout = options, layout
         self._closing = threading.Event()
+        self.trouble = ""
+        """Which merger has stopped answering; empty if none has."""
         if layout.numel >= LARGE_NUMEL and not importlib.util.find_spec("numba"):
-            log.warning("merges would be five times as fast after pip install 'atoll[fast]'")
+            log.warning("merges would be five times as fast after pip install numba")
         cores = machine.num_cores()
         num_mergers = num_processes(layout, cores) or 1
         assignments = [
@@ -185,16 +189,28 @@ class MergerPool:
         return [future.result() for future in futures]
 
     def _watch(self) -> None:
+        """Ping the mergers until one is lost. That raises, and so ends up in `_lost`."""
+        has_started = False
         while not self._closing.wait(PING_S):
             pings = [merger.call("ping") for merger in self.mergers]
             for number, ping in enumerate(pings):
-                try:
-                    ping.result(SILENCE_S)
-                except TimeoutError:
-                    return self._lost(MergerLost(f"merger {number} has stopped answering"))
-                except (MergerLost, MergerFailed) as error:
-                    return self._lost(error)
-        return None
+                self._await_ping(number, ping, has_started)
+            has_started = True
+
+    def _await_ping(self, number: int, ping: Future[Any], has_started: bool) -> None:
+        # Count our own waits, not the clock: the whole machine may have been frozen.
+        silent_s = 0.0
+        while not wait([ping], PING_S).done:
+            silent_s += PING_S
+            if silent_s >= (SILENCE_S if has_started else START_S):
+                raise MergerLost(f"merger {number} hasn't answered for {silent_s:.0f} s")
+            if has_started and silent_s >= REPORT_S:
+                self.trouble = (
+                    f"the syncer's merger {number} hasn't answered for {silent_s:.0f} s. It will "
+                    f"be restarted after {SILENCE_S:.0f} s"
+                )
+        self.trouble = ""
+        ping.result()
 
     def _lost(self, error: Exception) -> None:
         """End the other mergers too, so that nobody waits for them."""

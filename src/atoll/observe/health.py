@@ -15,6 +15,7 @@ from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.roster import LIVE
 from atoll.core.syncer.state import FINISHING, TRAINING
+from atoll.observe.merged_share import MergedShares
 from atoll.observe.status import HealthStatus, LearnerStatus, Status
 from atoll.tensors.settings import MergeSettings
 
@@ -81,6 +82,10 @@ class Health:
     """Each learner's first loss."""
     _best: dict[str, tuple[float, float]] = field(default_factory=dict)
     """Each learner's lowest median loss so far, and the noise at that time."""
+    _shares: MergedShares = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._shares = MergedShares(self.protocol.H)
 
     def look(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
@@ -209,9 +214,12 @@ class Health:
             late = "learners are training, but nothing is being merged" + (
                 refused and f": {refused}"
             )
-            return STOPPED, "\n".join(filter(None, [waiting or late, status["degraded"]]))
+            return STOPPED, _lines(status["trouble"], waiting or late, status["degraded"])
+        low_shares = self._shares.warning(now_s, status["learners"])
         risen = self._risen_loss(status) or self._loss_gap(status)
-        why = self._left_behind(now_s, status) or status["degraded"] or status["trouble"] or risen
+        # What the syncer knows about itself comes first. Of the symptoms, one is enough.
+        symptom = self._left_behind(now_s, status) or status["degraded"] or low_shares or risen
+        why = _lines(status["trouble"], symptom)
         return (DEGRADED, why) if why else (HEALTHY, status["remark"])
 
     def _late_s(self, status: Status) -> float:
@@ -219,6 +227,10 @@ class Health:
         paces = sorted(each["pace_s"] for each in status["learners"].values() if _is_training(each))
         pace_s: float = paces[min(self.protocol.quorum, len(paces)) - 1] if paces else 0.0
         return max(SHORTEST_LATE_S, LATE_PERIODS * self.protocol.H * pace_s)
+
+
+def _lines(*texts: str) -> str:
+    return "\n".join(text for text in texts if text)
 
 
 def _is_training(learner: LearnerStatus) -> bool:

@@ -54,6 +54,7 @@ class LearnerStatus(TypedDict, total=False):
     step: int
     tokens: int
     merged: int
+    in_model: int
     pace_s: float
     figures: Mapping[str, float]
     """The loss, and whatever the loop shows."""

@@ -48,6 +48,8 @@ LIMIT_S = 300.0
 class TrialError(ValueError):
     """The trial couldn't be made, or went wrong."""
 
+    retryable = False
+
 
 @dataclass(frozen=True, slots=True)
 class Trained:

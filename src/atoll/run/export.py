@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -30,14 +31,18 @@ from torch import Tensor
 from atoll.control.wire.model_files import BASE, ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.run.base_model import frozen_tensors
-from atoll.run.parameters import Parameters
+from atoll.run.parameters import MovedOnError, Parameters, parameters_at
 from atoll.run.run_folder import whole_folder
 
 SHARD_BYTES = 2 * 10**9
 """The most that one file of weights holds, unless a single tensor is larger."""
 WHOLE, ADAPTER, PARTIAL = "model", "adapter_model", "trained_only"
 """The names of the weights, without `.safetensors`."""
+NUM_RESTARTS = 2
+"""How often an export starts again because the run has moved on."""
 Named = Iterable[tuple[str, Tensor]]
+
+log = logging.getLogger("atoll.export")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +53,20 @@ class Exported:
     """The call that loads the folder; empty if there is none."""
     is_partial: bool = False
     """Whether frozen tensors are missing, although it isn't an adapter."""
+
+
+def export_run(
+    run: Path, snapshot: int | None, out: Path, base: str, partial: bool
+) -> tuple[Parameters, Exported]:
+    """Read a run's model and write it to `out`. See `parameters_at` and `write_model`."""
+    for _ in range(NUM_RESTARTS):
+        parameters = parameters_at(run, snapshot)
+        try:
+            return parameters, write_model(out, parameters, base, partial)
+        except MovedOnError:
+            log.warning("the run has moved on during the export; starting with its newest model")
+    parameters = parameters_at(run, snapshot)
+    return parameters, write_model(out, parameters, base, partial)
 
 
 def write_model(
@@ -150,7 +169,8 @@ def _write_files(
         )
     readme, loader = _readme(files, stem, base) if has_library else (README_OWN, "")
     note = NOTE_PARTIAL if stem == PARTIAL else ""
-    return readme.replace("{partial}", note), Exported(loader, stem == PARTIAL)
+    readme = readme.replace("{partial}", note).replace("{load}", LOAD)
+    return readme, Exported(loader, stem == PARTIAL)
 
 
 def _readme(files: ModelFiles, stem: str, base: str) -> tuple[str, str]:
@@ -268,6 +288,14 @@ NOTE_PARTIAL = """
 **This isn't the whole model.** The frozen tensors are missing, so load the base model first. For a
 complete export, use `atoll export --base`.
 """
+LOAD = """\
+files = glob(folder + "/*.safetensors")
+assert files, f"no weights in {folder}"
+for file in files:
+    unknown = model.load_state_dict(load_file(file), strict=False).unexpected_keys
+    assert not unknown, f"this model has no tensor {unknown[0]}"\
+"""
+"""Frozen and tied tensors are missing, so it can't be strict. But it must not skip any weights."""
 README_PARTIAL = """\
 # {run}
 
@@ -284,8 +312,7 @@ config = transformers.AutoConfig.from_pretrained(folder)
 model = transformers.{architecture}.from_pretrained(
     "{base}", config=config, ignore_mismatched_sizes=True
 )
-for file in glob(folder + "/trained_only*.safetensors"):
-    model.load_state_dict(load_file(file), strict=False)
+{load}
 {processor}
 ```
 
@@ -301,8 +328,8 @@ from glob import glob
 
 from safetensors.torch import load_file
 
-for file in glob("path/of/this/folder/*.safetensors"):
-    model.load_state_dict(load_file(file), strict=False)
+folder = "path/of/this/folder"
+{load}
 ```
 
 `atoll.json` records the run, the version of the model, and the names of any missing tensors.

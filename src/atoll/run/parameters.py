@@ -6,7 +6,6 @@ needn't fit into memory. Every file is checked against its digest.
 
 from __future__ import annotations
 
-import logging
 import time
 import weakref
 from collections.abc import Iterator, Mapping
@@ -44,11 +43,17 @@ from atoll.tensors.tiles import Tile, TileSpan
 FOLLOW_S = 60.0
 Source = Literal["syncer", "store", "snapshot"]
 
-log = logging.getLogger("atoll.export")
-
 
 class NotPublishedError(ValueError):
     """The model can't be downloaded or read. The message says why, and what to do."""
+
+    retryable = False
+
+
+class MovedOnError(NotPublishedError):
+    """The run has deleted a version while it was being read. Reading a newer one may work."""
+
+    retryable = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,8 +190,8 @@ def _settings(folder: RunFolder) -> SyncerSettings:
 class _LazyTensors(Mapping[str, Tensor]):
     """Reads each tensor when it is asked for. Raises NotPublishedError.
 
-    Without `chains` it reads the newest versions. A large model may take so long that a snapshot
-    replaces their files. The fragment's remaining tensors then come from its newest version.
+    Without `chains` it reads the newest versions. A large model may take so long that the run
+    deletes their files. That is a MovedOnError: tensors of two versions must never be mixed.
     """
 
     def __init__(self, run: str, follower: Follower, chains: Mapping[int, Chain] | None = None):
@@ -247,14 +252,14 @@ class _LazyTensors(Mapping[str, Tensor]):
 
         if (shared := self._shared.get(fragment)) is not None and [shared[0].number] == [*spans]:
             return take(*shared)
-        while True:
-            chain = self._chains[fragment]
-            try:
-                return self._follower.tiles(chain, fragment, list(spans), take, FOLLOW_S)
-            except TileDamaged:
-                newest = chain if self._is_fixed else self._follower.chain(fragment, FOLLOW_S)
-                if newest.full.name == chain.full.name:
-                    raise
-                text = "the run has moved on: the rest of fragment %d comes from version %d"
-                log.info(text, fragment, newest.version)
-                self._chains[fragment] = newest
+        chain = self._chains[fragment]
+        try:
+            return self._follower.tiles(chain, fragment, list(spans), take, FOLLOW_S)
+        except (TileDamaged, RefusedError) as error:
+            newest = chain if self._is_fixed else self._follower.chain(fragment, FOLLOW_S)
+            if newest.full.name == chain.full.name:
+                raise
+            raise MovedOnError(
+                f"run {self._run!r} deleted version {chain.version} before it was read to the end: "
+                "export nearer to its files, or when it has ended"
+            ) from error

@@ -58,6 +58,8 @@ STOP_S = 30.0
 class RefusedHereError(ValueError):
     """The syncer refused the request. Retrying won't help."""
 
+    retryable = False
+
 
 class UnreachableError(ValueError):
     """A command needs the syncer, but the syncer isn't responding."""

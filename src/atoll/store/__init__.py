@@ -43,7 +43,13 @@ class DiskFailed(StoreError):
         )
 
 
-class LateListing(StoreError):
+class UnsuitableStore(StoreError):
+    """A run can't be kept in this place, or not from this machine. The message says why."""
+
+    retryable = False
+
+
+class LateListing(UnsuitableStore):
     """The store's listings leave out files that exist."""
 
     def __init__(self) -> None:
@@ -61,11 +67,13 @@ DENIED = ("PermissionDeniedError", "UnauthenticatedError")
 class BucketFailed(StoreError):
     """A bucket refused a request, or can't be reached.
 
-    The message names no file and no duration, so that a log can tell a repeat from news.
+    The message names no file and no duration, so that a log can tell a repeat from news. Only a
+    refusal is final. Missing credentials may not be: a new machine gets them from a service.
     """
 
     def __init__(self, address: str, error: Exception) -> None:
         said = " ".join(str(error).split())
+        self.retryable = True
         if "169.254.169.254" in said:  # with no keys, the client tries this metadata service
             why = (
                 "this machine has no credentials for this bucket: log in with the provider's CLI, "
@@ -78,8 +86,11 @@ class BucketFailed(StoreError):
             )
             if "Skewed" in said:
                 why = "this machine's clock is wrong, so its requests are rejected: set the clock"
+            else:
+                self.retryable = False
         elif "404 Not Found" in said:
             why = "there is no such bucket: create it, or check its name and the endpoint"
+            self.retryable = False
         elif status := re.search(r"status code: (\d+[A-Za-z ]*)(?:.*?<Code>(\w+)<)?", said):
             why = f"the store answered {status[1].strip()}" + (
                 f" ({status[2]})" if status[2] else ""

@@ -22,7 +22,7 @@ from functools import lru_cache
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
-from atoll.store import BucketFailed, StoreError
+from atoll.store import BucketFailed, UnsuitableStore
 from atoll.store.interface import ANY, Body
 from atoll.threads import thread_pool
 
@@ -146,7 +146,7 @@ def _open(address: str, stall_s: float) -> Any:
         from obstore.exceptions import BaseError
         from obstore.store import from_url
     except ImportError as error:
-        raise StoreError(f"{address}: to use buckets, run pip install 'atoll[bucket]'") from error
+        raise UnsuitableStore(f"{address}: to use buckets, run pip install obstore") from error
     try:
         return from_url(
             address,

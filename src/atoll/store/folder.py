@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from atoll.store import StoreError
+from atoll.store import UnsuitableStore
 from atoll.store.disk import Disk, disk_errors, read_errors, write_file
 from atoll.store.interface import ANY, Body
 
@@ -96,7 +96,7 @@ class FolderBlobs:
             return path.samefile(temporary)
         except OSError as error:
             if error.errno in _NO_LINKS:
-                raise StoreError(
+                raise UnsuitableStore(
                     f"the file system of {self.root} has no hard links, which a run needs: use a "
                     "local disk or NFS"
                 ) from error

@@ -6,7 +6,7 @@ import re
 import secrets
 from pathlib import Path
 
-from atoll.store import LateListing, StoreError
+from atoll.store import LateListing, UnsuitableStore
 from atoll.store.bucket import SCHEMES, BucketBlobs
 from atoll.store.disk import Disk
 from atoll.store.folder import FolderBlobs
@@ -31,7 +31,7 @@ def checked_place(address: str) -> str:
     if is_bucket(address):
         return address_of(address).rstrip("/")
     if "://" in address:
-        raise StoreError(
+        raise UnsuitableStore(
             f"{address!r} can't hold a run: use a folder that all machines share, or a "
             "bucket, such as s3://bucket, gs://bucket or az://account/container"
         )
@@ -49,7 +49,7 @@ def copy_folder(folder: Path, address: str) -> None:
     for path in sorted(each for each in folder.rglob("*") if each.is_file()):
         name = path.relative_to(folder).as_posix()
         if not blobs.create(name, path.read_bytes()):
-            raise StoreError(f"{address}/{name} already exists: use another location")
+            raise UnsuitableStore(f"{address}/{name} already exists: use another location")
 
 
 NUM_WRITERS = 16
@@ -69,7 +69,7 @@ def check_store(blobs: Blobs) -> None:
     is_listed = name in blobs.names("probe")
     blobs.delete([name])
     if sum(wins) != 1:
-        raise StoreError(
+        raise UnsuitableStore(
             f"this store let {sum(wins)} writers create the same file, so two syncers could damage "
             "a run: use another store, or a newer version of its server"
         )

@@ -27,6 +27,8 @@ class Refusal(Exception):
 class SyncerError(ValueError):
     """The syncer can't start with this setup. The message says how to fix it."""
 
+    retryable = False
+
 
 def starting(sentence: str) -> Refusal:
     """A temporary refusal: try again in a second."""

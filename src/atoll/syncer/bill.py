@@ -1,7 +1,7 @@
 """What a run has cost: its traffic, and its machines by the hour.
 
 Some machines are paid for all the time, others while their learner is in the run. The total is
-saved with the run's history. The time in which no syncer ran is charged at the last known price.
+saved in the run's log. The time in which no syncer ran is charged at the last known price.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable
 
 from atoll.core.reasons import ENDED
-from atoll.observe.status import Status
+from atoll.store.log.entries import Usage
 from atoll.syncer.settings import ServiceSettings
 
 HOUR_S = 3600.0
@@ -26,11 +26,11 @@ class Bill:
         """Everything but the traffic of this process."""
         self._at_s = time.monotonic()
 
-    def resume(self, status: Status, saved_at: float) -> None:
-        """Continue from a saved status. `saved_at` is in seconds since 1970."""
-        down_s = max(0.0, time.time() - saved_at)
-        self._so_far = status.get("cost", 0.0) + status.get("price_per_hour", 0.0) * down_s / HOUR_S
-        self.per_hour, self._at_s = status.get("price_per_hour", self.per_hour), time.monotonic()
+    def resume(self, usage: Usage) -> None:
+        """Continue from what an earlier syncer has saved."""
+        down_s = max(0.0, time.time() - usage.at)
+        self._so_far = usage.cost + usage.price_per_hour * down_s / HOUR_S
+        self.per_hour, self._at_s = usage.price_per_hour, time.monotonic()
 
     def look(self, phase: str, learners: Iterable[str]) -> None:
         """Charge the time since the last call, and note who costs money from now on."""

@@ -28,10 +28,10 @@ from dataclasses import dataclass, replace
 
 from atoll.control.access.addresses import refuse_plain_listener
 from atoll.control.access.passes import run_id
-from atoll.core.settings import SettingsError
-from atoll.merger import MergerFailed, MergerLost
+from atoll.errors import is_temporary
+from atoll.merger import MergerLost
 from atoll.store import BucketFailed, DiskFailed, DiskFull, StoreError
-from atoll.store.log import Fenced, LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound
+from atoll.store.log import Fenced
 from atoll.store.log.identity import check_run
 from atoll.store.log.reader import blobs_of
 from atoll.syncer import SyncerError
@@ -45,7 +45,6 @@ STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
 MAX_LOSSES = 5
 LAST_EVALUATION_S = 600.0
 """How long to wait after the run for the sites' losses on the final model."""
-_MISTAKES = (LogDamaged, OtherRun, OtherVersion, RunExists, RunNotFound, SettingsError, SyncerError)
 
 log = logging.getLogger("atoll.syncer")
 
@@ -65,12 +64,12 @@ def serve_run(
             if process_options.takeover_after_s
             else process.serve_when_possible()
         )
-    except _MISTAKES:
-        raise  # a restart wouldn't help
     except Fenced as error:
         print(error, file=sys.stderr)
         return FENCED
     except (StoreError, OSError, ValueError) as error:
+        if not is_temporary(error):
+            raise
         log.error("can't start the syncer: %s", error)
         return FAILED
 
@@ -158,9 +157,9 @@ class _Process:
                 return FENCED
             del service  # free this reference too: the next service has its own merger
             return self._resume_after_rollback()
-        if isinstance(service.error, MergerFailed | OtherRun | SyncerError):
-            return MISTAKE
-        return STOPPED if service.error is None else FAILED
+        if service.error is None:
+            return STOPPED
+        return FAILED if is_temporary(service.error) else MISTAKE
 
     def _serve_once(self, options: SyncerOptions) -> SyncerService:
         """Start a service, and return it when it has stopped."""

@@ -18,7 +18,7 @@ from atoll.core.syncer.roster import LEFT
 from atoll.core.syncer.state import SyncerState
 from atoll.observe.tape.format import Header
 from atoll.observe.tape.record import TapeWriter
-from atoll.store.log.chain import Chain
+from atoll.store.log.chain import Chain, Stored
 from atoll.syncer import SyncerError
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
@@ -120,6 +120,8 @@ class GlobalParameters:
         self.plain_layout = layout.to_dict()
         self.layout_json = msgspec.json.encode(self.plain_layout)
         self.chains: dict[int, Chain] = {}
+        self.before_fold: dict[int, Chain] = {}
+        """Each fragment's files before its last fold. An export may still be reading them."""
         self.merging: Merging | None = None
         """How the run merges; None until version 0 is complete."""
         self._settings = settings
@@ -137,6 +139,11 @@ class GlobalParameters:
     def put(self, fragment: int, chain: Chain) -> None:
         """Set a fragment's files, once the log has them."""
         self.chains = self.chains | {fragment: chain}
+
+    def fold(self, fragment: int, full: Stored) -> None:
+        """Begin a fragment's files with a new full copy, once the log has it."""
+        self.before_fold[fragment] = self.chains[fragment]
+        self.put(fragment, self.chains[fragment].folded(full))
 
 
 def check_initial_file(path: str) -> None:

@@ -1,6 +1,7 @@
 """The commands for everything but fragments: status, settings, layout, the operator's orders.
 
-The first learner's layout becomes the run's, once it is on disk. Later ones are compared with it.
+The first trusted learner's layout becomes the run's, once it is on disk, and so do its model files.
+Later ones are compared with them. A guest never describes the model: it waits for a trusted site.
 """
 
 from __future__ import annotations
@@ -36,7 +37,6 @@ from atoll.control.wire.protocol import (
 from atoll.core.ids import is_name
 from atoll.core.reasons import Reason
 from atoll.core.syncer.causes import ANOTHER_MODEL
-from atoll.core.syncer.state import INITIAL
 from atoll.observe.metrics import StatusCollector
 from atoll.observe.page import document as page_document
 from atoll.observe.page.history import History
@@ -225,6 +225,9 @@ class Pages:
     async def put_layout(self, call: Call) -> Result:
         """201: it is now the run's layout; 200: it already was; 409: the run's layout differs."""
         run, num_bytes = self._driver.run, call.num_bytes or 0
+        if run is None and call.pass_.is_guest:
+            text = "a guest can only join after a trusted site, which brings the model"
+            raise Refusal(503, "guest_first", text, 1)
         if run is not None and num_bytes > 2 * len(run.parameters.layout_json) + SMALL_BYTES:
             # Reading it could take a minute.
             text = "its model has far more tensors than the run's"
@@ -261,11 +264,9 @@ class Pages:
 
     async def put_model_files(self, call: Call) -> Result:
         """201: saved; 200: the run already has some; 409: they conflict with those."""
-        run = self._driver.run
-        if call.pass_.is_guest and run is not None and run.state.phase != INITIAL:
-            # A guest that joins late can't change what is exported: its files are only compared
-            # with ours. Skip that if they are much larger, since 64 MB stalls the syncer for
-            # seconds.
+        if call.pass_.is_guest:
+            # Its files are never saved, only compared with ours. Skip that if they are much larger,
+            # since 64 MB stalls the syncer for seconds.
             ours, conventions = await self._work(self._files.read)
             if conventions is None or (call.num_bytes or 0) > 2 * len(ours) + SMALL_BYTES:
                 return Result(200)

@@ -35,6 +35,7 @@ from atoll.store.disk import Disk
 from atoll.store.folder import FolderBlobs
 from atoll.store.interface import Blobs
 from atoll.store.log import Fenced, OtherRun, documents
+from atoll.store.log.entries import Usage
 from atoll.store.log.identity import check_run
 from atoll.store.log.moving import moved_to
 from atoll.store.log.reader import Recovered, blobs_of, read_run_in
@@ -218,15 +219,20 @@ class SyncerService:
         found = recovered and recover(context, recovered)
         if documents.load(blobs, documents.RUN_FILE).decode() != options.run_file:
             documents.save(blobs, documents.RUN_FILE, options.run_file.encode())
+        self._history = History(blobs)
+        usage = (recovered and recovered.usage) or _usage_on_page(self._history)
         times = load_status(blobs).get("times", {})
+        if usage is not None and usage.training_since is not None:
+            times.setdefault(TRAINING, usage.training_since)  # the saved status may be damaged
         snapshot = recovered.snapshot if recovered else None
         self.driver = SyncerDriver(context, times, snapshot, self._start_mergers, status_of)
+        if usage is not None:
+            self.driver.bill.resume(usage)
+            context.log.usage = usage
         self._transfers = TransferDesk(self.driver, options.secret, self._connections)
         control.start(self.driver.next_deadline_s, self.driver.tick)
         if found:
             self.driver.resume_now(found).result()
-        self._history = History(blobs)
-        self.driver.bill.resume(self._history.past.status, self._history.past.at)
         self.driver.wall_times = self._history.past.status.get("wall_times", {})
 
     def _start_mergers(self, layout: Layout) -> MergerPool:
@@ -374,6 +380,14 @@ class SyncerService:
         self.driver.close_all("the syncer is stopping")
         await runner.cleanup()
         await self._connections.break_off()
+
+
+def _usage_on_page(history: History) -> Usage | None:
+    """Version 0.3.0 kept the cost only in the page's history."""
+    status = history.past.status
+    if "cost" not in status:
+        return None
+    return Usage(history.past.at, status["cost"], status["price_per_hour"], None)
 
 
 def _connect_to_ray(address: str, is_shared: bool) -> None:

@@ -46,7 +46,7 @@ MAX_ENTRIES = 2000
 """The maximum number of log entries between snapshots. A restart reads them all, and even an idle
 syncer writes one per second."""
 MIN_FOLDED = 4
-"""A fragment with fewer new steps isn't folded: in int4 they are half the size of a full copy."""
+"""Nothing is folded until a fragment has this many new steps: in int4, half a full copy's size."""
 BUCKET_S = 30.0
 """In a bucket, nobody adds up steps for a late learner. So a snapshot is due after
 `KEPT_INCREMENTS` rounds, if that took this long: readers need time before old files are deleted."""
@@ -139,6 +139,7 @@ class Snapshots:
             core=pack(run.core.durable())[1],
             kept=(),
             revoked=dict(context.revocations),
+            usage=context.log.usage,
         )
         return _Taken(snapshot, run.state.merged, run.state.spent)
 
@@ -151,9 +152,13 @@ class Snapshots:
     # ------------------------------------------------------------ on a worker
 
     def _fold_all(self, taken: _Taken) -> None:
-        """Fold the fragments with enough new steps. If not all fit, those with most go first."""
+        """Fold all fragments, if one has enough new steps. Those with most go first: the others
+        may not fit on the disk.
+        """
         chains, folded, trouble = dict(taken.snapshot.chains), list[Stored](), ""
-        due = [fragment for fragment, chain in chains.items() if len(chain.needed) > MIN_FOLDED]
+        due = []
+        if any(len(chain.needed) > MIN_FOLDED for chain in chains.values()):
+            due = [fragment for fragment, chain in chains.items() if len(chain.needed) > 1]
         for fragment in sorted(due, key=lambda each: -len(chains[each].needed)):
             try:
                 if not self._context.workers.stopping.is_set():
@@ -238,7 +243,10 @@ class Snapshots:
             log.warning("the disk has no room to keep the snapshot at %s of the budget", mark)
             mark = ""
         num_bytes = sum(each.num_bytes for chain in chains.values() for each in chain.needed)
-        kept = Kept(snapshot.entry, taken.merged, taken.spent, mark, time.time(), num_bytes)
+        is_full = bool(chains) and all(len(chain.needed) == 1 for chain in chains.values())
+        kept = Kept(
+            snapshot.entry, taken.merged, taken.spent, mark, time.time(), num_bytes, is_full=is_full
+        )
         # An older snapshot can only have more tokens than this one if a rollback has undone it.
         before = [
             replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
@@ -262,10 +270,8 @@ class Snapshots:
     def _folded(self, folded: list[Stored], taken: _Taken) -> None:
         """The log has the full copies. `reached` comes next, unless the syncer is stopping."""
         assert self._run is not None, "a snapshot is of a run"
-        parameters = self._run.parameters
         for full in folded:
-            fragment = place_of(full.name)[0]
-            parameters.put(fragment, parameters.chains[fragment].folded(full))
+            self._run.parameters.fold(place_of(full.name)[0], full)
         self._ready = taken
 
     def _finished(self, trouble: str) -> None:

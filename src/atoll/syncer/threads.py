@@ -31,7 +31,7 @@ from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log import Fenced, OtherRun
 from atoll.store.log.chain import version_name
-from atoll.store.log.entries import Fact, Stopped
+from atoll.store.log.entries import Fact, Stopped, Usage
 from atoll.store.log.identity import check_run
 from atoll.store.log.writer import Writer
 from atoll.syncer import Refusal, starting
@@ -232,6 +232,8 @@ class LogThread:
         """Why the log can't be written right now; empty if it can."""
         self.on_entry: Callable[[EntryId], None] = lambda _: None
         """Called on the control thread once all the facts in an entry have been applied."""
+        self.usage: Usage | None = None
+        """Goes into every entry from now on."""
         self._writer = writer
         self._run_id = run_id
         self._wrote_at = time.time()  # the monotonic clock stops while a laptop sleeps
@@ -294,7 +296,7 @@ class LogThread:
     def close(self, has_ended: bool) -> None:
         """After `finish`: tell standbys that this syncer has stopped."""
         try:
-            self._writer.append([Stopped(has_ended)])
+            self._writer.append([Stopped(has_ended)], self.usage)
         except StoreError as error:
             log.info("can't record in the log that this syncer has stopped: %s", error)
 
@@ -312,12 +314,13 @@ class LogThread:
     def _write_next(self) -> bool:
         """Write one entry, retrying until it succeeds. Returns False if it was the last."""
         waiting, more_to_come = self._take()
+        usage = self.usage  # a retry has to write the same bytes
         while waiting or more_to_come:
             try:
                 if time.time() > self._wrote_at + FROZEN_S:
                     check_run(self.blobs, self._run_id)
                 began_at = time.time()
-                self._writer.append([fact for each in waiting for fact in each.facts])
+                self._writer.append([fact for each in waiting for fact in each.facts], usage)
                 self._wrote_at = began_at
                 break
             except (Fenced, OtherRun):

@@ -243,7 +243,7 @@ class TransferDesk:
         try:
             return uploads.open(key, num_bytes, pass_.name if pass_.is_guest else "")
         except Refusal as refused:
-            if refused.code == "memory":
+            if refused.code == "memory" and not pass_.is_guest:  # nothing makes way for a guest
                 self._control.ask(self._driver.open_run().tell, ev.OutOfMemory())
             raise
 
@@ -361,14 +361,18 @@ class TransferDesk:
 
     def _send(self, name: str, fragment_text: str, kind: str, number: str) -> SendFile | SendFolded:
         fragment = self._fragment(fragment_text)
-        chain = self._chain(fragment)
-        known = chain.needed if kind == "folded" else (chain.full, *chain.steps)
-        if (stored := next((each for each in reversed(known) if each.name == name), None)) is None:
-            raise Refusal(410, "gone", f"the newest version is now {chain.version}: start again")
-        if kind != "folded":
-            return SendFile(f"{name}.{kind}{number}")
-        tile = _number("tile", number, len(stored.tiles))
-        return SendFolded(fragment, tile, chain.until(stored.version).needed)
+        newest = self._chain(fragment)
+        before_fold = self._driver.open_run().parameters.before_fold.get(fragment, newest)
+        for chain in (newest, before_fold):
+            known = chain.needed if kind == "folded" else (chain.full, *chain.steps)
+            stored = next((each for each in reversed(known) if each.name == name), None)
+            if stored is None:
+                continue
+            if kind != "folded":
+                return SendFile(f"{name}.{kind}{number}")
+            tile = _number("tile", number, len(stored.tiles))
+            return SendFolded(fragment, tile, chain.until(stored.version).needed)
+        raise Refusal(410, "gone", f"the newest version is now {newest.version}: start again")
 
 
 def _number(what: str, text: str, count: int) -> int:

@@ -3,6 +3,9 @@
 The layout and codec determine an upload's exact size, and that is reserved before any merger takes
 a byte of it. Version 0 takes none, because it goes straight to the store. The bytes themselves are
 never here. Everything runs on the control thread.
+
+Guests must not be able to stop a run by beginning uploads. So all of them together get half of the
+memory, and their unfinished uploads make way when a trusted learner needs the room.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ class Reserved:
     num_bytes: int
     owner: str
     """Whose share of memory it counts against: the learner's or, for a guest, the invite's."""
+    is_guest: bool
     touched_s: float = field(default_factory=time.monotonic)
     num_arriving: int = 0
     """How many of its tiles are on their way right now."""
@@ -75,18 +79,40 @@ class Uploads:
         for other in unfinished:
             if _age(other) < _age(cut):
                 self.drop((other, fragment), "replaced", f"its learner is now sending {cut}")
-        owner = guest or cut.learner
-        mine = sum(e.num_bytes for e in self._by_key.values() if e.owner == owner and not e.sealed)
-        if mine and mine + num_bytes > self.limit_bytes / 2:  # one upload is always allowed
-            text = f"{owner} is already sending {mine} bytes and has reached its limit"
-            raise Refusal(503, "share", f"{text}: finish those uploads first", 1)
+        owner, is_guest = guest or cut.learner, bool(guest)
+        self._check_share(owner, is_guest, num_bytes)
+        if not is_guest:
+            self._evict_guests(num_bytes)
         if self.used_bytes + num_bytes > self.limit_bytes:
             text = f"{self.used_bytes} of {self.limit_bytes} bytes for uploads are in use"
             raise Refusal(503, "memory", f"{text}: try again", 1)
         self.used_bytes += num_bytes
-        reserved = Reserved(key, UploadId(next(self._numbers), fragment, into), num_bytes, owner)
+        upload = UploadId(next(self._numbers), fragment, into)
+        reserved = Reserved(key, upload, num_bytes, owner, is_guest)
         self._by_key[key] = self._by_number[reserved.upload.number] = reserved
         return reserved
+
+    def _check_share(self, owner: str, is_guest: bool, num_bytes: int) -> None:
+        """Raise Refusal if an upload is too much for its owner, or for all guests together."""
+        uploads, limit_bytes = self._by_key.values(), self.limit_bytes
+        if is_guest:
+            limit_bytes //= 2
+            guests_bytes = sum(upload.num_bytes for upload in uploads if upload.is_guest)
+            if guests_bytes + num_bytes > limit_bytes:
+                text = f"guests are using {guests_bytes} of their {limit_bytes} bytes for uploads"
+                raise Refusal(503, "share", f"{text}: try again", 1)
+        mine = sum(e.num_bytes for e in uploads if e.owner == owner and not e.sealed)
+        if mine and mine + num_bytes > limit_bytes / 2:  # one upload is always allowed
+            text = f"{owner} is already sending {mine} bytes and has reached its limit"
+            raise Refusal(503, "share", f"{text}: finish those uploads first", 1)
+
+    def _evict_guests(self, num_bytes: int) -> None:
+        """Drop guests' unfinished uploads, oldest first, until this many bytes are free."""
+        for key, upload in list(self._by_key.items()):
+            if self.used_bytes + num_bytes <= self.limit_bytes:
+                return
+            if upload.is_guest and not upload.sealed:
+                self.drop(key)
 
     def tile_is_over(self, upload: int) -> None:
         """A tile of the upload with this number has arrived, or has broken off."""

@@ -191,8 +191,7 @@ def _rows(settings: DataSettings) -> Iterator[tuple[bytes, bytes]]:
         from datasets import load_dataset
     except ImportError as error:
         raise SettingsError(
-            f"data.kind = 'huggingface' needs the datasets package ({error}): pip install "
-            "'atoll[hf]'"
+            f"data.kind = 'huggingface' needs the datasets package ({error}): pip install datasets"
         ) from error
     rows: Iterable[dict[str, Any]] = load_dataset(
         settings.path, settings.subset or None, split=settings.split, streaming=True

@@ -8,3 +8,5 @@ from __future__ import annotations
 
 class AccessError(Exception):
     """An invite, a pass or a certificate can't be used. The message says how to fix it."""
+
+    retryable = False

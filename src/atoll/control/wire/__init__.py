@@ -14,6 +14,8 @@ class WireError(ValueError):
     `code` is for programs and counters, `sentence` for people.
     """
 
+    retryable = False
+
     def __init__(self, code: str, sentence: str):
         super().__init__(f"{code}: {sentence}")
         self.code = code

@@ -20,6 +20,8 @@ from atoll.core.syncer.state import SyncerState
 class RecordError(ValueError):
     """This isn't a valid record in this version of Atoll. The message says why."""
 
+    retryable = False
+
 
 RECORDS: dict[str, type] = {"SyncerState": SyncerState, "LearnerState": LearnerState}
 """Everything that can be stored, by class name."""

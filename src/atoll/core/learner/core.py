@@ -66,7 +66,8 @@ MAX_NON_FINITE = 3
 FEW_MERGES = 4
 """A run with fewer merges per fragment gets a warning."""
 LAST_VERSIONS_S = 300.0
-"""How long to wait for the last versions after the end of a run."""
+"""After the end of a run, how long to wait for its last versions while none of them arrives."""
+NO_FINAL_MODEL = "no_final_model"
 LONGEST_S = BEYOND_TIME_S / 2
 """Reported times are capped at this, because the syncer refuses a message with absurd times."""
 POSITIONS_PER_REPORT = 8
@@ -116,7 +117,11 @@ class LearnerCore:
         state = self.state
         if state.phase == LEAVING and not state.incarnation:
             self._leave(state.leave_why)  # its life is over, so the syncer takes no more work
-        if state.phase == OVER or not state.incarnation:
+        if state.phase == OVER:
+            return
+        if not state.incarnation:
+            if state.ended_why:
+                self._end_with_run()
             return
         if state.phase == JOINING and all(holding.base >= 0 for holding in state.holdings):
             state.enter(TRAINING)
@@ -136,22 +141,40 @@ class LearnerCore:
         elif state.phase == LEAVING and self._fragments.has_sent_everything:
             self._leave(state.leave_why)
         elif state.ended_why:
-            # First get the last versions, so that this learner ends up with the final model. A
-            # learner that is leaving doesn't need them.
-            needs_last = state.phase != LEAVING and state.now_s < state.end_at_s
-            has_newest = all(each.latest <= max(each.base, each.fetched) for each in state.holdings)
-            if not needs_last or has_newest:
-                lacks_any = any(max(each.base, each.fetched) < 0 for each in state.holdings)
-                self._leave(state.ended_why, ENDED, failed=lacks_any)
+            self._end_with_run()
+
+    def _end_with_run(self) -> None:
+        """The run is over. Leave with its final model, or fail: a script would save whatever model
+        it has as the run's result. Only a learner that was leaving anyway doesn't need it.
+        """
+        state = self.state
+        missing = [h for h in state.holdings if max(h.base, h.fetched) < max(0, h.latest)]
+        if not missing or state.phase == LEAVING:
+            self._leave(state.ended_why, ENDED)
+            return
+        # A download that stalls fails by itself, so one that is still under way is moving.
+        is_arriving = any(h.fetching >= 0 and h.fetch_began_s < state.end_at_s for h in missing)
+        if state.now_s >= state.end_at_s and not is_arriving:
+            text = (
+                f"the run is over, but this site doesn't have its final model: {len(missing)} of "
+                f"{len(state.holdings)} fragments are out of date, and nothing has arrived for "
+                f"{LAST_VERSIONS_S:.0f} s. Get the model with `atoll export` or `atoll down`"
+            )
+            self._leave(text, NO_FINAL_MODEL, failed=True)
+
+    def _download_moved(self) -> None:
+        if self.state.ended_why:
+            self.state.end_at_s = self.state.now_s + LAST_VERSIONS_S
 
     def next_deadline_s(self) -> float:
         """When to send a `Tick`; infinity means never."""
         state = self.state
         if state.phase in (APART, OVER):
             return NEVER
-        due_s = min(state.beat_at_s, state.leave_at_s, state.end_at_s)
-        if state.now_s < state.settle_at_s:  # never cleared, and a past deadline would busy-loop
-            due_s = min(due_s, state.settle_at_s)
+        due_s = min(state.beat_at_s, state.leave_at_s)
+        for at_s in (state.settle_at_s, state.end_at_s):
+            if state.now_s < at_s:  # these are never cleared, and a past deadline would busy-loop
+                due_s = min(due_s, at_s)
         return min(due_s, self._fragments.next_deadline_s())
 
     def snapshot(self) -> LearnerState:
@@ -178,8 +201,12 @@ class LearnerCore:
                 self._fragments.upload_failed(event)
             case ev.Fetched():
                 self._fragments.fetched(event)
+                if not self._out.refused:
+                    self._download_moved()
             case ev.FetchFailed():
                 self._fragments.fetch_failed(event)
+                if event.has_moved:
+                    self._download_moved()
             case ev.Tick():
                 self._fragments.tick()
                 if state.beat_at_s <= state.now_s:

@@ -39,7 +39,8 @@ There are three special cases:
 3. *The last cut can race with a merge.* Say that the loop ends after step 8, while the syncer
    merges cut 1. A last cut with all 800 tokens would be refused, because 500 are already merged. So
    the last cut waits until the fate of cut 1 is known, for at most half of the time allowed for
-   leaving (`_awaits_fate`).
+   leaving (`_awaits_fate`). If cut 1 came late, it may wait for a whole round, so the last cut is
+   sent at once. Then the learner stays until it hears which of the two counts (`_is_racing`).
 """
 
 from __future__ import annotations
@@ -132,10 +133,6 @@ class LearnerFragments:
         if h.base < h.merged_in and fate.cut <= h.merged_cut:
             return  # the cut was merged, and installing that version will settle it
         self._drop_cut(fate.fragment, fate.cut, Reason(fate.code, fate.sentence))
-        if fate.code == "counted" and self.state.phase == LEAVING:
-            # The last cut raced with the merge of the previous one after all. No further call will
-            # come, so send the remaining work now.
-            self._call_last(h)
 
     def _called(self, news: msg.FragmentNews) -> None:
         h = self.state.holdings[news.fragment]
@@ -291,6 +288,7 @@ class LearnerFragments:
                 self._forget(
                     cut, Reason("merged" if cut.id.number == order.merged_cut else "replaced")
                 )
+            self._call_last(h)  # a later cut may just have been settled without being merged
         if order.rule == "set":
             h.ledger.give_up(self.state.steps, self.state.tokens, order.reason.code)
 
@@ -411,6 +409,8 @@ class LearnerFragments:
         if cut is None:
             return
         self._forget(cut, reason)
+        if reason.code == "counted":
+            self._call_last(h)  # it raced with the merge of an earlier cut
         if reason.code not in LATE or not h.ledger.holds(cut):
             # Late work may still be in the next cut. If not, `_installed` says that it is lost.
             self._out.note(
@@ -435,7 +435,8 @@ class LearnerFragments:
             self._call_last(h)
 
     def _call_last(self, h: Holding) -> None:
-        if h.ledger.open(self.state.tokens) > 0 and h.cut is None:
+        """No call comes for a leaving learner, so it asks itself for any work that is open."""
+        if self.state.phase == LEAVING and h.ledger.open(self.state.tokens) > 0 and h.cut is None:
             h.call = LAST_CUT
 
     def _awaits_fate(self, h: Holding) -> bool:
@@ -451,11 +452,20 @@ class LearnerFragments:
         may_be_merging = any(cut.base >= h.latest for cut in held)
         return may_be_merging or h.base < h.merged_in
 
+    def _is_racing(self, h: Holding) -> bool:
+        """Whether an earlier cut may still be merged instead of the last: case 3 at the top."""
+        held = [cut for cut in h.ledger.outstanding if h.ledger.holds(cut)]
+        if len(held) < 2 or self._now >= self.state.settle_at_s:
+            return False
+        return held[-1].id.number > h.merged_cut
+
     @property
     def has_sent_everything(self) -> bool:
         """Whether a leaving learner has nothing left to send."""
-        waits = any(self._can_cut(h) or self._awaits_fate(h) for h in self.state.holdings)
-        return not self.state.transfers and not self._num_cuts() and not waits
+        for h in self.state.holdings:
+            if self._can_cut(h) or self._awaits_fate(h) or self._is_racing(h):
+                return False
+        return not self.state.transfers and not self._num_cuts()
 
     def start_over(self) -> None:
         """Drop everything from the earlier life, and download every fragment again."""

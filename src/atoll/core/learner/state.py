@@ -181,7 +181,8 @@ class LearnerState:
     """Whether the user has been warned about too few merges."""
     finishing: bool = False
     ended_why: str = ""
-    """Why the run ended, if it has. The learner has until `end_at_s` to get the last versions."""
+    """Why the run ended, if it has. Each download that moves puts off `end_at_s`, the deadline for
+    the last versions."""
     end_at_s: float = NEVER
 
     leave_why: str = ""

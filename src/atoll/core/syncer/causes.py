@@ -30,8 +30,8 @@ CAUSES = {
     "`--role trusted`",
     MISCOUNTED: "no work is being merged from {who}",
     ANOTHER_MODEL: "can't join: {who}",
-    UNSENT: "no work is being merged from {who}, because large packets are being dropped. The "
-    f"cause is usually {SMALL_MTU} there",
+    UNSENT: "no work is being merged from {who}, because its transfers are stuck. Unless the "
+    f"syncer reports trouble, large packets are being dropped, usually by {SMALL_MTU} there",
     LOSSY: "the link to {who} is losing more than one packet in ten, so work arrives late or not "
     "at all. Check the cable, Wi-Fi or VPN there",
     UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",

@@ -83,6 +83,8 @@ class Member:
     `num_leases` is how many leases the learner has received since.
     """
     num_leases: int = 0
+    merged_tokens: int = 0
+    """The tokens of its merged cuts, added up over all fragments."""
 
     def heard(self, epoch: int) -> int:
         """The number of the last news the learner got from this syncer. 0 means send everything."""

@@ -560,6 +560,7 @@ class Rounds:
             if member is not None and member.incarnation == incarnation:
                 assert cut.end_token > member.through[fragment.number], "work is counted once"
                 member.through[fragment.number] = cut.end_token
+                member.merged_tokens = capped_sum(member.merged_tokens, cut.tokens)
                 member.step_tokens = cut.tokens / cut.steps
                 member.merged_s = self._now
                 self.state.count_tokens(member, cut.end_token, cut.at_step)
@@ -596,8 +597,9 @@ class Rounds:
         self.out.notify([cut.id.learner])
 
     def make_room(self) -> None:
-        """Drop the smallest fallback. Its learner's next cut includes that work."""
+        """Drop the smallest fallback, a guest's if there is one. The next cut includes its work."""
         waiting = [cut for each in self.state.fragments for cut in each.fallback.values()]
+        waiting = [cut for cut in waiting if cut.id.learner in self.state.guests] or waiting
         if waiting:
             cut = min(waiting, key=lambda cut: (cut.tokens, cut.id.learner))
             del self.state.fragments[cut.fragment].fallback[cut.id.learner]

@@ -48,6 +48,8 @@ USE_BUCKET = 'keep the run in a bucket, with --at s3://NAME or [launch] at = "s3
 class EngineError(ValueError):
     """An engine can't do what was asked. `output` has the last lines that a command printed."""
 
+    retryable = False
+
     def __init__(self, message: str, output: str = "") -> None:
         super().__init__(message)
         self.output = output

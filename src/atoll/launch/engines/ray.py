@@ -51,7 +51,7 @@ class Ray(Engine):
         try:
             import ray
         except ImportError as error:
-            raise EngineError("this machine has no Ray: run pip install 'atoll[ray]'") from error
+            raise EngineError("this machine has no Ray: run pip install 'ray[client]'") from error
         try:
             with self._lock:  # two threads that enter a client's context get each other's
                 if self._context is None:

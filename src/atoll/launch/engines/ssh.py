@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from shlex import quote
 
-from atoll.control.access.addresses import Address
+from atoll.control.access.addresses import Address, is_loopback
 from atoll.launch.engines import LIST_GPUS, Engine, EngineError, call, share_gpus
 from atoll.launch.engines.shell import Shell
 from atoll.launch.part import STOP_S, Part, PartState, SshTunnel, script_of
@@ -129,6 +129,7 @@ class Ssh(Engine):
 
     @contextmanager
     def reach(self, port: int) -> Iterator[Address]:
-        local = free_port(port)
+        # The syncer's own port lets `atoll watch` use the tunnel. But ssh://localhost needs it.
+        local = free_port() if is_loopback(self._server[0]) else free_port(port)
         with Forward([[*SSH, *forwarding(local, port), *self._first.to, WAIT_FOR_STDIN]]):
             yield Address(LOOPBACK, local)

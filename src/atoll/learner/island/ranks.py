@@ -25,6 +25,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import BarrierOptions, PrefixStore
 
+from atoll.errors import is_temporary
 from atoll.learner.errors import JoinError
 from atoll.learner.island.devices import HOST
 from atoll.links import LinkError
@@ -250,7 +251,7 @@ class Ranks:
         try:
             done = work()
         except (LinkError, ValueError) as error:
-            mine = (str(error) or type(error).__name__, getattr(error, "retryable", False))
+            mine = (str(error) or type(error).__name__, is_temporary(error))
         said, retryable = zip(*self.exchange(mine), strict=True)
         if any(said):
             rank = next(rank for rank, text in enumerate(said) if text)

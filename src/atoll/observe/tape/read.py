@@ -35,6 +35,8 @@ _entry = msgspec.msgpack.Decoder(tuple[float, str, msgspec.Raw, list[_Pair]])
 class TapeError(ValueError):
     """A tape can't be read. The message says which file, and what is wrong with it."""
 
+    retryable = False
+
 
 class OtherVersionError(TapeError):
     """The tape comes from another version of Atoll, so it can't be checked."""

@@ -42,6 +42,8 @@ from atoll.store import StoreError
 class LogDamaged(StoreError):
     """One of the run's files is damaged or missing."""
 
+    retryable = False
+
     def __init__(self, name: str, reason: str) -> None:
         self.what = f"{name} is damaged: {reason}"
         super().__init__(
@@ -54,6 +56,8 @@ class LogDamaged(StoreError):
 class TileDamaged(StoreError):
     """A file with the model's values is damaged or missing, and its spare can't restore it."""
 
+    retryable = False
+
     def __init__(self, name: str, reason: str) -> None:
         super().__init__(
             f"{name} is damaged ({reason}), and so is another file of that version. Restore them "
@@ -65,12 +69,16 @@ class TileDamaged(StoreError):
 class OtherVersion(StoreError):
     """The run was written by another version of Atoll."""
 
+    retryable = False
+
     def __init__(self, name: str, refused: str) -> None:
         super().__init__(f"the run ({name}) {refused}")
 
 
 class Fenced(StoreError):
     """Another process owns the run now. This one must stop writing."""
+
+    retryable = False
 
     def __init__(self, winner: str, by_rollback: bool = False) -> None:
         super().__init__(
@@ -83,13 +91,19 @@ class Fenced(StoreError):
 class RunNotFound(StoreError):
     """There is no run at this location."""
 
+    retryable = False
+
 
 class RunExists(StoreError):
     """There is already a run at this location."""
 
+    retryable = False
+
 
 class OtherRun(StoreError):
     """The store holds another run of the same name."""
+
+    retryable = False
 
     def __init__(self) -> None:
         super().__init__(

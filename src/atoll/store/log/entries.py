@@ -106,6 +106,15 @@ class Stopped(msgspec.Struct, frozen=True, tag="stopped"):
 Fact = Begun | LaidOut | Decided | NewVersion | Folded | Chosen | Revoked | Moved | Stopped
 
 
+class Usage(msgspec.Struct, frozen=True):
+    """What a run had used up by `at`, for `max_cost` and `max_hours`. Times count from 1970."""
+
+    at: float
+    cost: float
+    price_per_hour: float
+    training_since: float | None
+
+
 class Entry(msgspec.Struct, frozen=True):
     """An entry. `after` is the digest of the one before it. `epoch` counts the owners."""
 
@@ -114,6 +123,8 @@ class Entry(msgspec.Struct, frozen=True):
     owner: Owner
     facts: tuple[Fact, ...] = ()
     format: int = FORMAT
+    usage: Usage | None = None
+    """A syncer adds this to every entry. It isn't a fact, so that older readers can skip it."""
 
 
 def checked_name(run: str) -> str:

@@ -14,7 +14,16 @@ from atoll.store import LateListing
 from atoll.store.disk import Disk
 from atoll.store.interface import Blobs
 from atoll.store.log import LogDamaged, OtherVersion, RunNotFound
-from atoll.store.log.entries import Begun, Entry, Fact, checked_name, entry_name, number_in, unseal
+from atoll.store.log.entries import (
+    Begun,
+    Entry,
+    Fact,
+    Usage,
+    checked_name,
+    entry_name,
+    number_in,
+    unseal,
+)
 from atoll.store.log.snapshots import SNAPSHOTS, Snapshot, read_snapshot
 from atoll.store.places import is_bucket, store_at
 
@@ -91,6 +100,14 @@ class Recovered:
     def last_facts(self) -> tuple[Fact, ...]:
         """The facts of the last entry."""
         return self.entries[-1].facts if self.entries else ()
+
+    @property
+    def usage(self) -> Usage | None:
+        """What the run has used up. None if no syncer has recorded that yet."""
+        for entry in reversed(self.entries):
+            if entry.usage is not None:
+                return entry.usage
+        return None if self.snapshot is None else self.snapshot.usage
 
     @property
     def numbers(self) -> dict[str, Any]:

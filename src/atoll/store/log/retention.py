@@ -3,6 +3,10 @@
 A restart reads the newest snapshot, or the one before it if that is damaged. The log and all
 `.step` files are therefore kept from the older of the two onwards. Older snapshots are deleted,
 except for some that the user can roll back to. These don't need the log.
+
+Among them are always the last two with a full copy of the model. A snapshot without one only lists
+earlier files, and nobody has read those. If one is damaged, no more full copies can be made, and
+the last two are the only way back.
 """
 
 from __future__ import annotations
@@ -37,6 +41,8 @@ class Retention:
         why = f"the first after {kept.mark} of the budget" if kept.mark else ""
         if kept in among[-KEEP_LAST:]:
             why = why or "among the newest"
+        if kept in [each for each in among if each.is_full][-KEEP_LAST:]:
+            why = why or "among the newest full copies"
         return f"{why}; undone by a rollback" if why and kept.is_undone else why
 
     def kept(self, snapshots: Sequence[Kept]) -> tuple[Kept, ...]:

@@ -9,7 +9,7 @@ import msgspec
 from atoll.control.wire.protocol import FORMAT
 from atoll.store.interface import Blobs
 from atoll.store.log.chain import Chain
-from atoll.store.log.entries import seal, unseal
+from atoll.store.log.entries import Usage, seal, unseal
 from atoll.tensors.settings import Merging
 
 SNAPSHOTS = "snap"
@@ -31,6 +31,8 @@ class Kept(msgspec.Struct, frozen=True):
     num_bytes: int = 0
     is_undone: bool = False
     """The run was rolled back to an earlier snapshot."""
+    is_full: bool = False
+    """It has a full copy of every fragment, so damage to earlier files can't be hiding in it."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -52,6 +54,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     revoked: dict[str, int] = {}
     """For each name, when its passes were revoked, in ms."""
     format: int = FORMAT
+    usage: Usage | None = None
 
 
 def snapshot_name(entry: int) -> str:

@@ -17,6 +17,7 @@ from atoll.store.log.entries import (
     Entry,
     Fact,
     Owner,
+    Usage,
     entry_name,
     number_in,
     seal,
@@ -46,13 +47,13 @@ class Writer:
         self.digest = end.digest
         self._blobs = blobs
 
-    def append(self, facts: Sequence[Fact]) -> None:
+    def append(self, facts: Sequence[Fact], usage: Usage | None = None) -> None:
         """Write the next entry. After this, its facts can be announced.
 
         Raises `Fenced` if another process has taken over the run. After other errors, try again
-        with the same facts.
+        with the same arguments.
         """
-        entry = Entry(self.digest, self.epoch, self.owner, tuple(facts))
+        entry = Entry(self.digest, self.epoch, self.owner, tuple(facts), usage=usage)
         name, (digest, body) = entry_name(self.number + 1), seal(entry)
         while not self._blobs.create(name, body):
             found = self._blobs.get(name)

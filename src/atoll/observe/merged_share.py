@@ -1,0 +1,77 @@
+"""How much of each site's recent training has reached the model.
+
+That a site's work is merged now and then says little: over a thin link, one fragment may get
+through while 98% of its training is dropped. So compare the tokens that were merged with those that
+it trained, over its last rounds. With H = 24, a site that took 192 steps may still have the last 48
+on their way. It is behind if less than half of the other 144 are in the model.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from atoll.core.syncer.causes import NEW_PERIODS, UNMERGED_S, enumerated
+from atoll.core.syncer.roster import AWAY
+from atoll.observe.status import LearnerStatus
+
+WINDOW_PERIODS, WINDOW_S = 8, 60.0
+"""The share is measured over this many periods of H steps, or this long if that is longer."""
+LOW_SHARE = 0.5
+MAX_SAMPLES = 100
+"""For one window of one site. The status may be asked for far more often."""
+
+
+class _Sample(NamedTuple):
+    at_s: float
+    step: int
+    tokens: int
+    in_model: int
+
+
+class MergedShares:
+    """Call `warning` with every new status."""
+
+    def __init__(self, H: int) -> None:
+        self._H = H
+        self._samples: dict[tuple[str, int], deque[_Sample]] = {}
+        """By learner and incarnation. Counts start again with each life."""
+
+    def warning(self, now_s: float, learners: Mapping[str, LearnerStatus]) -> str:
+        """Which sites are behind, and what to do; empty if none is."""
+        before, self._samples, behind = self._samples, {}, []
+        for name, learner in learners.items():
+            if learner["state"] == AWAY or not learner["step"]:
+                continue
+            life = (name, learner["incarnation"])
+            samples = self._samples[life] = before.get(life, deque())
+            now = _Sample(now_s, learner["step"], learner["tokens"], learner["in_model"])
+            self._add(samples, now)
+            if self._is_behind(samples[0], now):
+                share = (now.in_model - samples[0].in_model) / (now.tokens - samples[0].tokens)
+                behind.append(f"{share:.0%} of {name}'s")
+        if not behind:
+            return ""
+        return (
+            f"only {enumerated(behind)} recent training has reached the model. Rounds are too "
+            "short for such a link or such quick steps: start a new run with a larger H "
+            "(`atoll plan` suggests one)"
+        )
+
+    def _add(self, samples: deque[_Sample], now: _Sample) -> None:
+        if not samples or self._windows_between(samples[-1], now) >= 1 / MAX_SAMPLES:
+            samples.append(now)
+        while len(samples) > 1 and self._windows_between(samples[1], now) >= 1:
+            samples.popleft()
+
+    def _windows_between(self, then: _Sample, now: _Sample) -> float:
+        by_steps = (now.step - then.step) / (WINDOW_PERIODS * self._H)
+        return min(by_steps, (now.at_s - then.at_s) / WINDOW_S)
+
+    def _is_behind(self, then: _Sample, now: _Sample) -> bool:
+        num_steps, num_on_their_way = now.step - then.step, NEW_PERIODS * self._H
+        if num_steps <= num_on_their_way or now.at_s < then.at_s + UNMERGED_S:
+            return False
+        due_tokens = (now.tokens - then.tokens) * (num_steps - num_on_their_way) / num_steps
+        return now.in_model - then.in_model < LOW_SHARE * due_tokens

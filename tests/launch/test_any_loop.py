@@ -1,0 +1,57 @@
+"""Which module an unknown loop's optimizer trains. The export's names begin there."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+
+import pytest
+from torch import nn
+
+from atoll.launch.any_loop import _owner_of
+
+
+class Holder(nn.Module):
+    def __init__(self, **children: nn.Module) -> None:
+        super().__init__()
+        for name, child in children.items():
+            self.add_module(name, child)
+
+
+def block() -> nn.Module:
+    return Holder(attention=nn.Linear(4, 4), adapter=nn.Linear(4, 1))
+
+
+def language_model() -> nn.Module:
+    body = nn.ModuleDict({"words": nn.Embedding(9, 4), "h": nn.ModuleList([block(), block()])})
+    return Holder(transformer=body, head=nn.Linear(4, 9))
+
+
+def found_in(outermost: nn.Module, model: nn.Module, trained: str) -> nn.Module | None:
+    """The model that is found if the parameters with `trained` in their names are trained."""
+    ids = {id(parameter) for name, parameter in model.named_parameters() if trained in name}
+    return _owner_of(ids, ids, list(outermost.modules()))
+
+
+@pytest.mark.parametrize("trained", ["", "adapter", "h.1.", "head"])
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda model: model,
+        nn.DataParallel,
+        lambda model: nn.ModuleList([model]),
+        lambda model: Holder(trainer=Holder(model=model, average=copy.deepcopy(model))),
+        lambda model: Holder(model=model, average=Holder(module=copy.deepcopy(model))),
+    ],
+    ids=["plain", "a wrapper", "a list", "beside its average", "beside a wrapped average"],
+)
+def test_whole_model_is_found_whichever_part_of_it_is_trained(
+    wrap: Callable[[nn.Module], nn.Module], trained: str
+) -> None:
+    model = language_model()
+    assert found_in(wrap(model), model, trained) is model
+
+
+def test_model_whose_only_child_has_all_parameters_is_no_wrapper() -> None:
+    model = Holder(layers=nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)))
+    assert found_in(model, model, "") is model
