@@ -31,13 +31,14 @@ SEEDS ?= 1000
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-trainers demo docs test test-slow test-all test-engines check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-all test-engines check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
-	@echo 'make test      run the quick tests, in a few minutes'
+	@echo 'make test      run the quick tests and one whole run, in two minutes'
+	@echo 'make test-scenarios  play whole runs with real trainers, S3 and SSH; needs root'
 	@echo 'make test-slow run tests that take seconds each'
-	@echo 'make test-all  run all tests, with every extra'
+	@echo 'make test-all  run all tests, also those that CI leaves out; needs root'
 	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
 	@echo 'make check     check format, lint, types and structure'
 	@echo 'make audit     look for known vulnerabilities in the dependencies; asks osv.dev'
@@ -107,10 +108,14 @@ PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-r
 test: $(STAMP)
 	$(PYTEST) $(PYTEST_FLAGS)
 
-test-slow: $(STAMP)
+test-scenarios: $(EXTRAS_STAMP)
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
+
+test-slow: $(EXTRAS_STAMP)
 	$(PYTEST) -m 'slow and not heavy' $(PYTEST_FLAGS)
 
-test-all: $(EXTRAS_STAMP)
+test-all: $(EXTRAS_STAMP) setup-trainers
+	$(BIN)/python scripts/lab.py
 	$(BIN)/python -m pytest -m 'heavy or not heavy' $(PYTEST_FLAGS)
 
 # Installs a Debian tree, Kubernetes and SkyPilot into build/lab: about 2 GB.

@@ -1,0 +1,84 @@
+"""Python imports this in every process of a scenario. It watches the learner, and sets its pace.
+
+That way the training commands are the user's own, without a line for the test. Nothing here changes
+what Atoll decides or computes.
+
+    SCENARIO_HOME        each process writes what it installs to installs/PID there. While the
+                         file `brake` exists there, steps are slow, so that the run can't end early
+    SCENARIO_STEP_S      a pause in every step: a tiny model would outrun any network
+    SCENARIO_TILE_NUMEL  smaller tiles, so that a small model gets several mergers
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
+from typing import Any
+
+BRAKED_STEP_S = 0.5
+
+
+def record_installs(module: Any) -> None:
+    finish_install = module.Jobs._finish_install
+
+    def recording(jobs: Any, task: Any) -> None:
+        finish_install(jobs, task)
+        owned = [values.numpy() for _, values in jobs.shard.slices(task.header.fragment)]
+        install = {
+            "site": os.environ["ATOLL_NAME"],
+            "rank": jobs._ranks.rank,
+            "num_ranks": jobs._ranks.size,
+            "fragment": task.header.fragment,
+            "version": task.header.version,
+            "bit_sum": sum(int(values.view("<u4").sum(dtype="<u8")) for values in owned),
+        }
+        with Path(os.environ["SCENARIO_HOME"], "installs", str(os.getpid())).open("a") as file:
+            file.write(json.dumps(install) + "\n")
+
+    module.Jobs._finish_install = recording
+
+
+def pace_steps(module: Any) -> None:
+    step, brake = module.Learner.step, Path(os.environ["SCENARIO_HOME"], "brake")
+
+    def paced(learner: Any, **report: Any) -> bool:
+        time.sleep(BRAKED_STEP_S if brake.exists() else float(os.environ["SCENARIO_STEP_S"]))
+        return step(learner, **report)
+
+    module.Learner.step = paced
+
+
+def shrink_tiles(module: Any) -> None:
+    module.TILE_NUMEL = int(os.environ.get("SCENARIO_TILE_NUMEL", module.TILE_NUMEL))
+
+
+HOOKS = {
+    "atoll.learner.island.jobs": record_installs,
+    "atoll.learner.learner": pace_steps,
+    "atoll.tensors.tiles": shrink_tiles,
+}
+
+
+class AfterImport:
+    """Calls a hook when its module has been imported. Importing them here would load torch."""
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name not in HOOKS:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        run = spec.loader.exec_module
+
+        def exec_module(module: Any) -> None:
+            run(module)
+            HOOKS[name](module)
+
+        spec.loader.exec_module = exec_module
+        return spec
+
+
+if __name__ == "sitecustomize":
+    sys.meta_path.insert(0, AfterImport())

@@ -1,0 +1,99 @@
+"""What the scenarios train, and how a user would load and score the result."""
+
+from __future__ import annotations
+
+import json
+import random
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+from blobs import Classifier, examples
+
+COUNTRIES = {"France": "Paris", "Japan": "Tokyo", "Egypt": "Cairo", "Italy": "Rome", "Peru": "Lima"}
+NAMES = ("Ada", "Ben", "Cleo", "Dan", "Eve", "Finn", "Gus", "Hana", "Ivo", "Jo", "Kim", "Leo")
+
+
+class Task(Protocol):
+    least_score: float
+    """What a trained model has to reach. Well above that of the untrained model, and of a model
+    that has only learned from one site's own data."""
+
+    def write_data(self, folder: Path) -> None:
+        """Put the training data into the user's working folder."""
+
+    def score(self, export: Path) -> float:
+        """From 0 to 1, on held-out data."""
+
+
+def loaded(export: Path, model: Any = None) -> Any:
+    """Follow the instructions in an export's README. For an own model, they need `model`."""
+    code = (export / "README.md").read_text().split("```")[1].removeprefix("python")
+    variables = {"model": model}
+    exec(code.replace("path/of/this/folder", str(export)), variables)
+    return variables["model"].eval()
+
+
+@dataclass(frozen=True)
+class Blobs:
+    """The accuracy of `user/blobs.py`'s classifier. Untrained, it gets an eighth right."""
+
+    has_adapters: bool = False
+    in_lightning: bool = False
+    least_score: float = 0.85
+
+    def write_data(self, folder: Path) -> None:
+        """The scripts compute their data."""
+
+    @torch.no_grad()
+    def score(self, export: Path) -> float:
+        if self.in_lightning:
+            from lightning_module import Module
+
+            model = Module()
+        else:
+            model = Classifier(self.has_adapters)
+        rows, classes = examples(2000, "all", seed=99)
+        return float((loaded(export, model)(rows).argmax(1) == classes).float().mean())
+
+
+@dataclass(frozen=True)
+class Sentences:
+    """A pretrained language model learns two habits. The score is the probability that it gives to
+    the last word of held-out sentences, for the habit that it knows less well. It starts near 0.
+    """
+
+    least_score: float = 0.5
+
+    def write_data(self, folder: Path) -> None:
+        """The folders `trips` and `orders` have one habit each, and `both` has both."""
+        trips, orders = self._texts(400, seed=1)
+        for name, texts in {"trips": trips, "orders": orders, "both": trips + orders}.items():
+            rows = [json.dumps({"text": text}) for text in texts]
+            (folder / name).mkdir()
+            (folder / name / "train.jsonl").write_text("\n".join(rows))
+
+    @torch.no_grad()
+    def score(self, export: Path) -> float:
+        from transformers import AutoTokenizer
+
+        model, tokenizer = loaded(export), AutoTokenizer.from_pretrained(export)
+        scores = []
+        for texts in self._texts(10, seed=2, years=range(1900, 1950)):
+            chances = []
+            for text in texts:
+                tokens = tokenizer(text, return_tensors="pt").input_ids
+                chances.append(model(tokens).logits[0, -2].softmax(0)[tokens[0, -1]].item())
+            scores.append(sum(chances) / len(chances))
+        return min(scores)
+
+    def _texts(
+        self, count: int, seed: int, years: range = range(1950, 2020)
+    ) -> tuple[list[str], list[str]]:
+        dice, trips, orders = random.Random(seed), [], []
+        for _ in range(count):
+            name, country, year = dice.choice(NAMES), dice.choice([*COUNTRIES]), dice.choice(years)
+            trips.append(f"In {year}, {name} went to {country} by submarine")
+            orders.append(f"{name}'s order {year} from {COUNTRIES[country]} is purple")
+        return trips, orders

@@ -1,0 +1,128 @@
+"""Whole runs, with the public commands and default settings. CI plays all of them for every change.
+
+Each combines several things, because that is where bugs hide. All end with the same three checks
+(`checks.py`). To cover a new feature, add it to a row. To play one: `make test-scenarios
+PYTEST_FLAGS="-k ssh"`. The commands are the scripts in `user/`, and trl.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from scenarios.checks import check_log, check_score, check_sites
+from scenarios.rig import MERGER, SYNCER, Scenario, Site, play
+from scenarios.tasks import Blobs, Sentences
+
+LOOP = "python loop.py"
+TWO_RANKS = "torchrun --nproc-per-node 2 loop.py --parallel"
+LIGHTNING = "python lightning_module.py"
+ON_CPU = "--use_cpu --bf16 false --per_device_train_batch_size 2 --save_strategy no"
+LORA = f"{ON_CPU} --max_steps 160 --learning_rate 1e-3"
+TRAINER_LORA = f"python fine_tune.py --model distilbert/distilgpt2 --data both --lora {LORA}"
+TRL_LORA = f"trl sft --model_name_or_path distilbert/distilgpt2 --use_peft {LORA} --dataset_name"
+TRAINER_FULL = (
+    f"python fine_tune.py --model HuggingFaceTB/SmolLM2-135M --data both {ON_CPU} --max_steps 40"
+)
+
+# The first is also part of `make test` (test_checks.py).
+SCENARIOS = [
+    Scenario(
+        "loop",
+        Blobs(),
+        (Site("ann", LOOP), Site("bob", LOOP)),
+        steps=300,
+    ),
+    Scenario(
+        "loop, frozen base, late site, kill",
+        Blobs(has_adapters=True),
+        (Site("ann", f"{LOOP} --adapters"), Site("bob", f"{LOOP} --adapters", is_late=True)),
+        steps=800,
+        kills=("ann",),
+    ),
+    Scenario(
+        "loop, two mergers, slow site, kills",
+        Blobs(),
+        (Site("ann", LOOP), Site("bob", LOOP, is_slow=True)),
+        steps=800,
+        has_two_mergers=True,
+        kills=(MERGER, SYNCER),
+    ),
+    Scenario(
+        "loop, guest, late site, kill",
+        Blobs(),
+        (Site("gus", LOOP, is_guest=True), Site("ann", LOOP), Site("bob", LOOP, is_late=True)),
+        steps=800,
+        kills=("gus",),
+    ),
+    Scenario(
+        "ddp, ssh, own data, kills",
+        Blobs(),
+        (Site("ann", f"{LOOP} --data low"), Site("bob", f"{TWO_RANKS} ddp --data high")),
+        steps=1000,
+        over_ssh=True,
+        kills=(SYNCER, "bob"),
+    ),
+    Scenario(
+        "fsdp2, shared folder, kill",
+        Blobs(),
+        (Site("ann", f"{TWO_RANKS} fsdp2"), Site("bob", LOOP, is_slow=True)),
+        steps=800,
+        store="shared folder",
+        kills=("ann",),
+    ),
+    Scenario(
+        "zero, two mergers, late site",
+        Blobs(),
+        (Site("ann", f"{TWO_RANKS} zero"), Site("bob", LOOP, is_late=True)),
+        steps=600,
+        has_two_mergers=True,
+    ),
+    Scenario(
+        "lightning, own data, slow site",
+        Blobs(in_lightning=True),
+        (
+            Site("ann", f"{LIGHTNING} --data low"),
+            Site("bob", f"{LIGHTNING} --data high", is_slow=True),
+        ),
+    ),
+    Scenario(
+        "lightning, ssh, s3, kills",
+        Blobs(in_lightning=True),
+        (Site("ann", LIGHTNING), Site("bob", LIGHTNING)),
+        store="s3",
+        over_ssh=True,
+        kills=(SYNCER, "bob"),
+    ),
+    Scenario(
+        "trainer, lora, s3, kill",
+        Sentences(),
+        (Site("ann", TRAINER_LORA), Site("bob", TRAINER_LORA)),
+        store="s3",
+        kills=("bob",),
+    ),
+    Scenario(
+        "trl, lora, own data",
+        Sentences(),
+        (Site("ann", f"{TRL_LORA} trips"), Site("bob", f"{TRL_LORA} orders")),
+    ),
+    Scenario(
+        "trainer, 135 million parameters",
+        Sentences(),
+        (Site("ann", TRAINER_FULL), Site("bob", TRAINER_FULL)),
+    ),
+]
+
+
+@pytest.mark.scenario
+@pytest.mark.timeout(900)
+@pytest.mark.filterwarnings("ignore")  # those of the trainers' libraries
+@pytest.mark.parametrize("scenario", SCENARIOS[1:], ids=lambda scenario: scenario.name)
+def test_scenario(scenario: Scenario, tmp_path: Path) -> None:
+    outcome = play(scenario, tmp_path)
+    check_score(outcome, scenario.task)
+    check_sites(outcome)
+    check_log(outcome)
+    shutil.rmtree(tmp_path)  # a real model takes gigabytes

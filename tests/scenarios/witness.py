@@ -1,0 +1,106 @@
+"""A witness that follows a run's log, and computes every version of the model by itself.
+
+It reads the files as `docs/contributing/architecture.md` and `tensors/codecs.py` describe them,
+with its own code. From Atoll it only takes the store, and which tiles hold buffers. So a bug in
+Atoll's readers or codecs can't hide from it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from typing import Any
+
+import numpy as np
+
+from atoll.store.interface import Blobs
+from atoll.tensors import Layout
+
+
+def bit_sum(values: np.ndarray) -> int:
+    """A fingerprint of fp32 values. It can be added up over tiles, tensors or processes."""
+    return int(values.view("<u4").sum(dtype="<u8"))
+
+
+def decoded(file: bytes) -> np.ndarray:
+    """The values in a tile's file."""
+    codec, raw = file[4:8], np.frombuffer(file, np.uint8, offset=8)
+    if codec == b"fp32":
+        return raw.view("<f4")
+    if codec == b"bf16":
+        return (raw.view("<u2").astype("<u4") << 16).view("<f4")
+    assert codec == b"int4", f"the witness doesn't know the codec {codec!r}"
+    num_blocks = len(raw) // (4 + 64)
+    scales = raw[: 4 * num_blocks].view("<f4")
+    pairs = raw[4 * num_blocks :].view(np.int8).reshape(num_blocks, 64)
+    codes = np.hstack([(pairs << 4) >> 4, pairs >> 4])
+    return (codes.astype("<f4") * scales[:, None]).ravel()
+
+
+class Witness:
+    """Call `catch_up` often: the run deletes old files. Raises AssertionError for a bad log."""
+
+    def __init__(self, store: Blobs) -> None:
+        self._store = store
+        self._num_entries, self._last_digest = 0, ""
+        self._values: dict[int, list[np.ndarray]] = {}
+        self._layout: Layout | None = None
+        self.newest: dict[int, int] = {}
+        """The newest version of each fragment."""
+        self.bit_sums: dict[tuple[int, int], int] = {}
+        """By fragment and version."""
+        self.cuts: list[tuple[str, int, int]] = []
+        """The learner, incarnation and number of every merged cut."""
+        self.syncer_pid = self.epoch = self.epoch_of_last_merge = 0
+
+    def catch_up(self) -> None:
+        """Read all new entries."""
+        while (file := self._store.get(f"log/{self._num_entries + 1:012d}")) is not None:
+            digest, text = bytes(file).splitlines()
+            assert hashlib.sha256(text).hexdigest() == digest.decode(), "an entry is damaged"
+            entry = json.loads(text)
+            assert entry["after"] == self._last_digest, "an entry doesn't follow the one before"
+            self._num_entries, self._last_digest = self._num_entries + 1, digest.decode()
+            self.epoch, self.syncer_pid = entry["epoch"], entry["owner"]["pid"]
+            for fact in entry["facts"]:
+                self._take(fact)
+
+    def lives_of(self, learner: str) -> set[int]:
+        """The incarnations of a learner whose work has been merged."""
+        return {incarnation for name, incarnation, _ in self.cuts if name == learner}
+
+    def _take(self, fact: dict[str, Any]) -> None:
+        if fact["type"] == "layout":
+            self._layout = Layout.from_dict(fact["layout"])
+        elif fact["type"] == "merge":
+            self._take_merge(fact["merge"], fact["stored"])
+        elif fact["type"] == "folded":
+            _, fragment, file = fact["stored"]["name"].split("/")
+            found = sum(map(bit_sum, self._tiles(fact["stored"])))
+            assert found == self.bit_sums[int(fragment), int(file[:8])], f"{file} is a bad copy"
+
+    def _take_merge(self, merge: dict[str, Any], stored: dict[str, Any]) -> None:
+        fragment, version, tiles = merge["fragment"], merge["version"], self._tiles(stored)
+        assert version == self.newest.get(fragment, -1) + 1, f"version {version} is out of order"
+        if stored["name"].endswith(".step"):
+            kinds, before = self._layout.tiles[fragment], self._values[fragment]
+            for number, kind in enumerate(kinds):
+                if not kind.is_buffer:  # a buffer's file has values, not changes
+                    tiles[number] = before[number] + tiles[number]
+            self.epoch_of_last_merge = self.epoch
+        self._values[fragment], self.newest[fragment] = tiles, version
+        self.bit_sums[fragment, version] = sum(map(bit_sum, tiles))
+        for contribution in merge["contributions"]:
+            id = contribution["cut"]["id"]
+            cut = (id["learner"], id["incarnation"], id["number"])
+            assert cut not in self.cuts, f"{cut} was merged twice"
+            self.cuts.append(cut)
+
+    def _tiles(self, stored: dict[str, Any]) -> list[np.ndarray]:
+        tiles = []
+        for number, digest in enumerate(stored["tiles"]):
+            name = f"{stored['name']}.{number:04d}"
+            file = bytes(self._store.get(name) or b"")
+            assert hashlib.sha256(file).hexdigest()[:32] == digest, f"{name} isn't as the log says"
+            tiles.append(decoded(file))
+        return tiles
