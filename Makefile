@@ -105,8 +105,9 @@ docs: $(DOCS_STAMP)
 
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
+# tests/integrations has no quick tests, and its libraries take longer to import than all others.
 test: $(STAMP)
-	$(PYTEST) $(PYTEST_FLAGS)
+	$(PYTEST) --ignore tests/integrations $(PYTEST_FLAGS)
 
 test-scenarios: $(EXTRAS_STAMP)
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)

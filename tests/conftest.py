@@ -7,11 +7,15 @@ looks for new failures with fresh seeds.
 from __future__ import annotations
 
 import gc
+import os
 import signal
 from collections.abc import Iterator
 
 import hypothesis
 import pytest
+
+# The tests' tensors are tiny, and the workers share the cores. More threads would only spin.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 hypothesis.settings.register_profile(
     "repeatable", derandomize=True, deadline=None, database=None, print_blob=True
@@ -33,7 +37,7 @@ def default_signals() -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run files with slow tests first, so that no worker is left with them at the end."""
+    """Run the whole run and files with slow tests first, so that no worker ends with them."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
-    items.sort(key=lambda item: item.path not in slow)
+    items.sort(key=lambda item: (item.path.parent.name != "scenarios", item.path not in slow))
     gc.freeze()  # otherwise every full garbage collection goes through all of torch

@@ -14,6 +14,7 @@ import sys
 import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -35,6 +36,7 @@ def sources(package: str = "") -> list[Path]:
     return sorted((SOURCE / package).rglob("*.py"))
 
 
+@cache
 def parse(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"), filename=str(path))
 
@@ -176,7 +178,7 @@ def test_commands_load_no_heavy_package_without_need(tmp_path: Path) -> None:
             run(0, command, "--help")
         run(0, "init", "{tmp_path}/reef", "--address", "127.0.0.1:1")
         run(1, "watch", "--once", "{tmp_path}/reef")
-        run(2, "stop", "{tmp_path}/reef")
+        run(1, "stop", "{tmp_path}/reef")
     """
     done = run_python(program)
     assert done.returncode == 0, done.stderr

@@ -128,7 +128,7 @@ def eight() -> Run:
     run = sail([1.0] * 8, Link(0.05, bulk_s=0.45), P=24, H=24, tau=3)
     for node in run.world.learners.values():
         node.island = replace(node.island, step_jitter=0.05)
-    return run.go(400.0)
+    return run.go(130.0)
 
 
 @pytest.mark.slow

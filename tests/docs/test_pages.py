@@ -11,6 +11,7 @@ import shlex
 import shutil
 import tomllib
 from collections.abc import Iterator
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -104,8 +105,13 @@ def flaw(words: list[str]) -> str:
     return "" if program in OF_OTHERS else "unknown"
 
 
+@cache
+def commands_with(name: str) -> Any:
+    return typer.main.get_command(build_app([name]))
+
+
 def flaw_of_ours(words: list[str]) -> str:
-    group: Any = typer.main.get_command(build_app(words))
+    group = commands_with(words[0])
     if words[0] not in group.commands:
         return "" if words[0] == "COMMAND" else "no such command"
     if len(words) == 1 or words[1:] == ["--help"]:

@@ -59,6 +59,14 @@ def prepared(tmp_path: Path) -> None:
     FolderBlobs(place).create(INVITE, text_of(invite_to(RUN, (), "", SECRET, str(place))))
 
 
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The real pauses save money in a bucket. Here they would only take time."""
+    monkeypatch.setattr(conversation, "GAP_S", 0.05)
+    monkeypatch.setattr(mailbox, "RETRY_S", 0.05)
+    monkeypatch.setattr(FolderBlobs, "look_s", 0.02)
+
+
 def model_of(seed: int) -> nn.Module:
     torch.manual_seed(seed)
     return nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))

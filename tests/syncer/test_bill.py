@@ -67,6 +67,18 @@ def test_cost_and_hours_survive_without_the_history_and_the_status(
 
 def test_syncer_stops_if_it_can_no_longer_enforce_its_limits(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(max_hours=1.0, upload_idle_s=0.1), new=True) as service:
-        with mock.patch.object(service._history, "look", side_effect=ZeroDivisionError):
+        with mock.patch.object(service.driver, "over_limit", side_effect=ZeroDivisionError):
             assert service.wait(5) and isinstance(service.error, ZeroDivisionError)
         service.error = None
+
+
+def test_limits_hold_after_an_error_in_the_pages_history(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with serving(tmp_path, settings_of(max_hours=1.0, upload_idle_s=0.5), new=True) as service:
+        client = begun(service.address.port)
+        with mock.patch.object(service._history, "look", side_effect=ZeroDivisionError):
+            until(lambda: "ZeroDivisionError" in caplog.text, "that the error is logged")
+        service.driver.times["training"] -= 3600
+        until(lambda: service.driver.phase != "training", "that the run is ending")
+        client.leave()

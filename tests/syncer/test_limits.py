@@ -112,7 +112,8 @@ def test_jump_of_the_loss_is_reported_with_the_fix(tmp_path: Path) -> None:
 
         def judged(loss: float) -> str:
             assert client.http.ask("POST", f"{ROOT}/evaluation?loss={loss}").status == 202
-            time.sleep(1.5)  # until the page has it
+            posted_at = time.time()
+            until(lambda: service._history.past.at > posted_at + 0.05, "that the page has it")
             return str(client.http.status()["degraded"])
 
         assert "held-out" not in judged(2.0)

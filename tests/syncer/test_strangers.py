@@ -276,6 +276,7 @@ def test_endless_input_is_not_parsed(
     start: bytes,
     endless: bytes,
 ) -> None:
+    monkeypatch.setattr("atoll.syncer.service.GOODBYE_S", 0.2)  # the flood's request never ends
     parsed, parse = [], web.RequestHandler.data_received
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)
@@ -284,7 +285,7 @@ def test_endless_input_is_not_parsed(
         )
         head = f"{path} HTTP/1.1\r\nHost: x\r\n{PROTOCOL_HEADER}: {PROTOCOL}\r\n"
         head += f"Authorization: {authorization(name=name)}\r\n" if name else ""
-        with socket.create_connection(("127.0.0.1", service.address.port), 2.0) as flood:
+        with socket.create_connection(("127.0.0.1", service.address.port), 0.7) as flood:
             flood.sendall(head.encode() + start)
             with pytest.raises(OSError, match=r"timed out|reset|pipe"):
                 flood.sendall(endless * (10 << 20))

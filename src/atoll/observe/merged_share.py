@@ -18,7 +18,8 @@ from atoll.observe.status import LearnerStatus
 
 WINDOW_PERIODS, WINDOW_S = 8, 60.0
 """The share is measured over this many periods of H steps, or this long if that is longer."""
-LOW_SHARE = 0.5
+LOW_SHARE, ENOUGH_SHARE = 0.5, 0.6
+"""A site is behind below the first, until it is above the second. One threshold would flap."""
 MAX_SAMPLES = 100
 """For one window of one site. The status may be asked for far more often."""
 
@@ -37,10 +38,13 @@ class MergedShares:
         self._H = H
         self._samples: dict[tuple[str, int], deque[_Sample]] = {}
         """By learner and incarnation. Counts start again with each life."""
+        self._behind: dict[str, float] = {}
+        """The share of each site that is behind."""
 
     def warning(self, now_s: float, learners: Mapping[str, LearnerStatus]) -> str:
         """Which sites are behind, and what to do; empty if none is."""
-        before, self._samples, behind = self._samples, {}, []
+        before, self._samples = self._samples, {}
+        was_behind, self._behind = self._behind, {}
         for name, learner in learners.items():
             if learner["state"] == AWAY or not learner["step"]:
                 continue
@@ -48,13 +52,14 @@ class MergedShares:
             samples = self._samples[life] = before.get(life, deque())
             now = _Sample(now_s, learner["step"], learner["tokens"], learner["in_model"])
             self._add(samples, now)
-            if self._is_behind(samples[0], now):
-                share = (now.in_model - samples[0].in_model) / (now.tokens - samples[0].tokens)
-                behind.append(f"{share:.0%} of {name}'s")
-        if not behind:
+            then = samples[0]
+            if self._is_below(ENOUGH_SHARE if name in was_behind else LOW_SHARE, then, now):
+                self._behind[name] = (now.in_model - then.in_model) / (now.tokens - then.tokens)
+        if not self._behind:
             return ""
+        shares = [f"{share:.0%} of {name}'s" for name, share in self._behind.items()]
         return (
-            f"only {enumerated(behind)} recent training has reached the model. Rounds are too "
+            f"only {enumerated(shares)} recent training has reached the model. Rounds are too "
             "short for such a link or such quick steps: start a new run with a larger H "
             "(`atoll plan` suggests one)"
         )
@@ -69,9 +74,9 @@ class MergedShares:
         by_steps = (now.step - then.step) / (WINDOW_PERIODS * self._H)
         return min(by_steps, (now.at_s - then.at_s) / WINDOW_S)
 
-    def _is_behind(self, then: _Sample, now: _Sample) -> bool:
+    def _is_below(self, share: float, then: _Sample, now: _Sample) -> bool:
         num_steps, num_on_their_way = now.step - then.step, NEW_PERIODS * self._H
         if num_steps <= num_on_their_way or now.at_s < then.at_s + UNMERGED_S:
             return False
         due_tokens = (now.tokens - then.tokens) * (num_steps - num_on_their_way) / num_steps
-        return now.in_model - then.in_model < LOW_SHARE * due_tokens
+        return now.in_model - then.in_model < share * due_tokens

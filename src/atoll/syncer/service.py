@@ -57,7 +57,7 @@ from atoll.syncer.status import status_of
 from atoll.syncer.threads import ControlThread, LogThread, Workers
 from atoll.syncer.transfers import TransferDesk
 from atoll.tensors import Layout
-from atoll.threads import start_task
+from atoll.threads import log_crash, start_task
 
 log = logging.getLogger("atoll.syncer")
 
@@ -307,34 +307,42 @@ class SyncerService:
             **logs,
         )
         self._connections.open(listener, tls, handler, self._hand_over)
-        self._sweeping = start_task(self._sweep(), on_crash=self._fail)
+        # A run can go on without its page, but not without its limits.
+        self._enforcing = start_task(self._enforce_limits(), on_crash=self._fail)
+        self._sweeping = start_task(self._sweep(), on_crash=log_crash)
         if self.options.letters:
             self._mailbox = SyncerMailbox(self.driver, self.options.secret, commands, self._fail)
             self._mailbox.open()
 
     # ------------------------------------------------------------ running
 
-    async def _sweep(self) -> None:
-        """Every second: enforce the limits, drop stalled uploads, and update history and log."""
-        context = self.driver.context
-        idle_s = context.settings.service.upload_idle_s
+    async def _enforce_limits(self) -> None:
+        """Every second: check `max_cost` and `max_hours`, and drop uploads that have stalled."""
+        driver, idle_s = self.driver, self.settings.service.upload_idle_s
         while True:
             await asyncio.sleep(min(SWEEP_S, idle_s / 2))
+            driver.charge()
+            why = driver.over_limit()
+            if why and driver.phase == TRAINING:
+                driver.context.control.ask(driver.stop_asked, why)
+            elif why and driver.phase in ("starting", INITIAL):
+                self._fail(SyncerError(f"no learner has brought a model yet, and {why}"))
+            for place in driver.uploads.forget_idle(time.monotonic() - idle_s):
+                log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
+
+    async def _sweep(self) -> None:
+        """Every second: add the status to the page's history, and log changes of health."""
+        context = self.driver.context
+        while True:
+            await asyncio.sleep(SWEEP_S)
             try:
                 status = await context.control.answer(status_of, self.driver)
             except Refusal:
                 return  # the service is stopping
             self._history.look(status)
             self._log_health(status["health"])
-            why = self.driver.over_limit()
-            if why and status["phase"] == TRAINING:
-                context.control.ask(self.driver.stop_asked, why)
-            elif why and status["phase"] in ("starting", INITIAL):
-                self._fail(SyncerError(f"no learner has brought a model yet, and {why}"))
             if self._history.needs_saving:
                 await context.workers.work(self._history.save)
-            for place in self.driver.uploads.forget_idle(time.monotonic() - idle_s):
-                log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
 
     def _log_health(self, health: HealthStatus) -> None:
         """Log a problem if it persists, and again when it ends."""
@@ -370,8 +378,9 @@ class SyncerService:
             self.driver.run.close()
 
     async def _stop_serving(self, runner: web.AppRunner, snapshot: bool) -> None:
+        self._enforcing.cancel()
         self._sweeping.cancel()
-        await asyncio.wait([self._sweeping])
+        await asyncio.wait([self._enforcing, self._sweeping])
         await self._connections.close()
         if self._mailbox is not None:
             await self._mailbox.close()

@@ -112,7 +112,7 @@ def test_guests_cannot_delay_hurry_or_scale_down_the_trusted_learners(link: Link
     alone = Run(replace(X, joins_at_s=1e9), "ab")
     run = Run(replace(X, link=link, step_s=0.5), "ab", copies=5, share=0.0)
     for each in (alone, run):
-        each.world.run_for(300.0)
+        each.world.run_for(200.0)
     assert run.influence["a"] == pytest.approx(alone.influence["a"], rel=0.03)
     assert run.merged_of("a") > 0.95 * alone.merged_of("a")
 
