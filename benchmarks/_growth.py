@@ -8,6 +8,7 @@ Descriptors and threads also follow the learners: each brings 13 connections, an
 a thread at the syncer. So their slope mostly shows who happened to be dead when. `usage` leaves out
 what live connections explain. What remains still jumps up for a moment, as when a connection has
 broken and nobody has noticed yet. But only a leak raises its *lowest* value, so that is compared.
+Live connections are a leak if even their lowest number at the end is above their early peak.
 """
 
 from __future__ import annotations
@@ -68,6 +69,11 @@ class Life:
         windows = groupby(self.looks, lambda look: (look[0] - first_s) // 300)
         return [round(statistics.median(u["rss_mb"] for _, u in each), 1) for _, each in windows]
 
+    def connections_pile_up(self) -> bool:
+        points = self.points("connections", 0.0)
+        _, (_, lowest_at_end) = floors(points)
+        return lowest_at_end > peaks(points)["first_half"]
+
     def slopes(self) -> dict[str, float]:
         """The growth of each resource per hour."""
         per_s = {
@@ -119,7 +125,10 @@ class Growth:
             "processes": describe(self.processes),
             "state_files": peaks(self.state_files),
         }
-        return {**found, "limits": limits_of(found, self.lasted_s)}
+        limits = limits_of(found, self.lasted_s)
+        if limits:
+            limits["no connections pile up"] = not any(life.connections_pile_up() for life in long)
+        return {**found, "limits": limits}
 
     def _roles(self) -> Iterator[str]:
         for each in self.lives.values():
@@ -223,11 +232,16 @@ def usage(pid: int) -> dict[str, float]:
         # In this order, a connection that ends meanwhile is counted once too often, never too few.
         opened = open_files(home)
         live = live_sockets()
-        descriptors = len([target for target in opened if target not in live])
+        num_live = len([target for target in opened if target in live])
         names = [path.read_text().strip() for path in home.glob("task/*/comm")]
     except (OSError, KeyError, ValueError):
         return {}
-    return {"rss_mb": rss_mb, "descriptors": float(descriptors), "threads": num_threads(names)}
+    return {
+        "rss_mb": rss_mb,
+        "descriptors": float(len(opened) - num_live),
+        "threads": num_threads(names),
+        "connections": float(num_live),
+    }
 
 
 def open_files(home: Path) -> list[str]:

@@ -32,8 +32,8 @@ def new_thread(name: str, work: Callable[[], object], *, on_crash: OnCrash) -> t
             work()
         except Exception as error:  # noqa: BLE001  # the top of the thread
             on_crash(error)
-        except SystemExit as error:  # outside the main thread, Python would just drop it
-            on_crash(RuntimeError(f"the thread {name!r} tried to exit with {error.code!r}"))
+        except BaseException as error:  # noqa: BLE001  # SystemExit, or a panic in a Rust library
+            on_crash(RuntimeError(f"the thread {name!r} ended with {error!r}"))
 
     return threading.Thread(target=run, name=f"atoll-{name}", daemon=True)
 

@@ -32,6 +32,7 @@ def looks(first_s: float, last_s: float, **per_hour: float) -> list[tuple[float,
                 "rss_mb": 300.0 + per_hour.get("rss_mb", 0.0) * (at_s - first_s) / HOUR_S,
                 "descriptors": 20.0 + per_hour.get("descriptors", 0.0) * (at_s - first_s) / HOUR_S,
                 "threads": 9.0,
+                "connections": 13.0 + per_hour.get("connections", 0.0) * (at_s - first_s) / HOUR_S,
             },
         )
         for at_s in times
@@ -64,7 +65,7 @@ def test_leak_of_a_long_lived_process_is_found(growth: Any) -> None:
 def test_steady_processes_stay_within_all_limits(growth: Any) -> None:
     life = growth.Life("syncer", "syncer", looks(0, HOUR_S, rss_mb=19.0))
     report = run_of(growth, life).report()
-    assert len(report["limits"]) == 5 and growth.is_kept(report)
+    assert len(report["limits"]) == 6 and growth.is_kept(report)
     more = growth.Life("syncer", "syncer", looks(0, HOUR_S, rss_mb=21.0))
     assert not growth.is_kept(run_of(growth, more).report())
 
@@ -128,3 +129,8 @@ def test_connection_counts_once_its_other_end_is_gone(growth: Any) -> None:
                 assert num_descriptors() == before
             assert leaked.recv(1) == b""
             assert num_descriptors() == before + 1
+
+
+def test_live_connections_that_pile_up_are_found(growth: Any) -> None:
+    life = growth.Life("learner", "island-0", looks(0, HOUR_S, connections=10.0))
+    assert broken(run_of(growth, life).report()) == ["no connections pile up"]

@@ -42,8 +42,9 @@ def found_in(outermost: nn.Module, model: nn.Module, trained: str) -> nn.Module 
         lambda model: nn.ModuleList([model]),
         lambda model: Holder(trainer=Holder(model=model, average=copy.deepcopy(model))),
         lambda model: Holder(model=model, average=Holder(module=copy.deepcopy(model))),
+        lambda model: Holder(model=nn.DataParallel(model), average=copy.deepcopy(model)),
     ],
-    ids=["plain", "a wrapper", "a list", "beside its average", "beside a wrapped average"],
+    ids=["plain", "a wrapper", "a list", "an average", "a wrapped average", "wrapper and average"],
 )
 def test_whole_model_is_found_whichever_part_of_it_is_trained(
     wrap: Callable[[nn.Module], nn.Module], trained: str

@@ -32,6 +32,7 @@ def test_part_that_keeps_failing_is_given_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(parts, "GIVE_UP_S", 2)
+    monkeypatch.setattr(parts, "GIVE_UP_FAILURES", 2)
     part = parts.Part("reef", SiteTable(), atoll=("sh", "-c", "echo started; exit 1"))
     for name, content in part.to_files(None).items():
         (tmp_path / name).write_bytes(content)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -30,6 +31,7 @@ from atoll.learner.errors import OptimizerError
 from atoll.learner.join import IslandOptions
 from atoll.learner.learner import FROZEN_STEPS
 from atoll.learner.transfers import FetchedVersion
+from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import Uplink
 from atoll.links.packets import Counted
 from atoll.tensors import Layout
@@ -37,6 +39,7 @@ from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
 from atoll.tensors.published import Update
 from learner.scripted_syncer import Rule, ScriptedSyncer, greet
+from syncer.client import until
 from tiled import Versions
 
 SETTINGS = ProtocolSettings(
@@ -594,6 +597,41 @@ def test_last_step_returns_false_and_leaves_the_final_model(
     assert learner.step(tokens=1) is False
     for fragment, flat in enumerate(flats(model)):
         assert torch.equal(flat, syncer.chains[fragment].published.values)
+
+
+@pytest.mark.parametrize("ending", ["step", "close"])
+@pytest.mark.parametrize("arrives", [True, False])
+def test_loop_that_is_behind_at_the_end_gets_the_final_model_or_an_error(
+    joined: tuple[ScriptedSyncer, nn.Module, Learner],
+    ending: str,
+    arrives: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    syncer, model, learner = joined
+    monkeypatch.setattr("atoll.core.learner.core.LAST_VERSIONS_S", LIMIT_S if arrives else 0.2)
+    transport, is_waiting = learner._processes.driver.transfers.transport, threading.Event()
+    fetch, wait = transport.fetch, learner._processes.wait
+
+    def late_fetch(*arguments: Any) -> Any:
+        assert is_waiting.wait(LIMIT_S)
+        if not arrives:
+            raise LinkBrokenError("the link is down")
+        return fetch(*arguments)
+
+    monkeypatch.setattr(transport, "fetch", late_fetch)
+    monkeypatch.setattr(learner._processes, "wait", lambda *a: is_waiting.set() or wait(*a))
+    chain = syncer.chains[1]
+    chain.move_to(chain.published.values + 1, syncer.downlink)
+    syncer.say(words.Published(1, 1, chain.published.version, chain.published.digest))
+    syncer.say(words.Ended(1, "the budget is trained"))
+    until(lambda: learner._mailbox.progress.is_over, "the news of the end")
+    end = learner.close if ending == "close" else lambda: learner.step(tokens=1)
+    if arrives:
+        assert not end()
+        assert torch.equal(flats(model)[1], chain.published.values)
+    else:
+        with pytest.raises(LearnerOverError, match="doesn't have its final model"):
+            end()
 
 
 def test_joining_in_the_last_rounds_gives_the_final_model(

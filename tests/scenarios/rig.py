@@ -3,7 +3,7 @@
     start the sites ─► all are merged ─► late sites ─► kills, one by one ─► the end ─► export
 
 The rig follows the run only through the witness. While it waits for somebody to join or to heal, it
-slows all steps down (`probe/sitecustomize.py`), so the run can't end first on a slow machine.
+slows all steps down (`probe/sitecustomize.py`), so that the run doesn't end first.
 """
 
 from __future__ import annotations

@@ -44,6 +44,7 @@ WRAPPERS = (
     "DataParallel",
     "DeepSpeedEngine",
     "DistributedDataParallel",
+    "GradSampleModule",
     "OptimizedModule",
     "_FabricModule",
 )
@@ -189,6 +190,8 @@ def _has_spare_copy(outer: nn.Module, trained: set[int]) -> bool:
 
 
 def _form_of(module: nn.Module) -> tuple[type, list[torch.Size]]:
+    while type(module).__name__ in WRAPPERS:
+        module = next(module.children())
     return type(module), [parameter.shape for parameter in module.parameters()]
 
 

@@ -30,10 +30,9 @@ SETTINGS = "settings.toml"
 """The run file among the syncer's `files`."""
 STOP_S = 45
 """How long a part gets after SIGTERM. A learner takes up to 25 s to send its remaining work."""
-WORKED_S = 600
-"""A part that has run for this long was working, whatever ended it."""
-GIVE_UP_S = 3600
-"""A part that keeps failing for this long isn't started again, because its machine costs money."""
+GIVE_UP_S, GIVE_UP_FAILURES = 3600, 10
+"""A part isn't started again once it has been failing for this long, and this often: its machine
+costs money. Both counts start anew if it has run for `GIVE_UP_S`."""
 
 
 class SshTunnel(msgspec.Struct, frozen=True):
@@ -161,7 +160,7 @@ def script_of(part: Part) -> str:
         setup=table.setup.strip() or ": no setup",
         checks="".join(checks),
         atoll=atoll,
-        worked_s=WORKED_S,
+        give_up_failures=GIVE_UP_FAILURES,
         give_up_s=GIVE_UP_S,
     )
 
@@ -217,7 +216,7 @@ trap - EXIT
 [ "$atoll_mode" = check ] && exit 0
 [ "$atoll_mode" = probe ] && exec {atoll} part --probe "$atoll_home/part.json"
 
-pause=1 worked_at=$SECONDS
+pause=1 failures=0 worked_at=$SECONDS
 while :; do
     began=$SECONDS
     {atoll} part "$atoll_home/part.json" &
@@ -227,10 +226,10 @@ while :; do
     case $code in 0 | 2) finish $code ;; esac
     # If the engine can start it elsewhere, don't go on failing on this node.
     [ $code = 1 ] && [ -n "$ATOLL_CAN_MOVE" ] && finish 1
-    # Only count failures of its own: a signal or a request to stop (75) isn't one.
-    if ((code != 1 || SECONDS - began >= {worked_s})); then worked_at=$SECONDS; fi
-    if ((SECONDS - worked_at >= {give_up_s})); then
-        refuse "{part.name} has kept failing for {give_up_s} s: see above, then repeat 'atoll up'"
+    if ((SECONDS - began >= {give_up_s})); then failures=0 worked_at=$SECONDS; fi
+    if ((code == 1)); then failures=$((failures + 1)); fi # not a signal, or a request to stop
+    if ((failures >= {give_up_failures} && SECONDS - worked_at >= {give_up_s})); then
+        refuse "{part.name} has failed $failures times in a row: see above, then repeat 'atoll up'"
     fi
     # The pause grows while it fails by itself. A signal says nothing about it.
     pause=$((code > 128 || SECONDS - began > 60 ? 1 : pause < 30 ? 2 * pause : 60))

@@ -192,7 +192,8 @@ def join(
         mailbox = processes.mailbox
         is_late = mailbox.over is None and mailbox.cause is None
         late = f" (gave up after {options.join_s:g} s)" if is_late else ""
-        raise _cannot_join(run.name, run.endpoint, f"{why}{late}", is_late) from mailbox.cause
+        may_pass = is_late or (mailbox.cause is not None and is_temporary(mailbox.cause))
+        raise _cannot_join(run.name, run.endpoint, f"{why}{late}", may_pass) from mailbox.cause
     site.tell("joined")
     if learner.why_over:  # the run had already ended
         set_current(learner)

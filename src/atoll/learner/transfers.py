@@ -18,6 +18,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import Cut
 from atoll.core.learner.state import NON_FINITE
+from atoll.core.settings import SettingsError
 from atoll.learner.island.jobs import CutJob, Jobs
 from atoll.learner.island.shard import NotFiniteError
 from atoll.learner.run_terms import RunTerms
@@ -169,7 +170,7 @@ class Transfers:
             except GivenUpError as error:
                 return str(error)
             except NotFiniteError as error:
-                raise ValueError(
+                raise SettingsError(
                     f"{error}, so the run can't start with this model: initialise it. After "
                     "model.to_empty(...), call reset_parameters() on each layer"
                 ) from None

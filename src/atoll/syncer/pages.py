@@ -54,7 +54,8 @@ from atoll.tensors import Layout, Piece, TensorSpec, first_difference
 NEWEST_EVENTS = 50
 LOOK_S = 0.1
 LARGE_BODIES = 4
-"""How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed."""
+"""How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed.
+Guests only get half of these places, or they could keep the first site from sending its files."""
 USUAL_S, PENALTY = 0.5, 10
 """If a large body takes more than `USUAL_S` of CPU time, its sender has to wait `PENALTY` times the
 excess before it may send another."""
@@ -291,7 +292,9 @@ class Pages:
         who = (call.path, name if pass_.name == ANYBODY else pass_.name)
         now_s = time.monotonic()
         self._next_s = {each: at_s for each, at_s in self._next_s.items() if at_s > now_s}
-        if who in self._next_s or [*self._next_s.values()].count(math.inf) >= LARGE_BODIES:
+        num_arriving = [*self._next_s.values()].count(math.inf)
+        num_places = LARGE_BODIES // 2 if pass_.is_guest else LARGE_BODIES
+        if who in self._next_s or num_arriving >= num_places:
             raise Refusal(503, "busy", "too many large uploads at once: try again", 1)
         self._next_s[who] = math.inf
 

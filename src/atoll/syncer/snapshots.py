@@ -243,7 +243,8 @@ class Snapshots:
             log.warning("the disk has no room to keep the snapshot at %s of the budget", mark)
             mark = ""
         num_bytes = sum(each.num_bytes for chain in chains.values() for each in chain.needed)
-        is_full = bool(chains) and all(len(chain.needed) == 1 for chain in chains.values())
+        has_new_files = chains != (self.newest.chains if self.newest else {})
+        is_full = has_new_files and all(len(chain.needed) == 1 for chain in chains.values())
         kept = Kept(
             snapshot.entry, taken.merged, taken.spent, mark, time.time(), num_bytes, is_full=is_full
         )

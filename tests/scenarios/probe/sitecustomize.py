@@ -4,7 +4,7 @@ That way the training commands are the user's own, without a line for the test. 
 what Atoll decides or computes.
 
     SCENARIO_HOME        each process writes what it installs to installs/PID there. While the
-                         file `brake` exists there, steps are slow, so that the run can't end early
+                         file `brake` exists there, steps get ever slower, so the run lasts
     SCENARIO_STEP_S      a pause in every step: a tiny model would outrun any network
     SCENARIO_TILE_NUMEL  smaller tiles, so that a small model gets several mergers
 """
@@ -12,6 +12,7 @@ what Atoll decides or computes.
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
 import time
@@ -19,7 +20,8 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import Any
 
-BRAKED_STEP_S = 0.5
+BRAKED_STEP_S, BRAKED_SHARE = 0.5, 0.05
+"""A braked step takes at least this long, and this share of the time that it has been braked."""
 
 
 def record_installs(module: Any) -> None:
@@ -44,9 +46,16 @@ def record_installs(module: Any) -> None:
 
 def pace_steps(module: Any) -> None:
     step, brake = module.Learner.step, Path(os.environ["SCENARIO_HOME"], "brake")
+    braked_since_s = math.inf
 
     def paced(learner: Any, **report: Any) -> bool:
-        time.sleep(BRAKED_STEP_S if brake.exists() else float(os.environ["SCENARIO_STEP_S"]))
+        nonlocal braked_since_s
+        if brake.exists():
+            braked_since_s = min(braked_since_s, time.monotonic())
+            time.sleep(max(BRAKED_STEP_S, BRAKED_SHARE * (time.monotonic() - braked_since_s)))
+        else:
+            braked_since_s = math.inf
+            time.sleep(float(os.environ["SCENARIO_STEP_S"]))
         return step(learner, **report)
 
     module.Learner.step = paced

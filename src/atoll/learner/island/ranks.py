@@ -25,7 +25,6 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import BarrierOptions, PrefixStore
 
-from atoll.errors import is_temporary
 from atoll.learner.errors import JoinError
 from atoll.learner.island.devices import HOST
 from atoll.links import LinkError
@@ -51,7 +50,7 @@ T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """What a process sends at a boundary. Only the first sets the fields `stop` to `in_steps`."""
+    """What a process sends at a boundary. Only the first sets the fields `stop` to `is_over`."""
 
     ready: int = 0
     """How many jobs it has done or is ready to do, in total."""
@@ -70,6 +69,7 @@ class Row(NamedTuple):
     budget: int = 0
     settled: int = 0
     in_steps: bool = False
+    is_over: bool = False
     end: int = 0
     """How the learner ended; 0 while it is running."""
     code: str = ""
@@ -82,7 +82,7 @@ class Row(NamedTuple):
         _ROW.pack_into(into, 0, *self[:-2], self.code.encode(), text)
 
 
-_ROW = struct.Struct(f"<qqqd???dqqqq?q32s{TEXT_BYTES}s")
+_ROW = struct.Struct(f"<qqqd???dqqqq??q32s{TEXT_BYTES}s")
 
 
 class Alone:
@@ -251,7 +251,9 @@ class Ranks:
         try:
             done = work()
         except (LinkError, ValueError) as error:
-            mine = (str(error) or type(error).__name__, is_temporary(error))
+            # As in a single process, a ValueError is a mistake in the model or the script.
+            may_pass = isinstance(error, LinkError) and error.retryable
+            mine = (str(error) or type(error).__name__, may_pass)
         said, retryable = zip(*self.exchange(mine), strict=True)
         if any(said):
             rank = next(rank for rank, text in enumerate(said) if text)

@@ -4,7 +4,7 @@ A restart reads the newest snapshot, or the one before it if that is damaged. Th
 `.step` files are therefore kept from the older of the two onwards. Older snapshots are deleted,
 except for some that the user can roll back to. These don't need the log.
 
-Among them are always the last two with a full copy of the model. A snapshot without one only lists
+Among them are the last two with a full copy of the model. A snapshot without one only lists
 earlier files, and nobody has read those. If one is damaged, no more full copies can be made, and
 the last two are the only way back.
 """
@@ -115,7 +115,9 @@ def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
     The snapshots themselves and the log are small, and stay: if the newest snapshot gets damaged,
     a restart needs them, but not their model.
     """
-    kept = tuple(each for each in newest.kept if each.mark or each.entry == newest.entry)
+    # The last full copy is the way back after damage, and later snapshots need its files anyway.
+    spared = [newest.kept[-1], *[each for each in newest.kept if each.is_full][-1:]]
+    kept = tuple(each for each in newest.kept if each.mark or each in spared)
     newest = msgspec.structs.replace(newest, kept=kept)
     blobs.delete(_old_versions(blobs, newest, newest))
     return newest

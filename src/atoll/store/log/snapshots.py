@@ -32,7 +32,7 @@ class Kept(msgspec.Struct, frozen=True):
     is_undone: bool = False
     """The run was rolled back to an earlier snapshot."""
     is_full: bool = False
-    """It has a full copy of every fragment, so damage to earlier files can't be hiding in it."""
+    """It has its own full copy of every fragment, so damage to earlier files can't hide in it."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):
