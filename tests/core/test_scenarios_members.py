@@ -615,6 +615,13 @@ def test_learner_waits_for_the_final_model_as_long_as_it_is_arriving() -> None:
     assert (over.failed, over.reason.code) == (False, "ended")
 
 
+def test_learner_that_is_told_to_leave_meanwhile_does_not_claim_the_final_model() -> None:
+    learner = behind_at_the_end()
+    learner.steps(1)
+    (over,) = of(learner(ev.LeaveAsked("SIGTERM", 25.0, is_done=False)), fx.Over)
+    assert (over.failed, over.reason.code) == (False, "left")
+
+
 @pytest.mark.parametrize("is_linked", [True, False])
 def test_learner_fails_if_the_final_model_stops_arriving(is_linked: bool) -> None:
     learner = behind_at_the_end()

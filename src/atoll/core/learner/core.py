@@ -149,8 +149,11 @@ class LearnerCore:
         """
         state = self.state
         missing = [h for h in state.holdings if max(h.base, h.fetched) < max(0, h.latest)]
-        if not missing or state.phase == LEAVING:
+        if not missing:
             self._leave(state.ended_why, ENDED)
+            return
+        if state.phase == LEAVING:
+            self._leave(state.leave_why)  # not as ENDED, which says that it has the final model
             return
         # A download that stalls fails by itself, so one that is still under way is moving.
         is_arriving = any(h.fetching >= 0 and h.fetch_began_s < state.end_at_s for h in missing)
