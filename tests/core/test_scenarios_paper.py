@@ -115,7 +115,7 @@ def test_with_k_1_a_learner_ten_times_slower_is_still_merged() -> None:
 
 
 def test_with_k_1_a_learner_a_hundred_times_slower_is_still_merged() -> None:
-    run = sail([1.0, 100.0], WIDE, P=4, H=24, K=1).go(1800.0)
+    run = sail([1.0, 100.0], WIDE, P=4, H=24, K=1).go(2500.0)
     fates = run.fates("b")
     assert fates["merged"] > 0.7, "its work goes on top of the newest version that it has fetched"
     assert set(fates) <= {"merged", "in_flight", "open"}

@@ -46,7 +46,8 @@ def export(
 
     You can do this at any time, even during the run. The model is complete, including its frozen
     tensors, and an adapter stays an adapter. Models that aren't from transformers, PEFT or
-    sentence-transformers are saved as safetensors, under their original tensor names.
+    sentence-transformers are saved as safetensors, under their original tensor names. Their frozen
+    tensors are only included with --base.
     """
     from atoll.run.export import export_run  # deferred: importing torch takes seconds
     from atoll.run.parameters import snapshots_of

@@ -23,8 +23,8 @@ from atoll.tensors.describe import digest
 from atoll.tensors.pieces import QUANTIZED
 
 FIX = (
-    "Use --base with the folder or Hub name of the model that the learners loaded, or --partial "
-    "to export only the trained tensors"
+    "Use --base with the folder or Hub name of the model that the learners loaded, converted to "
+    "safetensors if it isn't, or --partial to export only the trained tensors"
 )
 
 

@@ -285,8 +285,9 @@ model = sentence_transformers.{loader}("path/of/this/folder")
 `atoll.json` records the run and the version of the model.
 """
 NOTE_PARTIAL = """
-**This isn't the whole model.** The frozen tensors are missing, so load the base model first. For a
-complete export, use `atoll export --base`.
+**This isn't the whole model.** The frozen tensors are missing, so first load the base model that
+the sites loaded. The code below can't tell if it is another one. A complete export needs `--base`,
+with `atoll export` or `atoll down`, while the run's folder still exists.
 """
 LOAD = """\
 files = glob(folder + "/*.safetensors")
@@ -321,7 +322,8 @@ model = transformers.{architecture}.from_pretrained(
 README_OWN = """\
 # {run}
 
-Trained with Atoll. The tensors have your model's own names. Tied tensors are stored once.
+Trained with Atoll. The tensors have your model's own names. Tied tensors are stored once. Build
+`model` with the settings that it was trained with: the weights don't record LoRA's alpha, say.
 {partial}
 ```python
 from glob import glob
