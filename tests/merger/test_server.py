@@ -218,7 +218,8 @@ def test_limits_and_revocations_hold_across_merger_processes(
     monkeypatch.setattr(machine, "num_cores", lambda: 2)
     layout = layout_of(P=8, rows=128, tile_numel=256)  # each fragment is in one lane
     num_bytes = layout.tiles[0][0].file_bytes("bf16")
-    settings = replace(settings_of(P=8, memory_bytes=5 * 8 * num_bytes), tile_numel=256)
+    # Room for ten uploads, of which a guest may use a quarter.
+    settings = replace(settings_of(P=8, memory_bytes=10 * 8 * num_bytes), tile_numel=256)
     with serving(tmp_path, settings, new=True) as service, ExitStack() as stack:
         service.driver.lay_out_now(layout).result()
         for each in service.driver.mergers.mergers:
