@@ -80,7 +80,7 @@ def stormy_run(root: Path, seed: int, **chosen: Any) -> World:
     """Record a run with a killed learner, a cut link, and a restart of the syncer."""
     world = make_world(seed, **chosen)
     recording = Recording(world, root)
-    world.run_for(25)
+    world.run_for(50)
     world.learners["l1"].kill()
     world.run_for(15)
     world.learners["l2"].cut_link()
@@ -91,6 +91,6 @@ def stormy_run(root: Path, seed: int, **chosen: Any) -> World:
     world.learners["l2"].mend_link()
     world.run_for(15)
     world.learners["l1"].start()
-    world.run_for(25)
+    world.run_for(60)
     recording.close()
     return world

@@ -31,7 +31,7 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("calm")
     world = make_world(21)
     recording = Recording(world, root)
-    world.run_for(45)
+    world.run_for(90)
     recording.close()
     return root
 
