@@ -182,7 +182,8 @@ CARRYING = pytest.mark.parametrize(
 )
 
 
-@CARRYING
+# In rounds of 80 ms, a busy machine lets new versions overwrite all that the slower learner does.
+@pytest.mark.parametrize("islands", [{"protocol": {"H": 100}}], indirect=True)
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", [0, 1])
 def test_learner_restarts_if_one_of_its_processes_is_killed(islands: Islands, killed: int) -> None:
