@@ -91,7 +91,7 @@ def main() -> None:
     seen |= {"faults": sorted(pretend_gpu.faults), "waits": sorted(set(waits))}
     seen |= {"device": device, "contexts": [f"cuda:{each}" for each in pretend_gpu.contexts]}
     with Path(record).open("a") as out:
-        print(json.dumps(seen), file=out)
+        out.write(json.dumps(seen) + "\n")  # one write, because all ranks append to this file
     if dist.is_initialized():
         dist.destroy_process_group()
 

@@ -214,7 +214,8 @@ def main() -> None:
         deepspeed.ops.__compatible_ops__.clear()  # or it compiles a helper for shared memory
     getattr(site, site.library)()
     with (site.home / f"{site.name}.jsonl").open("a") as out:
-        print(json.dumps({"accuracies": accuracies(site.model), **site.seen}), file=out)
+        record = {"accuracies": accuracies(site.model), **site.seen}
+        out.write(json.dumps(record) + "\n")  # one write, because all ranks append to this file
     if dist.is_initialized():
         dist.barrier()
         dist.destroy_process_group()
