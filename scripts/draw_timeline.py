@@ -11,7 +11,7 @@ from pathlib import Path
 PICTURE = Path(__file__).resolve().parent.parent / "docs/pictures/timeline.svg"
 LEFT, SECOND, ROW, TOP = 120, 92, 74, 52
 STEPS = 7
-UPLOAD, MERGE, DOWNLOAD, LOST = "#2b6cb0", "#0f766e", "#7c6bb0", "#f3d9b1"
+UPLOAD, MERGE, DOWNLOAD, KEPT = "#2b6cb0", "#0f766e", "#7c6bb0", "#f3d9b1"
 OUTLINE = 'fill="none" stroke="#8a9a9a"'
 LETTERS = 'font-family="system-ui, sans-serif" fill="#17292b"'
 HALF = 0.5
@@ -46,10 +46,10 @@ def line(at_s: float, top: float, bottom: float, style: str) -> str:
 def learner(row: int, name: str, upload_s: float) -> list[str]:
     """A learner's steps, and below them its transfers."""
     top, end_s = TOP + row * ROW, STEPS - HALF
-    lost = f'<rect x="{x(HALF):g}" y="{top:g}" width="{(end_s - HALF) * SECOND:g}" height="22"'
+    kept = f'<rect x="{x(HALF):g}" y="{top:g}" width="{(end_s - HALF) * SECOND:g}" height="22"'
     return [
         text(-0.15, top + 16, name, "end"),
-        f'{lost} fill="{LOST}"/>',
+        f'{kept} fill="{KEPT}"/>',
         f'<rect x="{x(0):g}" y="{top:g}" width="{STEPS * SECOND:g}" height="22" {OUTLINE}/>',
         *(line(HALF + step, top, top + 22, OUTLINE) for step in range(STEPS)),
         *(text(step, top + 16, f"step {step}", "middle", 11) for step in range(1, STEPS)),
@@ -74,8 +74,8 @@ def picture() -> str:
         text(4.4, syncer + 15, "waits for learner b", "end", 12),
         *(line(at_s, TOP - 14, syncer + 26, dashed) for at_s, _ in marks),
         *(text(at_s, TOP - 20, words, "middle") for at_s, words in marks),
-        f'<rect x="{x(0):g}" y="{syncer + 44:g}" width="16" height="14" fill="{LOST}"/>',
-        text(0.25, syncer + 56, "training that the new version overwrites, in this fragment only"),
+        f'<rect x="{x(0):g}" y="{syncer + 44:g}" width="16" height="14" fill="{KEPT}"/>',
+        text(0.25, syncer + 56, "training during the round, which goes into the next cut"),
         "</svg>\n",
     ]
     return "\n".join(parts)

@@ -20,7 +20,7 @@ def _mean(momentum: float, receipt: str = "overwrite") -> dict[str, Any]:
 
 
 MERGES: Mapping[str, dict[str, Any]] = {
-    "isotropic": {"merge": {"rule": "isotropic"}},
+    "isotropic": {"merge": {"rule": "isotropic"}, "protocol": {"receipt": "overwrite"}},
     "keep 1/0.3": _mean(0.3, "keep"),
     "keep 1/0": _mean(0.0, "keep"),
     "mean 1/0.5": _mean(0.5),

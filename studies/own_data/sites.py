@@ -127,7 +127,7 @@ class Sites(Payload):
             islands[-1] = replace(islands[-1], joins_at_s=at_s)
         sizes = tuple(each.numel for each in self.layout.fragments)
         self.world = World(
-            replace(settings.protocol, receipt=merging.receipt),
+            settings.protocol,
             replace(settings.run, fragment_sizes=sizes),
             islands,
             Conditions(seed, merge_s=0.2, check=False),

@@ -41,9 +41,16 @@ def train_settings(learning_rate: float = LEARNING_RATE, beta1: float = BETA1) -
 
 
 def decoupled(num_learners: int, **tables: Any) -> Trial:
-    """Learners with Atoll's defaults. `tables` are tables of a run file that change them."""
+    """Learners with Atoll's defaults. `tables` are tables of a run file that change them.
+
+    Most stored results are from before "keep" was the rule. The table `keep` compares the two.
+    """
     all_tables = {"run": {"run": "study", "budget_tokens": 1}, **tables}
-    all_tables["protocol"] = {"M": num_learners, **tables.get("protocol", {})}
+    all_tables["protocol"] = {
+        "M": num_learners,
+        "receipt": "overwrite",
+        **tables.get("protocol", {}),
+    }
     syncer = settings_from(all_tables)
     train = train_settings()
     train = replace(train, optimizer=train.optimizer.shared_by(num_learners))

@@ -165,6 +165,19 @@ def receipts() -> Table:
     return Table("receipts", "Receipt rules, mean, M = 4", rows, "overwrite, carry")
 
 
+def keep() -> Table:
+    """Whether an install should keep the training since the cut. Both rules get the same time."""
+    larger = trained(decoupled(4), model=ModelSettings.preset("small", context=128))
+    rows: dict[str, Trial] = {}
+    groups: dict[str, str] = {}
+    for size, trial in {"0.36 million": decoupled(4), "1 million": larger}.items():
+        for receipt in ("overwrite", "keep"):
+            rows[f"{size}, {receipt}"] = changed(trial, receipt=receipt)
+            groups[f"{size}, {receipt}"] = f"{size}, overwrite"
+    title = "Training during a merge, by number of parameters, M = 4"
+    return Table("keep", title, rows, next(iter(rows)), seeds=(10, 11, 12), groups=groups)
+
+
 def mixed() -> Table:
     """Learners of different speed."""
     trial = surrounded(averaged(4), slow_share=0.5, slow_factor=1.2)
@@ -244,6 +257,7 @@ TABLES: Mapping[str, Callable[[], Table]] = {
     "inside": inside,
     "restarts": restarts,
     "receipts": receipts,
+    "keep": keep,
     "mixed": mixed,
     "rates": rates,
     "betas": betas,
@@ -257,6 +271,7 @@ QUEUE: Sequence[tuple[str, int]] = (
     ("failures", 1),
     ("sizes", 1),
     ("experts", 1),
+    ("keep", 3),
     *((name, 2) for name in ("inside", "receipts", "mixed", "links", "failures")),
     *((name, 5) for name in ("headline", "failures")),
 )

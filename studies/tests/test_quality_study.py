@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,8 @@ def keep(stored: ResultFile, trials: dict[Trial, float]) -> None:
 def test_rows_have_the_defaults_of_a_run_file() -> None:
     found = tables.headline().rows["M = 8"].training
     defaults = parse_demo({"run": {"run": "x", "budget_tokens": 1}, "protocol": {"M": 8}})
-    assert (found.protocol, found.merge) == (defaults.syncer.protocol, defaults.syncer.merge)
+    protocol = replace(found.protocol, receipt="keep")  # see `decoupled`
+    assert (protocol, found.merge) == (defaults.syncer.protocol, defaults.syncer.merge)
     assert found.uplink == defaults.syncer.uplink
     assert found.train.optimizer.beta2 == defaults.train.optimizer.beta2
 

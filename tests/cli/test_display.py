@@ -75,7 +75,6 @@ REPORT = Report(
     bytes_data_parallel=1000,
     parameters=100,
     data="text",
-    receipt="keep",
 )
 
 
@@ -86,8 +85,8 @@ def shown(**changes: Any) -> str:
     return capture.get()
 
 
-def test_report_shows_receipt_rule_and_repeated_items() -> None:
-    assert '62.5% of the learners\' time went into merged steps (receipt = "keep")' in shown()
+def test_report_shows_goodput_and_repeated_items() -> None:
+    assert "62.5% of the learners' time went into merged steps" in shown()
     assert "1 whole pass, 17 items repeated" in shown(data_passes=1, repeated_items=17)
     assert "repeated" not in shown()
 

@@ -34,7 +34,6 @@ dataset_items = {num_items}
 lease_items = 128
 
 [protocol]
-receipt = "keep"
 M = 2
 K = 1
 P = 4

@@ -174,7 +174,7 @@ def test_interruption_costs_the_return_the_join_and_half_a_round() -> None:
     gone_s = 900 + plan.join_s(spot) + 12 * 15
     assert plan.goodput == pytest.approx(3600 / (3600 + gone_s))
     new = replace(plan, setup=replace(setup, pretrained=False))
-    assert new.goodput == pytest.approx(plan.goodput * 23 / 24), "a step is overwritten each round"
+    assert new.goodput == plan.goodput
 
 
 def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:

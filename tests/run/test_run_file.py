@@ -28,7 +28,7 @@ SMALL = {"run": {"run": "x", "budget_tokens": 100}}
     ("tables", "fix"),
     [
         ({"protcol": {}}, "did you mean 'protocol'"),
-        ({"protocol": {"reciept": 1}}, "did you mean 'receipt'"),
+        ({"protocol": {"guest_shar": 1}}, "did you mean 'guest_share'"),
         ({"protocol": {"gamma": 0.5}}, "unknown setting 'gamma'"),
         ({"protocol": 3}, "protocol = 3: this has to be a table"),
         ({"train": {}}, "only `atoll demo` and `atoll chaos` read .train."),
@@ -110,3 +110,10 @@ def _flat(tables: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, An
 def test_setting_in_the_wrong_table_is_pointed_to_the_right_one() -> None:
     with pytest.raises(SettingsError, match=r"service.H belongs in \[protocol\]"):
         parse({"run": {"run": "reef", "budget_steps": 1}, "service": {"H": 48}})
+
+
+def test_setting_of_an_older_version_is_ignored_with_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    settings = parse({"run": {"run": "reef"}, "protocol": {"receipt": "overwrite"}})
+    assert settings.protocol.receipt == "keep" and "is ignored" in caplog.text

@@ -54,7 +54,7 @@ def test_hint_makes_the_outer_steps_mild_for_good(
         for _ in range(2):
             merger.round()
         chosen = client.http.status()["merging"]
-        assert '"mean", outer lr 1, momentum 0.3' in chosen and "at a is constant" in chosen
+        assert '"mean", outer lr 1 and momentum 0.3' in chosen and "at a is constant" in chosen
         shutil.copytree(tmp_path / "run", tmp_path / "killed")  # with a log and no snapshot
         client.close()
     for root in ("killed", "run"):

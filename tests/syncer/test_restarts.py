@@ -180,7 +180,7 @@ def test_version_0_decides_the_merge_settings_for_good(tmp_path: Path) -> None:
         client = begun(service.address.port, layout=layout)
         chosen = client.http.status()["merging"]
         assert chosen == (
-            'merges with rule = "mean", outer lr 1, momentum 0.25, and receipt = "keep": '
+            'merges with rule = "mean", outer lr 1 and momentum 0.25: '
             "the model is already trained "
             "(2 of its 2 norm layers have changed)"
         )

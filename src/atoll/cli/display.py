@@ -139,9 +139,7 @@ def _tokens(report: Report) -> str:
 
 
 def _goodput(report: Report) -> str:
-    by_design = " drops steps taken during a merge" if report.receipt == "overwrite" else ""
-    rule = f'receipt = "{report.receipt}"{by_design}'
-    return f"{report.goodput:.1%} of the learners' time went into merged steps ({rule})"
+    return f"{report.goodput:.1%} of the learners' time went into merged steps"
 
 
 def _data(report: Report) -> str:

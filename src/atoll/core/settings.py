@@ -68,9 +68,8 @@ class ProtocolSettings:
     """Steps that a round may take from call to install. "auto": as few as possible."""
     on_quorum_loss: Literal["wait", "degrade"] = "wait"
     """What to do with fewer than K live learners: stop merging, or continue with the rest."""
-    receipt: Literal["auto"] | Receipt = "auto"
-    """What happens to work done after the cut when the merged version is installed. "auto":
-    overwrite it for new models, otherwise keep it."""
+    receipt: Receipt = field(default="keep", metadata=INTERNAL)
+    """What an install does with the work since the cut. Only the paper's recipe overwrites it."""
     unmerged: Literal["carry", "drop"] = field(default="carry", metadata=INTERNAL)
     """What happens to work that missed a merge."""
     guest_share: float = 0.2
@@ -288,7 +287,7 @@ def _check_protocol(s: ProtocolSettings) -> None:
     if type(s.guest_share) not in (int, float) or not 0 <= s.guest_share < 1:
         raise SettingsError(f"guest_share = {s.guest_share!r} must be at least 0 and less than 1")
     _one_of("on_quorum_loss", s.on_quorum_loss, ("wait", "degrade"))
-    _one_of("receipt", s.receipt, ("auto", "overwrite", "keep"))
+    _one_of("receipt", s.receipt, get_args(Receipt))
     _one_of("unmerged", s.unmerged, ("carry", "drop"))
 
 

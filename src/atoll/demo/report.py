@@ -1,7 +1,7 @@
 """The report on how a run went. Its figures come from the syncer's history and the tapes.
 
 *Goodput* is the share of the learners' time that went into steps that were merged, as on the run's
-page. Downtime and dropped work reduce it, including what `receipt = "overwrite"` drops by design.
+page. Downtime and dropped work reduce it.
 *Participation* is the share of the live learners that took part in an average merge.
 `bytes_data_parallel` is the traffic that averaging bf16 gradients after every step would cause:
 each learner would send and receive 2 (M - 1) / M times the size of the gradient.
@@ -78,8 +78,6 @@ class Report:
     data: str
     data_passes: int = 0
     repeated_items: int = 0
-    receipt: str = ""
-    """With "overwrite", a learner's training during a merge is dropped by design."""
     checks_failed: list[str] = field(default_factory=list)
     fault_list: list[Fault] = field(default_factory=list)
 
@@ -140,7 +138,6 @@ def build_report(
         data=published.data,
         data_passes=int(status.get("data_pass", 0)),
         repeated_items=int(status.get("repeated_items", 0)),
-        receipt=status.get("receipt", ""),
         checks_failed=verdict.failed,
         fault_list=faults,
     )

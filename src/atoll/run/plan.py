@@ -423,17 +423,10 @@ class Plan:
 
     def goodput_of(self, site: Site) -> float:
         """The share of a site's time in steps that are merged. An interruption costs the downtime,
-        the time to download the model, and half a round of lost work. With a new model, each
-        version also overwrites the steps since its cut.
+        the time to download the model, and half a round of lost work.
         """
         gone_s = site.return_s + self.join_s(site) + self.H * site.step_s / 2
-        present = 1 / (1 + site.interruptions_per_hour / HOUR_S * gone_s)
-        if self.setup.pretrained:
-            return present
-        overwritten_s = math.ceil(self.turnaround_s(site) / site.step_s) * site.step_s
-        # A site that misses a round takes part in a later one, with at least one step.
-        period_s = max(self.round_s, overwritten_s + site.step_s)
-        return present * (1 - overwritten_s / period_s)
+        return 1 / (1 + site.interruptions_per_hour / HOUR_S * gone_s)
 
     @property
     def tokens_s(self) -> float:

@@ -8,6 +8,7 @@ say where the run takes place are in `sites.py`.
 from __future__ import annotations
 
 import json
+import logging
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass
@@ -37,6 +38,8 @@ SYNCER_TABLES: Mapping[str, type[Any]] = {
 }
 TOP_LEVEL_KEYS = ("recipe", "uplink", "seed")
 SYNCER_KEYS = (*SYNCER_TABLES, *TOP_LEVEL_KEYS)
+
+log = logging.getLogger("atoll")
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -80,6 +83,7 @@ def parse(plain: Mapping[str, Any]) -> SyncerSettings:
             raise SettingsError(unknown_key(key, SYNCER_KEYS))
         if key not in TOP_LEVEL_KEYS and not isinstance(value, Mapping):
             raise SettingsError(f"{key} = {value!r}: this has to be a table of settings")
+    plain = _without_receipt(plain)
     homes = {key: name for name, kind in SYNCER_TABLES.items() for key in names_for_users(kind)}
     for name, kind in SYNCER_TABLES.items():
         for key in plain.get(name, {}):
@@ -87,6 +91,14 @@ def parse(plain: Mapping[str, Any]) -> SyncerSettings:
                 raise SettingsError(f"{name}.{key} belongs in [{homes[key]}]: move it there")
         refuse_unknown(kind, plain.get(name, {}), name)
     return settings_from(plain)
+
+
+def _without_receipt(plain: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Drop a setting of version 0.3. The folders of its runs list it, and have to stay readable."""
+    protocol = dict(plain.get("protocol", {}))
+    if protocol.pop("receipt", None) == "overwrite" and plain.get("recipe") != "paper":
+        log.warning('receipt = "overwrite" is ignored: learners keep their training during a merge')
+    return {**plain, "protocol": protocol}
 
 
 def to_plain(settings: SyncerSettings) -> dict[str, Any]:

@@ -69,9 +69,6 @@ M = {learners}
 K = 1
 # Steps between merges of each fragment.
 # H = {defaults.protocol.H}
-# What a learner does with the steps it takes during a merge: overwrite or keep. "auto" overwrites
-# them for new models, and keeps them for pretrained ones.
-# receipt = "{defaults.protocol.receipt}"
 
 [service]
 # Where the syncer listens.

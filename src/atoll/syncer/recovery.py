@@ -84,8 +84,6 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     else:
         core = SyncerCore.restore(s.protocol, settings, unpack("SyncerState", snapshot.core))
         context.control.resume_clock(core.state.now_s)  # its time must not run backwards
-    if merging is not None and s.protocol.receipt == "auto":
-        core.state.receipt = merging.receipt
     run = OpenRun(core, parameters, context.control.now_s, context.tapes)
     for fact in facts:
         if isinstance(fact, Decided):

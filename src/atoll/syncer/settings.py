@@ -186,13 +186,12 @@ class SyncerSettings:
 
     def merging(self, layout: Layout, varied: Collection[str]) -> Merging:
         """How to merge a run that starts with this model. For `varied`, see `start_of`."""
-        receipt = self.protocol.receipt
         start, evidence = start_of(layout, varied)
         if not self.auto_keys:
             why = "as set in the run file"
             if start in ("trained", "adapter"):
                 why += '; the defaults for pretrained models need rule = "auto"'
-            return Merging(self.merge, why, "overwrite" if receipt == "auto" else receipt)
+            return Merging(self.merge, why)
         rule = rule_for_new(layout.numel)
         what = {
             "new": "the model is new",
@@ -202,8 +201,6 @@ class SyncerSettings:
             f'[merge] rule = "{rule}" suits it better',
         }[start]
         defaults = (rule, *OUTER_FOR_RULE[rule]) if start == "new" else FINE_TUNING
-        if receipt == "auto":
-            receipt = "overwrite" if start == "new" else "keep"
         merge = _with_defaults(self.merge, defaults, self._given_outer, self.protocol)
         why = f"{what} ({evidence})"
         if merge.rule == "rda":
@@ -211,7 +208,7 @@ class SyncerSettings:
                 f", and with over {MAX_ISOTROPIC_NUMEL // 10**6} million parameters, "
                 '"isotropic" would be slow'
             )
-        return Merging(merge, why, receipt)
+        return Merging(merge, why)
 
     def milder(self, merging: Merging, why: str) -> Merging:
         """How to merge once a learner has reported that large outer steps may not suit it."""
@@ -220,7 +217,7 @@ class SyncerSettings:
         merge = _with_defaults(self.merge, FINE_TUNING, self._given_outer, self.protocol)
         bold = f'[merge] rule = "{merging.settings.rule}"'
         why = f"the model is new, but {why}, so the larger steps of {bold} may not be safe"
-        return Merging(merge, why, merging.receipt)
+        return Merging(merge, why)
 
     @property
     def _given_outer(self) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Literal, get_args
 
-from atoll.core.settings import INTERNAL, Receipt
+from atoll.core.settings import INTERNAL
 
 # A name has four letters: they are part of each file's header (`tile_files.py`).
 Codec = Literal["fp32", "bf16", "int8", "int4"]
@@ -112,11 +112,10 @@ class Merging:
 
     settings: MergeSettings
     why: str
-    receipt: Receipt = "overwrite"
 
     def __str__(self) -> str:
         outer = self.settings.outer
         return (
-            f'merges with rule = "{self.settings.rule}", outer lr {outer.lr:g}, momentum '
-            f'{outer.momentum:g}, and receipt = "{self.receipt}": {self.why}'
+            f'merges with rule = "{self.settings.rule}", outer lr {outer.lr:g} and momentum '
+            f"{outer.momentum:g}: {self.why}"
         )

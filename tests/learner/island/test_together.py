@@ -52,9 +52,7 @@ def islands(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Islands]
     made.write_settings(
         {
             "run": {**SETTINGS["run"], **tables.get("run", {})},
-            "protocol": SETTINGS["protocol"]
-            | {"receipt": "overwrite", "unmerged": "drop"}
-            | tables.get("protocol", {}),
+            "protocol": SETTINGS["protocol"] | tables.get("protocol", {}),
         }
     )
     made.start_syncer(new=True)
@@ -176,14 +174,6 @@ def test_learner_can_restart_with_another_number_of_processes(islands: Islands) 
         assert [each["restored"] for each in ends] == [source] * size, islands.logs()
 
 
-# Under "drop", a busy machine can slow the ranks down so much that all their work is discarded.
-CARRYING = pytest.mark.parametrize(
-    "islands", [{"protocol": {"receipt": "overwrite"}}], indirect=True
-)
-
-
-# In rounds of 80 ms, a busy machine lets new versions overwrite all that the slower learner does.
-@pytest.mark.parametrize("islands", [{"protocol": {"H": 100}}], indirect=True)
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", [0, 1])
 def test_learner_restarts_if_one_of_its_processes_is_killed(islands: Islands, killed: int) -> None:
@@ -203,7 +193,6 @@ def test_learner_restarts_if_one_of_its_processes_is_killed(islands: Islands, ki
     assert first["model"] == second["model"] and first["steps"] == second["steps"]
 
 
-@CARRYING
 @pytest.mark.slow
 def test_frozen_process_only_stops_its_own_learner(
     islands: Islands,
@@ -225,7 +214,6 @@ def test_frozen_process_only_stops_its_own_learner(
     assert first["model"] == second["model"] and first["steps"] == second["steps"]
 
 
-@CARRYING
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cause"),
@@ -247,7 +235,6 @@ def test_process_that_fails_in_the_middle_of_a_job_stops_all_with_the_cause(
     assert re.search(cause, (islands.home / "ann-0.log").read_text()), islands.logs()
 
 
-@CARRYING
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["encode", "prepare"])
 def test_slow_process_only_delays_the_jobs(

@@ -59,9 +59,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("process", "layout", "digest", "busy"), _text(200)),
     "position": _text(4096),
     "learner": is_name,
-    **dict.fromkeys(
-        ("code", "phase", "refused", "receipt", "troubles", "data", "hint"), _CODE.fullmatch
-    ),
+    **dict.fromkeys(("code", "phase", "refused", "troubles", "data", "hint"), _CODE.fullmatch),
     "figures": _are_figures,
 }
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}

@@ -11,7 +11,7 @@ the example round from `syncer/core.py` as learner a sees it, with the functions
              the loop makes it, cut 17: upload it              `_cut_taken`, `_plan_uploads`
     step 43  version 8 is out, and has cut 17: download it     `_announced`, `_plan_fetches`
     step 44  it is here: order the install                     `fetched`, `_plan_installs`
-             the loop installs it, and overwrites what steps   `_installed`
+             the loop installs it, and keeps what steps        `_installed`
              42 to 44 changed in this fragment
 
 `fragments.py` handles the fragments. `state.py` has everything that the
@@ -358,7 +358,6 @@ class LearnerCore:
     def _apply_news(self, news: msg.News) -> None:
         state = self.state
         state.begun = state.begun or news.phase != INITIAL
-        state.receipt = news.receipt
         state.initialise = news.initialise and not state.begun
         if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
             state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
@@ -445,8 +444,7 @@ class LearnerCore:
         """Warn once, early in the run, if the budget is too small for enough merges.
 
         With 40 steps per learner and H = 24, each fragment is merged only twice, so the learners
-        practically train alone. A smaller H helps, unless merges are slow: then even more work
-        would be overwritten.
+        practically train alone. A smaller H helps, unless merges are slow.
         """
         state, settings, tau = self.state, self.settings, self.state.tau
         if state.is_warned or not (state.budget and state.tokens):

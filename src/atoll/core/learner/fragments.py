@@ -15,13 +15,16 @@ calls fragment 0 after step 4. The loop copies it after step 5. That is cut 1, w
 500, on top of version 0. Version 1 arrives, and is installed after step 8. What happens to the 800
 tokens depends on whether version 1 contains cut 1 (`_receipt`):
 
-    contains it?  setting                  fragment 0 becomes        its tokens
-    yes           receipt = "overwrite"    version 1                 500 merged, 300 dropped
+    contains it?  rule                     fragment 0 becomes        its tokens
     yes           receipt = "keep"         version 1 + the last 300  500 merged, 300 open
     no            unmerged = "carry"       version 1 + all 800       500 in flight, 300 open
+
+Only the paper's recipe has other rules:
+
+    yes           receipt = "overwrite"    version 1                 500 merged, 300 dropped
     no            unmerged = "drop"        version 1                 500 in flight, 300 dropped
 
-In flight means that the syncer has cut 1 and may still merge it into version 2. In the third row
+In flight means that the syncer has cut 1 and may still merge it into version 2. In the second row
 the next cut has all tokens from 0 on, so it replaces cut 1. Work that is carried for too long is
 dropped as "too_old": it would pull the model back to where it was long ago.
 
@@ -224,19 +227,13 @@ class LearnerFragments:
             h.install = order
             self._out.add(order)
 
-    @property
-    def receipt(self) -> str:
-        """The setting, or what "auto" stands for."""
-        chosen = self.settings.receipt
-        return self.state.receipt if chosen == "auto" else chosen
-
     def _receipt(self, h: Holding) -> fx.InstallOrder:
         """How to install the new version: see the table at the top."""
         settings, ledger, scale = self.settings, h.ledger, 0.0
         mine = ledger.find(h.merged_cut) if h.base < h.merged_in <= h.fetched else None
         if h.base < 0:
             rule, code = "set", "joined"
-        elif mine is not None and self.receipt == "overwrite":
+        elif mine is not None and settings.receipt == "overwrite":
             rule, code = "set", "overwritten"
         elif mine is not None:
             rule, code = "keep", "merged"

@@ -22,7 +22,6 @@ from atoll.core.ids import CutId
 from atoll.core.learner.ledger import FragmentLedger
 from atoll.core.messages import Position
 from atoll.core.plans import SitePlan
-from atoll.core.settings import Receipt
 
 APART = "apart"
 JOINING = "joining"
@@ -138,8 +137,6 @@ class LearnerState:
     next_cut: int = 1
     tau: int = 1
     """Steps from call to install, as given in the newest call."""
-    receipt: Receipt = "overwrite"
-    """What the setting "auto" means in this run."""
     fetch_s: float = 0.0
     """Smoothed time from the announcement of a version until it is downloaded."""
 

@@ -86,8 +86,6 @@ class SyncerCore:
         self.settings = settings
         self.run = run
         self.state = state or new_state(settings, run, epoch)
-        if settings.receipt != "auto":
-            self.state.receipt = settings.receipt
         self._out = out = Journal(settings, self.state)
         self._rounds = Rounds(settings, run, self.state, out)
         self._phases = Phases(self._rounds)
@@ -168,7 +166,6 @@ class SyncerCore:
                 if fragment is None:
                     self._out.refuse("driver", "unasked", f"there is no fragment {event.fragment}")
                     return
-                state.receipt = event.receipt or state.receipt
                 self._rounds.initial_stored(fragment, event.digest)
                 if state.initialise_at_s < NEVER:  # more time for the other fragments
                     state.initialise_at_s = state.now_s + self.run.fragment_s

@@ -64,7 +64,6 @@ def news_for(
         merged=min(state.spent, state.length(run)),
         budget=state.length(run),
         in_steps=run.unit == "steps",
-        receipt=state.receipt,
         initialise=state.phase == INITIAL and life == state.initialiser_life,
         fragments=tuple(
             [

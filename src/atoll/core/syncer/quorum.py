@@ -1,9 +1,8 @@
 """A round of one fragment: which learners it waits for, and when it closes.
 
 A round is open from the call of a fragment until its merge begins. If it closes early, slow
-learners are left out. If it closes late, the fast ones lose more work: under `overwrite`, whatever
-they train between their cut and the new version is overwritten. So a round waits for a slow learner
-only if that learner's work outweighs the loss.
+learners are left out. If it closes late, the fast ones train for longer on an outdated version.
+So a round waits for a slow learner only if that learner's work outweighs the delay.
 
 **It closes** as soon as one of these is true:
 
@@ -22,10 +21,10 @@ Only cuts for this round count here. Late cuts from earlier rounds are included 
 can't close a round. If they could, the learners that are on time for this round would miss it.
 
 **An example**: a, b and c take one step per second, H = 24, K = 1. The cuts of a and b usually take
-2 s to arrive, c's takes 4 s, and each may take up to half a step more. Merged learners lose what
-they train while the round is open. A late one gets 0.4 of its work merged.
+2 s to arrive, c's takes 4 s, and each may take up to half a step more. Steps that a merged learner
+takes while the round is open count as nothing here, and a late learner's steps count 0.4 each.
 
-    close after 2.5 s, without c     2 x 21.5 + 0.4 x 24 = 52.6 merged steps
+    close after 2.5 s, without c     2 x 21.5 + 0.4 x 24 = 52.6 steps
     close after 4.5 s, with c        3 x 19.5            = 58.5, so it waits for c
 
 If c took 7 s, it would be 3 x 16.5 = 49.5, and the round would close without c. `worth_waiting_s`
@@ -185,9 +184,9 @@ def worth_waiting_s(settings: ProtocolSettings, live: list[Member]) -> float:
 
     The example at the top of the file shows the trade-off.
 
-    Under `keep`, waiting overwrites nothing, but it still delays everybody's next version. So the
-    same rule applies. Waiting for everybody instead changed the merged total by at most two
-    percentage points.
+    The rule is exact for the paper's recipe, which overwrites the steps during a round. Otherwise
+    they are kept, but waiting still delays everybody's next version. Waiting for everybody instead
+    changed the merged total by at most two percentage points.
     """
     period_s = settings.H * pacing_step_s(settings, live)
     known = [each for each in live if each.arrive_s > 0 and each.pace_s > 0]

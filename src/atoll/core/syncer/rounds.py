@@ -134,8 +134,8 @@ class Rounds:
         fragment.round = round
         self._recount(fragment)
         # While the period is still growing towards H, keep it at least twice as long as a round
-        # (2 * tau). Otherwise learners would do most of their work during rounds, and that work is
-        # overwritten or, with "keep", based on an old version.
+        # (2 * tau). Otherwise learners would do most of their work during rounds, on top of an
+        # outdated version.
         period = max(settings.period_steps(fragment.version), min(settings.H, 2 * round.tau))
         state.schedule.called(fragment.number, period)
         self.mark_changed(fragment, [member.name for member in live])  # their news has the call

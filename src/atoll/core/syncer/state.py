@@ -35,7 +35,7 @@ from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Cut, CutId, Mark
 from atoll.core.plans import SitePlan, difference, length_of
 from atoll.core.reasons import ENDED
-from atoll.core.settings import ProtocolSettings, Receipt, RunSettings, SettingsError
+from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.contributions import are_steps_credible, capped_sum, credible_tokens
 from atoll.core.syncer.leases import DataPiece, LeaseBook
 from atoll.core.syncer.likeness import Signs
@@ -241,8 +241,6 @@ class SyncerState:
     merged: int = 0
     spent: int = 0
     """How much of the budget is used up."""
-    receipt: Receipt = "overwrite"
-    """What happens to work done during a merge."""
     usual_step: tuple[float, float] = (0.0, 0.0)
     """Usual tokens and seconds per step, see `contributions.why_implausible`."""
     quorum_wait_s: float = 0.0

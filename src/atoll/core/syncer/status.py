@@ -36,7 +36,6 @@ class CoreStatus(TypedDict, total=False):
     budget: int
     merged_steps: int
     budget_steps: int
-    receipt: str
     counting: str
     """Whether work counts by tokens or by shares, and why."""
     by_shares: bool
@@ -91,7 +90,6 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         # Both are 0 if the budget is in tokens.
         "merged_steps": 0 if run.budget_tokens else state.spent,
         "budget_steps": 0 if run.budget_tokens else state.length(run),
-        "receipt": state.receipt,
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "seen": shares.seen(state, settings, run),
