@@ -208,10 +208,10 @@ class Scripted:
             if is_checked and (body is None or tile_digest(body) != step.tiles[tile]):
                 raise RuntimeError(f"{name} is missing or damaged")
 
-        self.transport.workers.carry(self.own, in_lane_order(self.layout, fragment), get)
+        self.transport.down.carry(self.own, in_lane_order(self.layout, fragment), get)
         return step.num_bytes
 
     def close(self) -> None:
         self.socket.close()
-        self.transport.workers.stop(2.0)
+        self.transport.stop(2.0)
         self.own.close()

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent.parent / "benchmarks"
-HOURS = ("beside_others.py", "soak.py", "storm_32.py", "storm_8.py", "up.py")
+HOURS = ("beside_others.py", "soak.py", "storm_32.py", "storm_8.py", "twin.py", "up.py")
 
 
 def benchmarks(folder: Path) -> list[Path]:

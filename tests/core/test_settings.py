@@ -20,7 +20,7 @@ from atoll.core.settings import (
 def test_default_settings() -> None:
     s = ProtocolSettings()
     assert (s.P, s.H, s.K, s.max_staleness, s.min_token_share) == (8, 24, 1, 2, 0.5)
-    assert (s.age_limit_steps, s.tau_limit_steps, s.on_quorum_loss) == (48, 12, "wait")
+    assert (s.age_limit_steps(0), s.tau_limit_steps(0), s.on_quorum_loss) == (48, 12, "wait")
 
 
 def test_k_can_be_a_number_or_all() -> None:

@@ -32,7 +32,6 @@ from atoll.learner.join import IslandOptions
 from atoll.learner.learner import FROZEN_STEPS
 from atoll.learner.transfers import FetchedVersion
 from atoll.links import LinkBrokenError
-from atoll.links.bulk_connection import Uplink
 from atoll.links.packets import Counted
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
@@ -335,15 +334,6 @@ def test_refused_cut_is_logged_with_the_syncers_reason(
         call(syncer, 0, 1)
         steps_until(learner, lambda: "scripted miscounted" in caplog.text, model)
     assert "ann.1.1 was not merged" in caplog.text
-
-
-def test_slow_uplink_is_reported_with_rate_and_need() -> None:
-    uplink = Uplink()
-    assert uplink.why_too_slow(1_000_000, 1.0) == "", "nothing is known yet"
-    uplink.sent(125_000, 10.0, 12.0)
-    uplink.sent(125_000, 10.0, 14.0)  # at the same time, which counts once
-    assert "it gets 0.5 Mbit/s but needs 1.6" in uplink.why_too_slow(1_000_000, 5.0)
-    assert uplink.why_too_slow(1_000_000, 20.0) == ""
 
 
 def test_replaced_cut_causes_no_warning(

@@ -72,7 +72,7 @@ def rig(new_syncer: Callable[..., ScriptedSyncer]) -> Iterator[Rig]:
     transport = NetworkTransport(endpoint_of(syncer.invite), crashes.append, num_connections=3)
     own = transport.connect()
     yield Rig(syncer, transport, own)
-    transport.workers.stop(20.0)
+    transport.stop(20.0)
     own.close()
     assert crashes == []
 

@@ -33,6 +33,7 @@ from dataclasses import dataclass
 
 CHUNK_BYTES = 128 << 10
 PACKET_BYTES = 1460
+TURN_S = 0.02
 RESEND_S = 0.2
 """How long a lost packet delays its connection."""
 CREDIT_S = 0.005
@@ -69,6 +70,13 @@ class Direction:
             self.passes.clear()
         else:
             self.passes.set()
+
+    def chunk_bytes(self) -> int:
+        """How much a connection may send in one turn. On a thin link, long turns would delay the
+        other connections by seconds, which a real link doesn't.
+        """
+        turn_bytes = round(self.shape.mbit_s * 1e6 / 8 * TURN_S) or CHUNK_BYTES
+        return max(PACKET_BYTES, min(CHUNK_BYTES, turn_bytes))
 
     def wait_s(self, num_bytes: int, now_s: float) -> float:
         """How long to delay these bytes, because of the speed limit, the delay and lost packets."""
@@ -133,7 +141,7 @@ async def _pump(
 ) -> None:
     """Forward bytes in one direction until the source ends, then forward the end of stream."""
     with suppress(OSError):
-        while data := await source.read(CHUNK_BYTES):
+        while data := await source.read(direction.chunk_bytes()):
             await direction.passes.wait()
             await asyncio.sleep(direction.wait_s(len(data), time.monotonic()))
             if len(ends) == 2:

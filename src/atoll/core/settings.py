@@ -57,7 +57,7 @@ class ProtocolSettings:
     P: int = 8
     """How many fragments the parameters are split into."""
     H: int = 24
-    """Steps between two rounds of a fragment."""
+    """The fewest steps between two rounds of a fragment. Slow links add more (`pace.py`)."""
     first_H: int | Literal["H"] = "H"  # noqa: N815  # the method's own letter
     """H for a fragment's first rounds, when learners drift apart fastest. "H" means same as H."""
     growing_rounds: int = field(default=80, metadata=INTERNAL)
@@ -82,7 +82,7 @@ class ProtocolSettings:
     max_staleness: int = field(default=2, metadata=INTERNAL)
     """A cut is refused if its base is more than this many versions old."""
     max_age_steps: int | Literal["auto"] = field(default="auto", metadata=INTERNAL)
-    """Late work that spans more steps than this is dropped. "auto": 2 H."""
+    """Late work that spans more steps than this is dropped. "auto": two periods."""
     look_ahead: int = field(default=1, metadata=INTERNAL)
     """A fragment's first call goes out this many steps early, to arrive in time."""
     busy_after_steps: float = field(default=3.0, metadata=INTERNAL)
@@ -109,20 +109,24 @@ class ProtocolSettings:
         return self.M if self.K == "all" else self.K
 
     @property
-    def age_limit_steps(self) -> int:
-        """`max_age_steps` as a number."""
-        return 2 * self.H if self.max_age_steps == "auto" else self.max_age_steps
+    def follows_links(self) -> bool:
+        """Whether rounds adapt to the links. The paper's recipe fixes their timing instead."""
+        return self.tau == "auto" and self.unmerged == "carry"
 
-    @property
-    def tau_limit_steps(self) -> int:
+    def age_limit_steps(self, paced_steps: int) -> int:
+        """`max_age_steps` as a number, if the links need `paced_steps` for a round."""
+        return 2 * max(self.H, paced_steps) if self.max_age_steps == "auto" else self.max_age_steps
+
+    def tau_limit_steps(self, paced_steps: int) -> int:
         """The most steps that `tau = "auto"` may take."""
-        return max(1, self.H // 2)
+        return max(1, max(self.H, paced_steps) // 2)
 
-    def period_steps(self, version: int) -> int:
-        """H for a fragment at this version."""
+    def period_steps(self, version: int, paced_steps: int = 0) -> int:
+        """The steps between two rounds of a fragment at this version."""
         if self.first_H == "H" or version >= self.growing_rounds:
-            return self.H
-        return self.first_H + (self.H - self.first_H) * max(0, version) // self.growing_rounds
+            return max(self.H, paced_steps)
+        grown = (self.H - self.first_H) * max(0, version) // self.growing_rounds
+        return max(self.first_H + grown, paced_steps)
 
     @property
     def shortest_H(self) -> int:  # noqa: N802  # the method's own letter
@@ -141,13 +145,13 @@ class ProtocolSettings:
             version += 1
         return version + math.ceil(max(0, num_steps) / self.H)
 
-    def installs_at_a_boundary(self, tau: int) -> int:
+    def installs_at_a_boundary(self, tau: int, paced_steps: int) -> int:
         """How many fragments may be installed between two steps: as many as arrive in tau steps.
 
         A lower limit would delay some installs. A higher one would make the first step after an
         outage slow.
         """
-        return math.ceil(tau * self.P / self.period_steps(0))
+        return math.ceil(tau * self.P / self.period_steps(0, paced_steps))
 
     def first_offset_steps(self, fragment: int) -> int:
         """The step of a fragment's first call. First calls are spread over the first H steps."""
@@ -186,9 +190,13 @@ class RunSettings:
     initialise_s: float = field(default=120.0, metadata=INTERNAL)
     """Minimum wait for the next fragment of version 0 before asking another learner."""
     last_round_s: float = field(default=30.0, metadata=INTERNAL)
-    """Time limit for a fragment's last round."""
+    """Time limit for a fragment's last round, on top of the time that the links need."""
     fragment_sizes: tuple[int, ...] = field(default=(), metadata=INTERNAL)
     """Elements per fragment, used to weight averages over fragments. Empty means equal sizes."""
+    up_bytes: int = field(default=0, metadata=INTERNAL)
+    """What a learner uploads in a round of all fragments. With 0, links don't set the pace."""
+    down_bytes: int = field(default=0, metadata=INTERNAL)
+    """What it downloads."""
 
     def __post_init__(self) -> None:
         _check_run(self)

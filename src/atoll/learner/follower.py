@@ -96,11 +96,11 @@ class Follower(AbstractContextManager["Follower"]):
             latest = partial(reader.latest, chain, tiles[number], transport.is_served)
             take(tiles[number], _retried(latest, timeout_s))
 
-        transport.workers.carry(self._own, numbers, read)
+        transport.down.carry(self._own, numbers, read)
 
     def close(self) -> None:
         """Close the connections."""
-        self._transport.workers.stop(CLOSE_S)
+        self._transport.stop(CLOSE_S)
         self._own.close()
         self._transport.close()
 

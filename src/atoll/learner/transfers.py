@@ -6,8 +6,8 @@ Each result or failure goes to the driver's inbox. These threads use neither the
 from __future__ import annotations
 
 import logging
+import socket
 import threading
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
 from contextlib import suppress
@@ -23,13 +23,11 @@ from atoll.learner.island.jobs import CutJob, Jobs
 from atoll.learner.island.shard import NotFiniteError
 from atoll.learner.run_terms import RunTerms
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
-from atoll.links.bulk_connection import Uplink
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Parcel, Transport
 from atoll.store.log.values import Kept
 from atoll.tensors.published import Update, Version
 from atoll.tensors.tile_files import TileFile
-from atoll.tensors.tiles import bytes_of
 
 INITIAL_PAUSE_S = 1.0
 NAP_S = 0.2
@@ -60,23 +58,39 @@ class Transfers:
         self._jobs, self._layout = jobs, jobs.model.layout
         self._tell = tell
         self._stopped = threading.Event()
-        self._uplink = Uplink()
         self._kept: dict[int, tuple[Version | None, Kept]] = {}
         """The tiles of each download that failed, and its base."""
         self.transport = transport
-        self.workers = transport.workers
 
     def stop(self, limit_s: float) -> None:
         """Stop the threads."""
         self._stopped.set()
-        self.workers.stop(limit_s)
+        self.transport.stop(limit_s)
+
+    @property
+    def moved_s(self) -> float:
+        """When a transfer last made progress, by the monotonic clock."""
+        return max(self.transport.up.moved_s, self.transport.down.moved_s)
+
+    def speeds(self) -> ev.LinkMeasured:
+        """How fast the link has been lately."""
+        return ev.LinkMeasured(self.transport.up.meter.bytes_s, self.transport.down.meter.bytes_s)
+
+    def sockets(self) -> dict[socket.socket, bool]:
+        """See `TransferThreads.sockets`."""
+        return self.transport.up.sockets() | self.transport.down.sockets()
+
+    def reconnect(self) -> None:
+        """See `TransferThreads.reconnect`."""
+        self.transport.up.reconnect()
+        self.transport.down.reconnect()
 
     # ------------------------------------------------------------ cuts
 
     def upload(self, cut: Cut, job: CutJob) -> None:
         """Send a cut, once it is encoded. If its job is withdrawn, stop at the next tile."""
         again, job.was_sent = job.was_sent, True
-        self.workers.submit(lambda own: self._tell(self._upload(own, cut, job, again)))
+        self.transport.up.submit(lambda own: self._tell(self._upload(own, cut, job, again)))
 
     def _upload(
         self, own: Connection, cut: Cut, job: CutJob, again: bool
@@ -84,9 +98,7 @@ class Transfers:
         try:
             payload = self.encoded(job)
             parcel = Parcel(self._layout, cut.fragment, cut, lambda tile: payload[tile].body)
-            began_s = time.monotonic()
             self.transport.upload(own, parcel, lambda: not job.withdrawn, again)
-            self._uplink.sent(sum(len(each.raw) for each in payload), began_s, time.monotonic())
         except NotFiniteError as error:
             return ev.UploadFailed(cut.id, f"not sent: {error}", True, NON_FINITE)
         except ValueError as error:  # a garbled answer, not a broken model
@@ -108,14 +120,8 @@ class Transfers:
         """The model's exact values. Only ask while joining: they are copied at a boundary."""
         self._jobs.order(job := CutJob(fragment))
         files = self.encoded(job)
-        self.workers.note_progress()
+        self.transport.up.note_progress()
         return [file if file.codec == "bf16" else TileFile.exact(file.values()) for file in files]
-
-    def why_late(self, pace_s: float) -> str:
-        """A hint if the link is too slow to upload every fragment once every H steps."""
-        codec = self.terms.codecs.uplink
-        num_bytes = sum(bytes_of(tiles, codec) for tiles in self._layout.tiles)
-        return self._uplink.why_too_slow(num_bytes, self.terms.protocol.H * pace_s)
 
     # ------------------------------------------------------------ versions
 
@@ -123,7 +129,7 @@ class Transfers:
         """Download the newest version: the one asked for, or a later one. Before the first
         download, training hasn't started, and the model may hold version 0.
         """
-        self.workers.submit(lambda own: self._tell(self._fetch(own, order, base, is_first)))
+        self.transport.down.submit(lambda own: self._tell(self._fetch(own, order, base, is_first)))
 
     def _fetch(
         self, own: Connection, order: fx.Fetch, base: Version | None, is_first: bool
@@ -160,7 +166,9 @@ class Transfers:
 
     def upload_initial(self) -> None:
         """Send this model's weights as the run's version 0."""
-        self.workers.submit(lambda own: self._tell(ev.InitialUploaded(self._upload_initial(own))))
+        self.transport.up.submit(
+            lambda own: self._tell(ev.InitialUploaded(self._upload_initial(own)))
+        )
 
     def _upload_initial(self, own: Connection) -> str:
         """Send version 0 of every fragment. Returns why the syncer refused one, if it did."""

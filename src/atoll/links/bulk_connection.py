@@ -5,7 +5,7 @@ caller's memory, without a copy. A failure raises LinkBrokenError, and the next
 request reconnects. If the syncer refuses a request, RefusedError carries the reason.
 
 `RateLimit` caps the combined upload rate of a learner's connections. Without a cap, uploads can
-fill the queue in front of a slow link and delay heartbeats. `Uplink` measures the upload speed.
+fill the queue in front of a slow link and delay heartbeats.
 """
 
 from __future__ import annotations
@@ -41,8 +41,6 @@ kernel accepts the last byte. With a longer queue, it could expire while a slow 
 sending.
 """
 REFUSAL_BYTES = 1 << 14
-UPLINK_S = 30.0
-"""After this much upload time, the weight of earlier speed measurements is halved."""
 _BROKEN = (OSError, http.client.HTTPException)
 
 
@@ -289,33 +287,3 @@ class RateLimit:
             self._free_at_s = start_s + num_bytes / self.bytes_per_s
         if start_s > now_s:
             time.sleep(start_s - now_s)
-
-
-@dataclass(slots=True)
-class Uplink:
-    """Measures how fast contributions are uploaded. Idle time doesn't count."""
-
-    busy_s: float = 0.0
-    sent_bytes: float = 0.0
-    until_s: float = 0.0
-
-    def sent(self, num_bytes: int, began_s: float, now_s: float) -> None:
-        """Record an upload. Recent ones weigh more, because a link's speed changes."""
-        if self.busy_s > UPLINK_S:
-            self.busy_s, self.sent_bytes = self.busy_s / 2, self.sent_bytes / 2
-        self.busy_s += now_s - max(began_s, self.until_s)  # overlapping uploads count once
-        self.sent_bytes += num_bytes
-        self.until_s = now_s
-
-    def why_too_slow(self, num_bytes: int, within_s: float) -> str:
-        """A clause to append to a warning if the uplink can't send `num_bytes` in `within_s`.
-        Empty if it can.
-        """
-        if self.busy_s <= 0 or within_s <= 0:
-            return ""
-        has, needs = (
-            8e-6 * b / s for b, s in ((self.sent_bytes, self.busy_s), (num_bytes, within_s))
-        )
-        if has >= needs:
-            return ""
-        return f"; the upload is too slow: it gets {has:.3g} Mbit/s but needs {needs:.3g}"

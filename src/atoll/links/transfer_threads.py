@@ -1,4 +1,4 @@
-"""A few threads for uploads and downloads. Each has its own connection.
+"""A few threads for one direction of a link, uploads or downloads. Each has its own connection.
 
 A large transfer has many tiles, and several threads can work on them at once (`carry`). The
 thread that started the transfer also takes tiles, so the transfer makes progress even if all other
@@ -20,7 +20,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Protocol
 
+from atoll.core.meter import Meter
 from atoll.links.bulk_connection import Answer, Request
+from atoll.store.interface import Body
 from atoll.threads import OnCrash, new_thread
 
 
@@ -66,6 +68,8 @@ class TransferThreads:
         self._on_crash = on_crash
         self.moved_s = 0.0
         """When a part was last transferred, by the monotonic clock."""
+        self.meter = Meter()
+        self._meter_lock = threading.Lock()
         self._tasks: queue.SimpleQueue[tuple[Task, Future[None]] | None] = queue.SimpleQueue()
         self._stopping = False
         self._threads: list[threading.Thread] = []
@@ -120,6 +124,18 @@ class TransferThreads:
                 each.result()
         if errors:
             raise errors[0]
+
+    def measure(self, move: Callable[[], Body | None]) -> Body | None:
+        """Call `move`, which transfers a file and returns it, and add its time to the `meter`."""
+        body = None
+        with self._meter_lock:
+            mark = self.meter.began(time.monotonic())
+        try:
+            body = move()
+        finally:
+            with self._meter_lock:
+                self.meter.ended(time.monotonic(), mark, len(body or b""))
+        return body
 
     def note_progress(self) -> None:
         """A transfer has moved."""

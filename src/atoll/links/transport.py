@@ -102,7 +102,8 @@ class Transport(ABC):
 
     `tell` is called with whatever the control link receives, and with any exception that crashes a
     transfer thread. `upload` and `download` block. They run in the calling thread, on its
-    connection `own`, and share the work with any of the `workers` that are free.
+    connection `own`, and share the work with any free threads of their direction, `up` or `down`.
+    With shared threads, a large download would leave the uplink idle.
     """
 
     endpoint: Endpoint
@@ -116,7 +117,13 @@ class Transport(ABC):
         self.num_received = 0
         """Roughly how many bytes of tiles were downloaded."""
         self.pace = RateLimit(self.max_up_mbit_s)
-        self.workers = TransferThreads(self.num_connections, self.connect, self.tell)
+        self.up = TransferThreads(self.num_connections, self.connect, self.tell)
+        self.down = TransferThreads(self.num_connections, self.connect, self.tell)
+
+    def stop(self, limit_s: float) -> None:
+        """Interrupt all transfers, and wait up to `limit_s` for each direction's threads."""
+        self.up.stop(limit_s)
+        self.down.stop(limit_s)
 
     @abstractmethod
     def connect(self) -> Connection:
@@ -173,9 +180,15 @@ class Transport(ABC):
         def send(connection: Connection, tile: int) -> None:
             _check(wanted)
             lane = layout.tiles[parcel.fragment][tile].owner(layout.num_lanes)
-            self.put(connection, parcel.place, tile, parcel.body(tile), lane)
+            body = parcel.body(tile)
 
-        self.workers.carry(own, in_lane_order(layout, parcel.fragment, numbers), send)
+            def put() -> Body:
+                self.put(connection, parcel.place, tile, body, lane)
+                return body
+
+            self.up.measure(put)
+
+        self.up.carry(own, in_lane_order(layout, parcel.fragment, numbers), send)
 
     def _commit(self, own: Connection, parcel: Parcel, wanted: Callable[[], bool]) -> Sequence[int]:
         """Commit, and return the tiles that are missing."""
@@ -186,7 +199,7 @@ class Transport(ABC):
             answer = decoded(own.ask(request).body, Committed)
             if not answer.is_reading:
                 return [tile for tile in answer.missing if tile in parcel.digests]
-            self.workers.note_progress()
+            self.up.note_progress()
 
     def download(
         self,
@@ -226,7 +239,7 @@ class Transport(ABC):
             def read(connection: Connection, tile: int) -> None:
                 download.read(self.reader(connection, layout, fragment, tile), tile)
 
-            self.workers.carry(own, in_lane_order(layout, fragment), read)
+            self.down.carry(own, in_lane_order(layout, fragment), read)
             return download.result()
 
         known = -1 if base is None else base.version
@@ -251,7 +264,8 @@ class Transport(ABC):
         tiles = layout.tiles[fragment]
 
         def get(name: str, max_bytes: int) -> Body | None:
-            body = self.get(connection, tiles[tile].owner(layout.num_lanes), name, max_bytes)
+            lane = tiles[tile].owner(layout.num_lanes)
+            body = self.down.measure(lambda: self.get(connection, lane, name, max_bytes))
             self.num_received += len(body or b"")
             return body
 

@@ -17,7 +17,6 @@ from atoll.core.syncer.roster import LIVE
 from atoll.core.syncer.state import FINISHING, TRAINING
 from atoll.observe.merged_share import MergedShares
 from atoll.observe.status import HealthStatus, LearnerStatus, Status
-from atoll.tensors.settings import MergeSettings
 
 STARTING = "starting"
 HEALTHY = "healthy"
@@ -30,7 +29,7 @@ STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED)
 WINDOW_S = 60.0
 """Participation is measured over this window."""
 LATE_PERIODS = 2
-"""The run counts as stopped after this many periods of H steps without a merge."""
+"""The run counts as stopped after this many periods without a merge."""
 SHORTEST_LATE_S = 10.0
 MISSED_TURNS = 4
 """Fragments take turns. A fragment is stuck if it hasn't been merged for more than `LEFT_BEHIND_S`,
@@ -82,10 +81,7 @@ class Health:
     """Each learner's first loss."""
     _best: dict[str, tuple[float, float]] = field(default_factory=dict)
     """Each learner's lowest median loss so far, and the noise at that time."""
-    _shares: MergedShares = field(init=False)
-
-    def __post_init__(self) -> None:
-        self._shares = MergedShares(self.protocol.H)
+    _shares: MergedShares = field(default_factory=MergedShares)
 
     def look(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
@@ -215,7 +211,7 @@ class Health:
                 refused and f": {refused}"
             )
             return STOPPED, _lines(status["trouble"], waiting or late, status["degraded"])
-        low_shares = self._shares.warning(now_s, status["learners"])
+        low_shares = self._shares.warning(now_s, status["learners"], self._period(status))
         risen = self._risen_loss(status) or self._loss_gap(status)
         # What the syncer knows about itself comes first. Of the symptoms, one is enough.
         symptom = self._left_behind(now_s, status) or status["degraded"] or low_shares or risen
@@ -226,7 +222,10 @@ class Health:
         """How long the run may go without a merge."""
         paces = sorted(each["pace_s"] for each in status["learners"].values() if _is_training(each))
         pace_s: float = paces[min(self.protocol.quorum, len(paces)) - 1] if paces else 0.0
-        return max(SHORTEST_LATE_S, LATE_PERIODS * self.protocol.H * pace_s)
+        return max(SHORTEST_LATE_S, LATE_PERIODS * self._period(status) * pace_s)
+
+    def _period(self, status: Status) -> int:
+        return status.get("period", self.protocol.H)
 
 
 def _lines(*texts: str) -> str:
@@ -244,44 +243,3 @@ def _tokens_per_s(status: Status) -> float:
         for each in status.get("learners", {}).values()
         if _is_training(each)
     )
-
-
-BUSY_SHARE = 0.8
-"""Warn if the merge threads are busy for more than this share of the time. Rounds then wait longer
-for a thread than the merge itself takes."""
-CALM_SHARE = 0.5
-"""The warning clears below this share. With a single threshold, it would flap."""
-MIN_MERGES, MAX_MERGES = 8, 64
-"""The minimum and maximum number of merges over which the load is measured."""
-
-
-class MergeLoad:
-    """Tracks whether this syncer keeps up with its merges. Call `merged` after each one.
-
-    If the mergers are nearly always busy, closed rounds have to wait for them. New versions
-    are late, and learners lose what they train in the meantime. That looks like slow learners or
-    links, so the status has to explain it.
-    """
-
-    def __init__(self) -> None:
-        self.is_too_high = False
-        """Whether the mergers have recently been busy most of the time."""
-        self._merges: deque[tuple[float, float]] = deque(maxlen=MAX_MERGES)
-        """When each merge ended, and how long it took."""
-
-    def merged(self, now_s: float, took_s: float) -> None:
-        """A merge has ended."""
-        self._merges.append((now_s, took_s))
-        (first_s, _), *others = self._merges
-        busy_s = sum(took_s for _, took_s in others)
-        limit_s = (CALM_SHARE if self.is_too_high else BUSY_SHARE) * (now_s - first_s)
-        self.is_too_high = len(others) >= MIN_MERGES and busy_s > limit_s
-
-    def advice(self, settings: MergeSettings) -> str:
-        """What is wrong, and what to do."""
-        more = "use a machine with more cores, or several with [service] ray"
-        cheaper = ' or [merge] rule = "mean"' if settings.rule != "mean" else ""
-        return (
-            f"merges are late because the syncer can't keep up: {more}. In a new run, a larger "
-            f"H{cheaper} would help"
-        )

@@ -2,7 +2,7 @@
 
 That a site's work is merged now and then says little: over a thin link, one fragment may get
 through while 98% of its training is dropped. So compare the tokens that were merged with those that
-it trained, over its last rounds. With H = 24, a site that took 192 steps may still have the last 48
+it trained, over its last rounds. In rounds of 24, a site that took 192 steps may still have 48
 on their way. It is behind if less than half of the other 144 are in the model.
 """
 
@@ -17,7 +17,7 @@ from atoll.core.syncer.roster import AWAY
 from atoll.observe.status import LearnerStatus
 
 WINDOW_PERIODS, WINDOW_S = 8, 60.0
-"""The share is measured over this many periods of H steps, or this long if that is longer."""
+"""The share is measured over this many periods, or this long if that is longer."""
 LOW_SHARE, ENOUGH_SHARE = 0.5, 0.6
 """A site is behind below the first, until it is above the second. One threshold would flap."""
 MAX_SAMPLES = 100
@@ -34,15 +34,16 @@ class _Sample(NamedTuple):
 class MergedShares:
     """Call `warning` with every new status."""
 
-    def __init__(self, H: int) -> None:
-        self._H = H
+    def __init__(self) -> None:
+        self._period = 1
         self._samples: dict[tuple[str, int], deque[_Sample]] = {}
         """By learner and incarnation. Counts start again with each life."""
         self._behind: dict[str, float] = {}
         """The share of each site that is behind."""
 
-    def warning(self, now_s: float, learners: Mapping[str, LearnerStatus]) -> str:
-        """Which sites are behind, and what to do; empty if none is."""
+    def warning(self, now_s: float, learners: Mapping[str, LearnerStatus], period: int) -> str:
+        """Which sites are behind, and what to do; empty if none is. `period` is in steps."""
+        self._period = period
         before, self._samples = self._samples, {}
         was_behind, self._behind = self._behind, {}
         for name, learner in learners.items():
@@ -58,11 +59,7 @@ class MergedShares:
         if not self._behind:
             return ""
         shares = [f"{share:.0%} of {name}'s" for name, share in self._behind.items()]
-        return (
-            f"only {enumerated(shares)} recent training has reached the model. Rounds are too "
-            "short for such a link or such quick steps: start a new run with a larger H "
-            "(`atoll plan` suggests one)"
-        )
+        return f"only {enumerated(shares)} recent training has reached the model. See its log"
 
     def _add(self, samples: deque[_Sample], now: _Sample) -> None:
         if not samples or self._windows_between(samples[-1], now) >= 1 / MAX_SAMPLES:
@@ -71,11 +68,11 @@ class MergedShares:
             samples.popleft()
 
     def _windows_between(self, then: _Sample, now: _Sample) -> float:
-        by_steps = (now.step - then.step) / (WINDOW_PERIODS * self._H)
+        by_steps = (now.step - then.step) / (WINDOW_PERIODS * self._period)
         return min(by_steps, (now.at_s - then.at_s) / WINDOW_S)
 
     def _is_below(self, share: float, then: _Sample, now: _Sample) -> bool:
-        num_steps, num_on_their_way = now.step - then.step, NEW_PERIODS * self._H
+        num_steps, num_on_their_way = now.step - then.step, NEW_PERIODS * self._period
         if num_steps <= num_on_their_way or now.at_s < then.at_s + UNMERGED_S:
             return False
         due_tokens = (now.tokens - then.tokens) * (num_steps - num_on_their_way) / num_steps

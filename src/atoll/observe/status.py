@@ -60,6 +60,9 @@ class LearnerStatus(TypedDict, total=False):
     """The loss, and whatever the loop shows."""
     arrive_s: float
     fetch_s: float
+    up_mbit_s: float
+    """The speed of its link while bytes move; 0 until measured."""
+    down_mbit_s: float
     bytes_in: int
     bytes_out: int
     merged_in: int

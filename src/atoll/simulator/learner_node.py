@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from atoll.core import effects as fx
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from atoll.simulator.world import World
 
 RECONNECT_S = 0.5
+MEASURED_AFTER_S = 5.0
+"""A real driver knows a link's speed after a few tiles. Here a fragment travels in one piece."""
+UNLIMITED_BYTES_S = 10**12
 ITEMS_PER_STEP = 4
 """Items of the data set that a simulated step trains on."""
 
@@ -283,6 +287,7 @@ class LearnerNode:
         defect, self.corrupt_next = self.corrupt_next, ""
         took_s = self.wire.send_up_s(self.sizes.contribution_bytes(cut.fragment))
         connection = self.connection
+        self._measure(took_s, up_bytes_s=self.island.link.up_bytes_s)
 
         def done() -> None:
             if self.is_cut_off(connection):
@@ -299,6 +304,7 @@ class LearnerNode:
         base = -1 if order.full else self._base(order.fragment)
         size = self.sizes.news_bytes(order.fragment, base, version) if version >= 0 else 0
         took_s = self.wire.send_down_s(size)
+        self._measure(took_s, down_bytes_s=self.island.link.down_bytes_s)
         if version >= 0:
             self.world.payload.fetch(self.name, order.fragment, version)
 
@@ -310,6 +316,18 @@ class LearnerNode:
             self.tell(ev.Fetched(order.fragment, version))
 
         self._after(took_s, done)
+
+    def _measure(self, took_s: float, **speed: float) -> None:
+        """A transfer has begun, so the core soon hears how fast that direction is."""
+        if not self.world.run.up_bytes:
+            return  # links don't set the pace of this run
+        measured = {name: round(bytes_s) or UNLIMITED_BYTES_S for name, bytes_s in speed.items()}
+
+        def report() -> None:
+            if self.connection and self.core.state.phase != OVER:
+                self.tell(replace(self.core.state.link, **measured))
+
+        self._after(min(took_s, MEASURED_AFTER_S), report)
 
     def _base(self, fragment: int) -> int:
         """The newest version of a fragment that this process has."""

@@ -34,6 +34,7 @@ class SyncerNode:
         self.kept = self.core.durable()
         self.log: list[ev.MergeRecovered | ev.RecordRecovered] = []
         self.contributions: dict[str, bytes] = {}
+        self._busy_until_s = 0.0
 
     # ------------------------------------------------------------ driving the core
 
@@ -75,7 +76,9 @@ class SyncerNode:
     # ------------------------------------------------------------ the disk
 
     def _merge(self, order: fx.Merge) -> None:
-        half_s = self.world.merge_s / 2
+        half_s, busy_s = self.world.merge_s / 2, self.world.conditions.busy_s
+        now_s = self.world.clock.now_s
+        self._busy_until_s = max(self._busy_until_s, now_s) + busy_s
 
         def durable() -> None:
             if self.disk_full:
@@ -89,11 +92,11 @@ class SyncerNode:
             for each in order.contributions:
                 self.contributions.pop(_key(each.cut), None)
             self._durable(ev.MergeRecovered(order, digest))
-            found = (self.world.payload.outliers, self.world.payload.cosines)
+            found = (self.world.payload.outliers, self.world.payload.cosines, busy_s)
             merged = ev.Merged(order.fragment, order.version, digest, *found)
             self._after(half_s, lambda: self.tell(merged))
 
-        self._after(half_s, durable)
+        self._after(self._busy_until_s - now_s + half_s, durable)
 
     def _durable(self, version: ev.MergeRecovered) -> None:
         self.log.append(version)

@@ -19,6 +19,7 @@ from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.sizes import encoded_bytes
+from atoll.tensors.tiles import bytes_of
 
 log = logging.getLogger("atoll.syncer")
 
@@ -95,4 +96,10 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
 
 def _with_layout(settings: SyncerSettings, layout: Layout) -> RunSettings:
     sizes = tuple(fragment.numel for fragment in layout.fragments)
-    return replace(settings.run, layout=layout.fingerprint(), fragment_sizes=sizes)
+    return replace(
+        settings.run,
+        layout=layout.fingerprint(),
+        fragment_sizes=sizes,
+        up_bytes=sum(bytes_of(tiles, settings.uplink) for tiles in layout.tiles),
+        down_bytes=sum(bytes_of(tiles, settings.merge.downlink_codec) for tiles in layout.tiles),
+    )

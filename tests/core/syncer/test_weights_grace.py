@@ -55,10 +55,12 @@ def test_grace_is_a_share_of_the_remaining_overlap() -> None:
 
 def test_automatic_tau_covers_the_transfer_but_is_at_most_half_of_h() -> None:
     s = ProtocolSettings(H=24)
-    fewest = [fewest_steps(s, 1.0, need_s) for need_s in (0.2, 1.0, 1.1, 5.9, 60.0)]
+    fewest = [
+        fewest_steps(1.0, need_s, s.tau_limit_steps(0)) for need_s in (0.2, 1.0, 1.1, 5.9, 60.0)
+    ]
     assert fewest == [1, 1, 2, 6, 12]
-    assert fewest_steps(s, 0.0, 1.0) == 2, "before any pace is known"
-    assert fewest_steps(ProtocolSettings(P=1, H=1), 1.0, 9.0) == 1
+    assert fewest_steps(0.0, 1.0, s.tau_limit_steps(0)) == 2, "before any pace is known"
+    assert fewest_steps(1.0, 9.0, ProtocolSettings(P=1, H=1).tau_limit_steps(0)) == 1
 
 
 def test_average_starts_with_the_first_value_and_changes_slowly() -> None:

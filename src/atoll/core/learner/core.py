@@ -231,6 +231,8 @@ class LearnerCore:
                     state.linked = False
                     self._out.note("link_down", f"no connection to the syncer: {event.why}")
                 self._out.add(CONNECT)
+            case ev.LinkMeasured():
+                state.link = event
             case ev.InitialUploaded():
                 # Send them again as long as the syncer asks: we may be the only trusted learner.
                 pause_s = self.settings.beat_s if event.why_not else RESEND_INITIAL_S
@@ -293,6 +295,9 @@ class LearnerCore:
             is_done=is_done,
             versions=state.versions,
             hint=state.hint,
+            up_bytes_s=state.link.up_bytes_s,
+            down_bytes_s=state.link.down_bytes_s,
+            backlog=self._fragments.backlog(),
         )
         self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
 
@@ -353,11 +358,13 @@ class LearnerCore:
             backwards = each.stream < 0 and not 0 <= each.first < each.stop
             if each.lease < 1 or each.turn < 0 or backwards:
                 return f"lease {each.lease} from {each.first} to {each.stop}"
-        return next(filter(None, map(self._fragments.what_is_wrong, news.fragments)), "")
+        wrong = (self._fragments.what_is_wrong(told, news.period) for told in news.fragments)
+        return next(filter(None, wrong), "")
 
     def _apply_news(self, news: msg.News) -> None:
         state = self.state
         state.begun = state.begun or news.phase != INITIAL
+        state.paced_steps = news.period
         state.initialise = news.initialise and not state.begun
         if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
             state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps

@@ -51,7 +51,7 @@ from __future__ import annotations
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
-from atoll.core.arithmetic import smooth
+from atoll.core.arithmetic import smooth, total
 from atoll.core.events import NEVER
 from atoll.core.ids import Cut, CutId
 from atoll.core.learner.state import (
@@ -98,9 +98,10 @@ class LearnerFragments:
 
     # ------------------------------------------------------------ what the syncer says
 
-    def what_is_wrong(self, news: msg.FragmentNews) -> str:
+    def what_is_wrong(self, news: msg.FragmentNews, paced_steps: int) -> str:
         """What is wrong with news about a fragment, if anything."""
-        longest = max(self.settings.H, 1 if self.settings.tau == "auto" else self.settings.tau)
+        fixed_tau = 1 if self.settings.tau == "auto" else self.settings.tau
+        longest = max(self.settings.H, paced_steps, fixed_tau)
         known = self.state.holding(news.fragment) is not None and news.version >= 0
         mine = news.merged_cut < self.state.next_cut and news.merged_in <= news.version
         if known and mine and news.call >= 0 and 1 <= news.tau <= longest:
@@ -182,6 +183,10 @@ class LearnerFragments:
         """Whether the syncer would refuse a cut on top of this version."""
         return h.latest - base > self.settings.max_staleness
 
+    def backlog(self) -> int:
+        """The versions that aren't downloaded yet, apart from each fragment's newest."""
+        return total(max(0, h.latest - max(h.base, h.fetched) - 1) for h in self.state.holdings)
+
     def fetched(self, event: ev.Fetched) -> None:
         """A version was downloaded, and can be installed."""
         h = self.state.holding(event.fragment)
@@ -209,7 +214,7 @@ class LearnerFragments:
         """Order installs, but only a few per boundary, because each one delays the loop. The
         fragments furthest behind go first, or a slow learner would never get to the last ones.
         """
-        limit = self.settings.installs_at_a_boundary(self.state.tau)
+        limit = self.settings.installs_at_a_boundary(self.state.tau, self.state.paced_steps)
         if self.state.phase == JOINING:
             limit = self.settings.P
         room = limit - len([h for h in self.state.holdings if h.install is not None])
@@ -256,7 +261,8 @@ class LearnerFragments:
         The number of steps alone isn't enough. After an hour without a network, the learner's first
         cut may well be merged.
         """
-        if self.state.steps - h.ledger.origin_step <= self.settings.age_limit_steps:
+        age_steps = self.state.steps - h.ledger.origin_step
+        if age_steps <= self.settings.age_limit_steps(self.state.paced_steps):
             return False
         was_refused = h.tried == h.ledger.origin and not h.ledger.covered
         return was_refused or h.fetched - h.base > self.settings.max_staleness

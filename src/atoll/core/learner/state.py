@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from atoll.core.arithmetic import total
 from atoll.core.effects import InstallOrder
-from atoll.core.events import NEVER, DataTaken
+from atoll.core.events import NEVER, DataTaken, LinkMeasured
 from atoll.core.ids import CutId
 from atoll.core.learner.ledger import FragmentLedger
 from atoll.core.messages import Position
@@ -137,6 +137,9 @@ class LearnerState:
     next_cut: int = 1
     tau: int = 1
     """Steps from call to install, as given in the newest call."""
+    paced_steps: int = 0
+    """The `period` of the newest news. Limits grow with it."""
+    link: LinkMeasured = field(default_factory=LinkMeasured)
     fetch_s: float = 0.0
     """Smoothed time from the announcement of a version until it is downloaded."""
 

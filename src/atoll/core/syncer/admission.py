@@ -41,7 +41,7 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
         return Reason("stale", text)
     # Being one version behind is normal: the learner missed a single round. But a long cut on an
     # even older base would pull the model back to where it was long ago.
-    if staleness > 1 and cut.steps > s.age_limit_steps:
+    if staleness > 1 and cut.steps > s.age_limit_steps(fragment.paced_steps):
         text = (
             f"its {cut.steps} steps came too late, after {staleness} more merges of this fragment"
         )

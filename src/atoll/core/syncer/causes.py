@@ -17,6 +17,7 @@ from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Fragment, Missing, Syn
 
 DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
 UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
+TOO_SLOW = "too_slow"
 
 SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
 CAUSES = {
@@ -34,6 +35,8 @@ CAUSES = {
     f"syncer reports trouble, large packets are being dropped, usually by {SMALL_MTU} there",
     LOSSY: "the link to {who} is losing more than one packet in ten, so work arrives late or not "
     "at all. Check the cable, Wi-Fi or VPN there",
+    TOO_SLOW: "little or no work is merged from {who}, because the run doesn't wait for so slow a "
+    "link. Give it a faster link, or stop it",
     UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",
     MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
     "back: atoll retire RUN {first}",
@@ -54,7 +57,7 @@ RECONNECTS_S = 10.0
 restarts.
 """
 NEW_PERIODS = 2
-"""After this many periods of H steps, a learner's work should be in a fragment's newest version."""
+"""After this many periods, a learner's work should be in a fragment's newest version."""
 UNMERGED_S = 15.0
 """With short steps those periods pass quickly, so a learner is also allowed this long after it
 returns or was last merged. This must exceed `silence_s`, because a learner whose link is down
@@ -75,6 +78,19 @@ def enumerated(names: Sequence[str]) -> str:
     """The first few names, and how many more there are."""
     more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
     return ", ".join(names[:NAMED]) + more
+
+
+def slow_links(state: SyncerState) -> dict[str, str]:
+    """Each site whose link is too slow, with the speed that it has and that it would need."""
+    return {
+        name: f"{name} ({shown_speed(has)}, but it needs {shown_speed(needs)})"
+        for name, (has, needs) in state.pace.too_slow.items()
+    }
+
+
+def shown_speed(mbit_s: float) -> str:
+    """A link's speed with two significant digits, which is as exact as it is measured."""
+    return f"{float(f'{mbit_s:.2g}'):,g} Mbit/s"
 
 
 def causes_of(
@@ -109,6 +125,7 @@ def causes_of(
     }
     explained = [
         *blamed,
+        *state.pace.too_slow,
         *(each.name for each in members if {*each.said.troubles} & {UNSENT, LOSSY}),
     ]
     # Live learners whose work should be in a fragment's newest version by now.
@@ -119,7 +136,7 @@ def causes_of(
             each.name
             for each in members
             if each.state == LIVE
-            and each.step >= NEW_PERIODS * H
+            and each.step >= NEW_PERIODS * max(H, state.paced_steps)
             and now_s >= each.merged_s + UNMERGED_S
         ]
         unmerged = [name for name in due if name not in merged and name not in explained]
@@ -136,6 +153,7 @@ def causes_of(
             for code in (MISCOUNTED, ANOTHER_MODEL)
         },
         **{code: [each.name for each in members if code in each.said.troubles] for code in TOLD},
+        TOO_SLOW: {name: link for name, link in slow_links(state).items() if name in here},
         UNMERGED: unmerged,
         MISSING: missing,
     }

@@ -2,7 +2,7 @@
 
 **Plausible**: `why_implausible` returns the reason for rejecting a cut, or `ADMISSIBLE`.
 
-**Weight** = tokens * (tokens / steps), for at most H steps, as in the paper: how much was trained,
+**Weight** = tokens * (tokens / steps), for at most a period, as in the paper: how much was trained,
 times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
 tokens per step: a took 24 steps, and b, which is half as fast, took 12. So a weighs twice as much
 as b, and the merge takes 2/3 of what a changed and 1/3 of what b changed.
@@ -124,10 +124,12 @@ def budget_spent(tokens: int, steps: int, run: RunSettings, budget: int) -> int:
     return min(steps if run.unit == "steps" else tokens, max(1, budget // 2))
 
 
-def contribution_of(cut: Cut, version: int, settings: ProtocolSettings) -> Contribution:
+def contribution_of(
+    cut: Cut, version: int, settings: ProtocolSettings, paced_steps: int = 0
+) -> Contribution:
     """What a cut contributes to the merge after `version`."""
     assert cut.steps > 0 and cut.tokens > 0
-    period = settings.period_steps(version)
+    period = settings.period_steps(version, paced_steps)
     weight = weight_of(min(cut.steps, period), cut.tokens / cut.steps)
     share = min(1.0, max(MIN_SHARE, MANY_ROUNDS * period / cut.steps))
     return Contribution(cut, weight, min(share, scale_of(cut, version, settings)))

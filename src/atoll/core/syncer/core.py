@@ -23,6 +23,7 @@ this round from a's side.
     rounds.py    rounds as above        with schedule.py (what is due), quorum.py (how long a round
                                         waits), admission.py (what is merged), contributions.py (its
                                         weight)
+    pacing.py    how long a round is    with ../pace.py (what the links need)
     members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
                                         claims are trusted)
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
@@ -55,7 +56,7 @@ from atoll.core import messages as msg
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings, check_together
-from atoll.core.syncer import guests, shares
+from atoll.core.syncer import guests, pacing, shares
 from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.leases import LEASES_AHEAD
@@ -216,9 +217,10 @@ class SyncerCore:
         if changed:
             self._rounds.presence_changed(member)
         is_due = stepped and state.schedule.report(member.name, said.step)
+        is_sooner = pacing.update(state, self.settings, self.run, self._out)
         if changed:
             self._rounds.close_and_call()
-        elif is_due:
+        elif is_due or is_sooner:
             self._rounds.call_due()
         if is_newer:
             self._take_positions(member)

@@ -144,12 +144,16 @@ def contributions(
     A guest that keeps being left out gets no weight, so that it takes none from the other guests.
     Its work is still judged, and counts again once it agrees.
     """
-    version, members, weights = fragment.version, state.roster.members, {}
+
+    def made_of(cut: Cut) -> Contribution:
+        return contribution_of(cut, fragment.version, settings, fragment.paced_steps)
+
+    weights = {}
     for name, cut in counted.items():
-        is_out = is_left_out(state, members[name])
-        weights[name] = 0.0 if is_out else contribution_of(cut, version, settings).weight
+        is_out = is_left_out(state, state.roster.members[name])
+        weights[name] = 0.0 if is_out else made_of(cut).weight
     weights = within_share(weights, state.guests, settings.guest_share)
-    made = {name: contribution_of(cut, version, settings) for name, cut in sorted(cuts.items())}
+    made = {name: made_of(cut) for name, cut in sorted(cuts.items())}
     return [
         replace(each, weight=weights[name], is_guest=name in state.guests)
         for name, each in made.items()

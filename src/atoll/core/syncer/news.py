@@ -36,6 +36,7 @@ from atoll.core import messages as msg
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.admission import refusal
+from atoll.core.syncer.causes import TOO_SLOW, sentence, slow_links
 from atoll.core.syncer.roster import Member
 from atoll.core.syncer.state import INITIAL, Fragment, SyncerState
 
@@ -81,8 +82,15 @@ def news_for(
                 for each in [lease.piece]
             ]
         ),
-        warning=member.warning,
+        warning=member.warning or _link_warning(state, member),
+        period=state.paced_steps,
     )
+
+
+def _link_warning(state: SyncerState, member: Member) -> str:
+    if member.name not in state.pace.too_slow:
+        return ""
+    return sentence(TOO_SLOW, {member.name: slow_links(state)[member.name]})
 
 
 def _fragment_news(fragment: Fragment, member: Member) -> msg.FragmentNews:

@@ -32,6 +32,8 @@ finds the best moment. With `tau = "auto"`, tau is the fewest steps that leave t
 merge and the download: 4.5 + 0.5 + 1 s gives 6. `grace_s` is 0.8 of what remains of these 6 s after
 the usual times for quorum, merge and download: 0.8 x (6 - 2 - 1.5) = 2 s, enough for c.
 
+On slow links, a round gets more time than this (`pacing.allowance_s`).
+
 The syncer measures arrival times itself. It also caps the step times that learners report, so that
 a learner claiming an hour per step can't hold up the others.
 """
@@ -106,6 +108,12 @@ class Round:
         self.arrived_tokens = total(self.expected[name] for name in self.arrived)
         self.expected_tokens = self.arrived_tokens + total(self.missing.values())
 
+    def allow(self, more_s: float) -> None:
+        """Wait this much longer for cuts that are missing."""
+        self.deadline_s += more_s
+        self.grace_s += more_s
+        self.longest_grace_s += more_s
+
     def update_quorum(self, needed: int, min_share: float, now_s: float) -> None:
         """Note when enough learners were in, and when the quorum was complete."""
         self.needed = needed
@@ -157,16 +165,19 @@ def new_round(
     live: list[Member],
     number: int,
     now_s: float,
+    *,
     to_quorum_s: float,
     merge_s: float,
+    paced_steps: int,
 ) -> Round:
     """A round that begins now. `to_quorum_s` and `merge_s` are the usual durations."""
     step_s = pacing_step_s(settings, live)
     sync_s = merge_s + median([member.said.fetch_s for member in live])
     tau = settings.tau
     if tau == "auto":
-        needed_s = worth_waiting_s(settings, live)
-        tau = fewest_steps(settings, step_s if needed_s else 0.0, needed_s + sync_s)
+        needed_s = worth_waiting_s(settings, live, paced_steps)
+        limit_steps = settings.tau_limit_steps(paced_steps)
+        tau = fewest_steps(step_s if needed_s else 0.0, needed_s + sync_s, limit_steps)
     limit_s = settings.first_round_s
     if live and all(member.arrive_s > 0 for member in live):
         # This limit is for learners that hang; a round usually closes long before it. Each learner
@@ -179,7 +190,7 @@ def new_round(
     return Round(number, now_s, now_s + limit_s, grace, longest, tau=tau)
 
 
-def worth_waiting_s(settings: ProtocolSettings, live: list[Member]) -> float:
+def worth_waiting_s(settings: ProtocolSettings, live: list[Member], paced_steps: int) -> float:
     """How long to wait after a call so that the most work is merged; 0 if nothing is measured.
 
     The example at the top of the file shows the trade-off.
@@ -188,7 +199,7 @@ def worth_waiting_s(settings: ProtocolSettings, live: list[Member]) -> float:
     they are kept, but waiting still delays everybody's next version. Waiting for everybody instead
     changed the merged total by at most two percentage points.
     """
-    period_s = settings.H * pacing_step_s(settings, live)
+    period_s = max(settings.H, paced_steps) * pacing_step_s(settings, live)
     known = [each for each in live if each.arrive_s > 0 and each.pace_s > 0]
     # A cut has to wait for the current step to end. The average wait, half a step, is already in
     # `arrive_s`. Add another half step for the worst case.
@@ -214,11 +225,8 @@ def grace_s(settings: ProtocolSettings, tau: int, step_s: float, spent_s: float)
     return max(0.0, settings.gamma * (tau * step_s - spent_s))
 
 
-def fewest_steps(settings: ProtocolSettings, step_s: float, needed_s: float) -> int:
+def fewest_steps(step_s: float, needed_s: float, limit_steps: int) -> int:
     """tau = "auto": the fewest steps that take at least `needed_s`."""
     if step_s <= 0:  # nothing is measured yet: allow a step for the cut, and one for the install
-        return min(2, settings.tau_limit_steps)
-    tau = 1
-    while tau < settings.tau_limit_steps and tau * step_s < needed_s:
-        tau += 1
-    return tau
+        return min(2, limit_steps)
+    return max(1, math.ceil(min(limit_steps, needed_s / step_s)))

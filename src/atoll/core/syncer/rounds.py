@@ -35,7 +35,7 @@ from atoll.core.ids import Cut, Mark
 from atoll.core.messages import WANTED
 from atoll.core.reasons import ENDED, LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import guests, shares
+from atoll.core.syncer import guests, pacing, shares
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import OUTLIER, enumerated, sentence
 from atoll.core.syncer.contributions import (
@@ -55,6 +55,9 @@ from atoll.core.syncer.status import awaited
 
 CALLS_REMEMBERED = 8
 """Call times to keep. A cut that is several rounds late still shows how long its learner takes."""
+PACES_REMEMBERED = 3
+"""A fragment's limits use the longest of this many periods, because a cut may be a round late."""
+MERGES_REMEMBERED = 3
 LONGEST_RETRY_S = 60.0
 RECENT_VERSIONS = 3
 """A learner whose last merge is more than this many versions ago isn't expected to send work."""
@@ -105,10 +108,15 @@ class Rounds:
 
     def call_due(self) -> None:
         """Call every fragment that may be called now."""
+        self.state.call_at_s = NEVER
         if self.state.phase in (FINISHING, ENDED):
             return
         blocked = [not f.at_rest or f.version < 0 for f in self.state.fragments]
         while (index := self.state.schedule.pick(self._needed(), blocked)) >= 0:
+            call_at_s = pacing.next_call_s(self.state, self.settings)
+            if self._now < call_at_s:
+                self.state.call_at_s = call_at_s
+                return
             blocked[index] = True
             fragment = self.state.fragments[index]
             if not guests.may_call(self.state, fragment):
@@ -123,12 +131,22 @@ class Rounds:
             self._finalize(fragment)
             return
         fragment.round_number += 1
+        state.called_s = self._now
         fragment.calls = [*fragment.calls, (fragment.round_number, self._now)][-CALLS_REMEMBERED:]
-        spent_s = (state.quorum_wait_s, state.merge_s)
-        timed_by = self._timed_by(fragment)
-        round = new_round(settings, timed_by, fragment.round_number, self._now, *spent_s)
+        fragment.paces = [*fragment.paces, state.pace.steps][-PACES_REMEMBERED:]
+        round = new_round(
+            settings,
+            self._timed_by(fragment),
+            fragment.round_number,
+            self._now,
+            to_quorum_s=state.quorum_wait_s,
+            merge_s=state.merge_s,
+            paced_steps=state.pace.steps,
+        )
         if state.phase == FINISHING:
-            fragment.in_last_round, round.deadline_s = True, self._last_deadline_s()
+            self._make_last(fragment, round, NEVER)
+        else:
+            round.allow(pacing.allowance_s(state, settings))
         for member in live:
             self._expect(round, fragment.number, member)
         fragment.round = round
@@ -164,8 +182,12 @@ class Rounds:
         are_enough = trusted and max(1, num_able) >= self._needed()
         return trusted if are_enough else self.state.roster.live()
 
-    def _last_deadline_s(self) -> float:
-        return self._now + max(self.settings.min_round_s, self.run.last_round_s)
+    def _make_last(self, fragment: Fragment, round: Round, deadline_s: float) -> None:
+        """Make this the fragment's last round. Work that misses it is lost."""
+        fragment.in_last_round = True
+        limit_s = max(self.settings.min_round_s, self.run.last_round_s)
+        round.deadline_s = min(deadline_s, self._now + limit_s)
+        round.allow(pacing.last_allowance_s(self.state, self.run))
 
     # ------------------------------------------------------------ who is there
 
@@ -204,8 +226,9 @@ class Rounds:
             return
 
         def is_waited(member: Member) -> bool:
-            is_in = member.state == LIVE and not guests.is_left_out(state, member)
-            return is_in and _is_waited_for(fragment, member)
+            if member.name in state.pace.too_slow or guests.is_left_out(state, member):
+                return False
+            return member.state == LIVE and _is_waited_for(fragment, member)
 
         if changed is not None and not fragment.in_last_round:
             # Only update this learner. With 512 learners, checking all of them takes 5 ms instead
@@ -427,7 +450,7 @@ class Rounds:
             if _was_merged_lately(fragment, member) and member.name not in cuts and member.step > 0:
                 # While the pacing learner takes H steps, one that is half as fast takes H / 2.
                 speed = pacing_s / max(pacing_s, member.pace_s) if pacing_s > 0 else 1.0
-                steps = speed * self.settings.period_steps(fragment.version)
+                steps = speed * self.settings.period_steps(fragment.version, self.state.pace.steps)
                 tokens = member.step_tokens or min(member.tokens / member.step, usual)
                 weight += weight_of(steps, tokens)
         return weight
@@ -460,6 +483,7 @@ class Rounds:
             return
         fragment = self.state.fragments[merge.fragment]
         self.state.merge_s = smooth(self.state.merge_s, self._now - fragment.closed_s)
+        self.state.merges_s = [*self.state.merges_s, event.took_s][-MERGES_REMEMBERED:]
         fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
         self._apply(merge, event.digest)
         for each in merge.contributions:
@@ -623,9 +647,7 @@ class Rounds:
             if fragment.version < 0:
                 self._finalize(fragment)
             elif fragment.round is not None:
-                fragment.in_last_round = True
-                until_s = min(fragment.round.deadline_s, self._last_deadline_s())
-                fragment.round.deadline_s = until_s
+                self._make_last(fragment, fragment.round, fragment.round.deadline_s)
             elif fragment.merge is None and not fragment.final:
                 self._call(fragment)
 
@@ -649,7 +671,7 @@ class Rounds:
         """When to check again."""
         fragments = self.state.fragments
         at_s = min(f.round.over_s() if f.round else f.retry_at_s for f in fragments)
-        return min(at_s, self.state.tell_quorum_at_s)
+        return min(at_s, self.state.tell_quorum_at_s, self.state.call_at_s)
 
     def tick(self) -> None:
         """Retry failed merges, and close rounds that have timed out."""

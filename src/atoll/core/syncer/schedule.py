@@ -17,6 +17,8 @@ fragments are due at once. Without that spacing every learner would send its who
 burst, now and in every later period. Instead the fragment with the oldest call comes first, and the
 others follow one by one.
 
+A slow link can hold back a call that is due, see `pacing.py`.
+
 **Each learner has a `Track`** with the step at which it makes each fragment due. After a call that
 is the learner's current step plus H. Steps of different learners are never compared, so a learner
 can join at any time and start at 0.

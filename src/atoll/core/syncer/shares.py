@@ -138,7 +138,7 @@ def counted(
         source = data[each.cut.id.learner]
         offered[source] += each.cut.steps * each.scale * largest / shares[source]
     last = min(before[each] + offered[each] for each in shares)
-    limit = last + settings.period_steps(fragment.version)
+    limit = last + settings.period_steps(fragment.version, fragment.paced_steps)
     gained = {each: min(offered[each], max(0.0, limit - before[each])) for each in shares}
 
     step_weight = _step_weight(state, shares, data)

@@ -33,6 +33,7 @@ from typing import TypeVar
 from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Cut, CutId, Mark
+from atoll.core.pace import Pace
 from atoll.core.plans import SitePlan, difference, length_of
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
@@ -84,6 +85,8 @@ class Fragment:
     round_number: int = 0
     """The number of the last round. `calls` holds the times of the last few."""
     calls: list[tuple[int, float]] = field(default_factory=list)
+    paces: list[int] = field(default_factory=lambda: [0])
+    """The most steps that the links needed between each of its last calls, and since the last."""
     fallback: dict[str, Cut] = field(default_factory=dict)
     """Late cuts that wait for the next round, by learner."""
     refused: str = ""
@@ -105,6 +108,11 @@ class Fragment:
         """
         known = [at_s for each, at_s in self.calls if each >= number > 0]
         return known[0] if known else NEVER
+
+    @property
+    def paced_steps(self) -> int:
+        """The most steps that the links have needed for one of its recent rounds."""
+        return max(self.paces)
 
     @property
     def at_rest(self) -> bool:
@@ -246,6 +254,15 @@ class SyncerState:
     quorum_wait_s: float = 0.0
     """Smoothed time from call to quorum. `merge_s` runs from a round's close to its version."""
     merge_s: float = 0.0
+    merges_s: list[float] = field(default_factory=list)
+    """How long the mergers were busy with each of the last few merges."""
+    pace: Pace = field(default_factory=Pace)
+    """See `pacing.py`. `paced_s` is when it was worked out, `told_period` the last one logged."""
+    paced_s: float = 0.0
+    told_period: int = 0
+    called_s: float = 0.0
+    """When any fragment was last called. A call that is due may wait until `call_at_s`."""
+    call_at_s: float = NEVER
     below_quorum_since_s: float = -1.0
     tell_quorum_at_s: float = NEVER
     tally: Tally = field(default_factory=Tally)
@@ -270,6 +287,11 @@ class SyncerState:
     def length(self, run: RunSettings) -> int:
         """The budget in force: the run file's or else the plans', and what `shares.py` adds."""
         return (run.budget or self.planned_steps) + self.extra
+
+    @property
+    def paced_steps(self) -> int:
+        """The most steps that the links have needed for a recent round of any fragment."""
+        return max(fragment.paced_steps for fragment in self.fragments)
 
     def disagreement(self) -> str:
         """How the configs of the learners differ; empty if they don't."""

@@ -8,7 +8,7 @@ from typing import TypedDict
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import shares
+from atoll.core.syncer import pacing, shares
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.guests import has_trusted, limited, trusted_live
 from atoll.core.syncer.quorum import Round
@@ -36,6 +36,10 @@ class CoreStatus(TypedDict, total=False):
     budget: int
     merged_steps: int
     budget_steps: int
+    period: int
+    """The most steps that a recent round has had; at least H."""
+    pace: str
+    """Why rounds are longer than H; empty if they aren't."""
     counting: str
     """Whether work counts by tokens or by shares, and why."""
     by_shares: bool
@@ -50,7 +54,7 @@ class CoreStatus(TypedDict, total=False):
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """What a person or a status page wants to know, as plain values."""
     roster, book = state.roster, state.leases
-    pause = _pause(state, settings)
+    pause, pace = _pause(state, settings), pacing.explained(state, settings)
     # If fewer than M sites have joined, that may be intended, so it is only mentioned.
     joined, too_few = len(state.processes), ""
     if joined < settings.M:
@@ -75,7 +79,10 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or away
         or state.disagreement()
         or _limited_guests(state, settings)
-        or too_few,
+        or too_few
+        or pace,
+        "period": max(settings.H, state.paced_steps),
+        "pace": pace,
         "registered": len(roster.everybody()),
         "live": roster.count(LIVE),
         "busy": roster.count(BUSY),

@@ -1,0 +1,71 @@
+"""A site of `twin.py`: `python _twin_site.py FOLDER NUMBER STEP_S`, alone or under torchrun."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+import atoll
+
+WIDTH, NUM_BLOCKS = 256, 16
+NUMEL = NUM_BLOCKS * 8 * WIDTH**2
+NUM_COLUMNS, MAX_SITES = 16, 8
+"""Site n moves column n. All sites move the last eight, so that their work agrees."""
+MOVE = 1e-5
+
+
+def pretrained() -> nn.Module:
+    """The same weights at every site, as if from a checkpoint in bf16."""
+    torch.manual_seed(0)
+    model = nn.Sequential()
+    for _ in range(NUM_BLOCKS):
+        up, down = nn.Linear(WIDTH, 4 * WIDTH, bias=False), nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        model.append(nn.Sequential(nn.RMSNorm(WIDTH), up, down))
+    for parameter in model.parameters():
+        parameter.detach().normal_(0, 0.02)
+    return model.bfloat16().float()
+
+
+def steps_of_sites(weights: Mapping[str, Tensor]) -> list[float]:
+    """How many steps' worth each column has moved."""
+    moved = torch.zeros(NUM_COLUMNS)
+    for name, first in pretrained().state_dict().items():
+        moved += (weights[name] - first).view(-1, NUM_COLUMNS).sum(0)
+    return [float(column) * NUM_COLUMNS / NUMEL / MOVE for column in moved]
+
+
+def main(home: Path, number: int, step_s: float) -> None:
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    if "RANK" in os.environ:
+        dist.init_process_group("gloo")
+    model, move = pretrained(), torch.zeros(NUM_COLUMNS)
+    move[number] = move[MAX_SITES:] = MOVE
+    loaded_s = time.monotonic()
+    with atoll.join(model, invite=home / f"{number}.invite", name=f"site{number}") as learner:
+        due_s = time.monotonic()
+        wait_s = due_s - loaded_s
+        while True:
+            for parameter in model.parameters():
+                parameter.detach().view(-1, NUM_COLUMNS).add_(move)
+            due_s += step_s  # by the clock, so that all sites take the same number of steps
+            time.sleep(max(0.0, due_s - time.monotonic()))
+            if not learner.step(tokens=1000):
+                break
+    if os.environ.get("RANK", "0") == "0":
+        save_file(model.state_dict(), home / f"{number}.safetensors")
+        (home / f"{number}.wait").write_text(str(wait_s))
+    if dist.is_initialized():
+        dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]))

@@ -1,0 +1,152 @@
+"""Fits a run to its links: collects what was measured, and applies the pace (`core/pace.py`).
+
+Each learner reports the speed of its link, measured while bytes move (`core/meter.py`). So slow
+steps, an evaluation or a crash don't look like a slow link. A site that is away doesn't count, and
+neither does one whose transfers are stuck.
+
+The pace only widens the gap between two calls (`next_call_s`), so a change takes effect at once.
+With P = 8 and rounds of 408 s, calls are 51 s apart. By then the last upload has ended, so a cut
+doesn't grow old while it waits for the link. The gap is a time, and not a number of steps: among
+many learners, there is always one that takes 2 more steps in just over one step's time.
+
+**Limits follow the period**: how old a cut may be, how much it weighs, and how long a round may
+take. If a link recovers and the period falls from 204 to 24, cuts of 204 steps are still on their
+way. So limits use the longest period of a fragment's last few rounds (`Fragment.paced_steps`).
+"""
+
+from __future__ import annotations
+
+import math
+
+from atoll.core.arithmetic import median
+from atoll.core.pace import Pace, SiteLink, Timing, pace_of
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import guests, shares
+from atoll.core.syncer.causes import TOO_SLOW, UNSENT, sentence, shown_speed, slow_links
+from atoll.core.syncer.journal import Journal
+from atoll.core.syncer.quorum import pacing_step_s
+from atoll.core.syncer.roster import AWAY, Member
+from atoll.core.syncer.state import SyncerState
+
+EVERY_S = 0.25
+"""How often to work out the pace. With hundreds of learners, every report would be too often."""
+WORTH_TELLING = 1.5
+"""The log mentions the period again when it has changed by this factor."""
+
+
+def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> bool:
+    """Work out the pace again if it is time. Returns whether rounds have become shorter."""
+    if not settings.follows_links or not run.up_bytes or state.now_s < state.paced_s + EVERY_S:
+        return False
+    step_s = pacing_step_s(settings, guests.trusted_live(state))
+    if not step_s:
+        return False
+    state.paced_s, before = state.now_s, state.pace
+    members = [member for member in state.roster.everybody() if _has_a_link(member)]
+    timing = Timing(
+        step_s=step_s,
+        shortest_steps=settings.H,
+        run_steps=_run_steps(state, run, step_s),
+        merging_s=settings.P * median(state.merges_s),
+        num_needed=len(members) if shares.are_in_force(state, run) else settings.quorum,
+    )
+    state.pace = pace_of(_links_of(members, state, settings, run), timing, before)
+    _tell(state, settings, before, out)
+    for fragment in state.fragments:
+        fragment.paces[-1] = max(fragment.paces[-1], state.pace.steps)
+    return state.pace.round_s < before.round_s
+
+
+def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
+    """When the links will be free for the next call."""
+    return state.called_s + state.pace.round_s / settings.P
+
+
+def _has_a_link(member: Member) -> bool:
+    return member.state != AWAY and UNSENT not in member.said.troubles
+
+
+def _upload_s(member: Member, run: RunSettings) -> float:
+    """How long this learner needs to upload every fragment once; 0 if that isn't known."""
+    # Until a direction has carried something, assume that it is like the other.
+    bytes_s = member.said.up_bytes_s or member.said.down_bytes_s
+    return run.up_bytes / bytes_s if bytes_s else 0.0
+
+
+def _download_s(member: Member, run: RunSettings) -> float:
+    """The same for downloading the changes of every fragment."""
+    bytes_s = member.said.down_bytes_s or member.said.up_bytes_s
+    return run.down_bytes / bytes_s if bytes_s else 0.0
+
+
+def allowance_s(state: SyncerState, settings: ProtocolSettings) -> float:
+    """How much longer a round may wait because of the links. It closes once all cuts are in.
+
+    Just missing a long round is costly: the cut waits for the next one, and often makes the site's
+    next upload useless. So the links get twice the time that they should need for a fragment.
+    """
+    return 2 * state.pace.round_s / settings.P
+
+
+def last_allowance_s(state: SyncerState, run: RunSettings) -> float:
+    """The same for the last round, in which all fragments are called at once.
+
+    A learner may have to fetch a fragment's previous version before it can send its cut.
+    """
+    members = [m for m in guests.trusted_live(state) if m.name not in state.pace.too_slow]
+    return 2 * max((_download_s(m, run) + _upload_s(m, run) for m in members), default=0.0)
+
+
+def _links_of(
+    members: list[Member], state: SyncerState, settings: ProtocolSettings, run: RunSettings
+) -> list[SiteLink]:
+    rates = {m.name: m.tokens / m.step / m.pace_s for m in members if m.step and m.pace_s}
+    # A site that is still downloading the model is assumed to train like the others.
+    usual_rate = median([rate for name, rate in rates.items() if name not in state.guests])
+    links = []
+    for member in members:
+        up_s, down_s = _upload_s(member, run), _download_s(member, run)
+        num_bytes, round_s = (run.up_bytes, up_s) if up_s >= down_s else (run.down_bytes, down_s)
+        link = SiteLink(
+            member.name,
+            round_s,
+            mbit_s=8e-6 * num_bytes / round_s if round_s else 0.0,
+            tokens_per_s=rates.get(member.name, usual_rate),
+            backlog_s=down_s * (1 + member.said.backlog / settings.P),
+            is_guest=member.name in state.guests,
+        )
+        links.append(link)
+    return links
+
+
+def _run_steps(state: SyncerState, run: RunSettings, step_s: float) -> float:
+    """How many steps of `step_s` the whole run takes at the trusted learners' current speed."""
+    training = [member for member in guests.trusted_live(state) if member.step and member.pace_s]
+    if run.unit == "steps":
+        per_s = math.fsum(1 / member.pace_s for member in training)
+    else:
+        per_s = math.fsum(member.tokens / member.step / member.pace_s for member in training)
+    return max(1.0, state.length(run) / per_s / step_s) if per_s else math.inf
+
+
+def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Journal) -> None:
+    """Log a period that has changed much, and sites that have become too slow."""
+    period, told = max(settings.H, state.pace.steps), max(settings.H, state.told_period)
+    if max(period, told) >= WORTH_TELLING * min(period, told):
+        state.told_period = period
+        out.note("pace", explained(state, settings) or f"a round takes {period} steps again")
+    for name, link in slow_links(state).items():
+        if name not in before.too_slow:
+            out.note(TOO_SLOW, sentence(TOO_SLOW, {name: link}))
+            out.notify([name])
+
+
+def explained(state: SyncerState, settings: ProtocolSettings) -> str:
+    """Why rounds are longer than H; empty if they aren't."""
+    steps, link = state.pace.steps, state.pace.link
+    if steps <= settings.H:
+        return ""
+    if link is None:
+        return f"a round takes {steps:,} steps, because the syncer can't merge faster"
+    speed = shown_speed(link.mbit_s)
+    return f"a round takes {steps:,} steps, because of {link.name}'s link ({speed})"

@@ -1,0 +1,63 @@
+"""The pace that follows from measurements, and the measurements themselves."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from atoll.core.meter import Meter
+from atoll.core.pace import HEADROOM, LONGEST_PERIOD, Pace, SiteLink, Timing, pace_of
+
+TIMING = Timing(step_s=2.0, shortest_steps=24, run_steps=2000)
+
+
+def site(name: str, round_s: float, backlog_s: float = 0.0) -> SiteLink:
+    return SiteLink(name, round_s, mbit_s=100.0, tokens_per_s=1.0, backlog_s=backlog_s)
+
+
+def test_close_case_stays_as_it_is() -> None:
+    """Between these links, waiting for b is worth about as much as going on without it."""
+    waiting, not_waiting = Pace(), Pace(too_slow={"b": (100.0, 200.0)})
+    close = [
+        round_s
+        for round_s in range(1000, 3000, 50)
+        if not pace_of([site("a", 0), site("b", round_s)], TIMING, waiting).too_slow
+        and pace_of([site("a", 0), site("b", round_s)], TIMING, not_waiting).too_slow
+    ]
+    assert close and close[-1] > 1.1 * close[0]
+
+
+@pytest.mark.parametrize(("backlog_s", "steps"), [(0.0, 60), (150.0, 90), (10**6, 180)])
+def test_backlog_lengthens_rounds_up_to_a_limit(backlog_s: float, steps: int) -> None:
+    assert pace_of([site("a", 0), site("b", 100.0, backlog_s)], TIMING, Pace()).steps == steps
+
+
+@given(st.lists(st.floats(0, 1e16), min_size=1, max_size=6), st.floats(1e-9, 1e6))
+def test_every_site_fits_or_is_told_and_the_fastest_fits(
+    rounds_s: list[float], step_s: float
+) -> None:
+    sites = [site(str(number), round_s) for number, round_s in enumerate(sorted(rounds_s))]
+    pace = pace_of(sites, Timing(step_s, 24, 2000), Pace())
+    assert "0" not in pace.too_slow and 0 <= pace.steps <= LONGEST_PERIOD
+    has_s = max(24, pace.steps) * step_s
+    for link in sites if pace.steps < LONGEST_PERIOD else ():
+        assert link.name in pace.too_slow or link.round_s <= HEADROOM * has_s
+
+
+def test_speed_is_known_before_parallel_transfers_have_ended() -> None:
+    meter = Meter()
+    marks = [meter.began(0.0) for _ in range(6)]
+    assert meter.bytes_s == 0
+    meter.ended(12.0, marks[0], 4_000_000)
+    assert meter.bytes_s == 2_000_000
+
+
+def test_idle_time_failures_and_a_single_stall_do_not_count() -> None:
+    meter, speeds = Meter(), []
+    transfers = [(1.0, 100), (1.0, 100), (25.0, 100), (30.0, 0), (1.0, 100), *[(10.0, 100)] * 3]
+    for number, (took_s, num_bytes) in enumerate(transfers):
+        began_s = 100.0 * number
+        meter.ended(began_s + took_s, meter.began(began_s), num_bytes)
+        speeds.append(meter.bytes_s)
+    assert speeds == [100, 100, 100, 100, 100, 10, 10, 10]
