@@ -31,11 +31,12 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from _common import machine, processor, write_results
 from _twin_site import NUMEL, steps_of_sites
 from safetensors.torch import load_file
+from scripts.s3_server import s3_server
 
 from atoll.chaos.network import Links
 from atoll.chaos.proxy import Shape
@@ -43,7 +44,6 @@ from atoll.control.access.addresses import Address
 from atoll.control.access.invite import read_invite, write_invite
 from atoll.run.run_folder import free_port, invite_at
 from atoll.run.watcher import fetch_status
-from s3_server import s3_server
 
 STEP_S = 2.0
 LEAST_SHARE = 0.9
@@ -59,6 +59,8 @@ SYNCER = (
 Speed = tuple[float, float]
 """Mbit/s up and down, at full size."""
 NEAR: Speed = (0.0, 0.0)
+PLACES = ["near", "far"]
+"""Where the first site is."""
 
 
 @dataclass(frozen=True)
@@ -81,9 +83,9 @@ class Cell:
 THIN = ((100.0, 100.0),)
 REGIONS = tuple((mbit_s, mbit_s) for mbit_s in (5e3, 4e3, 4e3, 3e3, 3e3, 2e3, 2e3))
 CELLS = {
-    "1b-100mbit": Cell(1e9, THIN, steps=300, speed_up=5),
+    "1b-100mbit": Cell(1e9, THIN, steps=320, speed_up=8),
     "8b-1gbit": Cell(8e9, ((1e3, 1e3),), steps=300, speed_up=5),
-    "8b-100mbit": Cell(8e9, THIN, steps=2200, speed_up=20),
+    "8b-100mbit": Cell(8e9, THIN, steps=2400, speed_up=20),
     "12b-eight-sites": Cell(12e9, REGIONS, steps=200, speed_up=2),
     "20-up-200-down": Cell(1e9, ((20.0, 200.0),), steps=1400, speed_up=15),
     "falls-to-a-tenth": Cell(1e9, THIN, steps=1000, speed_up=10, dip_steps=(150, 750)),
@@ -104,7 +106,9 @@ class Result:
     num_rounds: int
     first_step_s: float
     """From having the model to the first step, at the slowest site and at full size."""
-    unhealthy: list[str]
+    healthy_share: float
+    complaints: list[str]
+    """The first few reasons why the run wasn't healthy."""
 
     @property
     def is_good(self) -> bool:
@@ -192,7 +196,8 @@ class Twin:
             longest_period=max(periods),
             num_rounds=min(fragment["version"] for fragment in statuses[-1]["fragments"]),
             first_step_s=round(max(waits_s) * self.cell.speed_up),
-            unhealthy=list(dict.fromkeys(unhealthy))[:3],
+            healthy_share=round(1 - len(unhealthy) / len(healths), 2),
+            complaints=list(dict.fromkeys(unhealthy))[:3],
         )
 
     def _start(
@@ -209,11 +214,11 @@ class Twin:
         subprocess.run([*ATOLL, *words], check=True, stdout=subprocess.DEVNULL)
 
 
-def play(name: str, has_near: bool, root: Path) -> tuple[str, Result]:
-    label = f"{name}-{'near' if has_near else 'all-far'}"
+def play(name: str, place: str, root: Path) -> tuple[str, Result]:
+    label = f"{name}-{place}"
     (root / label).mkdir()
     with ExitStack() as stack:
-        result = Twin(CELLS[name], has_near, root / label, stack).play()
+        result = Twin(CELLS[name], place == "near", root / label, stack).play()
     print(label, json.dumps(asdict(result)), flush=True)
     return label, result
 
@@ -221,6 +226,7 @@ def play(name: str, has_near: bool, root: Path) -> tuple[str, Result]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cells", nargs="+", choices=list(CELLS), default=list(CELLS))
+    parser.add_argument("--first-site", nargs="+", choices=PLACES, default=PLACES)
     parser.add_argument("--jobs", type=int, default=1, help="how many runs at once")
     parser.add_argument("--keep", type=Path, help="an empty folder for the runs and their logs")
     asked = parser.parse_args()
@@ -230,9 +236,11 @@ def main() -> int:
         if any(CELLS[name].in_bucket for name in asked.cells):
             stack.enter_context(s3_server(root / "s3"))
         pool = stack.enter_context(ThreadPoolExecutor(asked.jobs))
-        runs = [pool.submit(play, n, near, root) for n in asked.cells for near in (True, False)]
+        runs = [
+            pool.submit(play, n, place, root) for n in asked.cells for place in asked.first_site
+        ]
         results = dict(run.result() for run in runs)
-    if asked.cells == list(CELLS):
+    if len(results) == len(CELLS) * len(PLACES):
         cells = {label: asdict(result) for label, result in results.items()}
         write_results("twin", processor(), report | {"cells": cells})
     return 0 if all(result.is_good for result in results.values()) else 1

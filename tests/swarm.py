@@ -16,6 +16,7 @@ import json
 import random
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
 from itertools import permutations
@@ -33,6 +34,7 @@ from atoll.simulator.checkers import Violation
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
+from atoll.simulator.wire import BodySizes
 from atoll.simulator.world import Conditions, World
 
 TOKENS_PER_STEP = 100
@@ -42,6 +44,9 @@ FIRST_WITH_PAUSES = 2_000_000
 """The same for evaluations."""
 FIRST_WITH_SHARES = 10_000_000
 """The same for sites with unlike data."""
+FIRST_WITH_THIN_LINKS = 100_000_000
+"""The same for links that are thin, lopsided and changing. From here on, odd seeds have them."""
+FRAGMENT_BYTES = 10**6
 LEASE_COMES_S = 10.0
 """A learner that has just joined gets its first lease within this time."""
 
@@ -65,6 +70,8 @@ def run_seed(seed: int, faults_s: float = 240.0) -> Outcome:
     storm = Storm(world, dice, outcome.faults)
     if seed < FIRST_WITH_PAUSES:
         del storm.kinds["evaluate"]
+    if not world.run.up_bytes:
+        del storm.kinds["change_link"]
     try:
         world.clock.at(5.0, storm.strike)
         world.run_for(faults_s)
@@ -102,12 +109,21 @@ def _draw_world(dice: random.Random, seed: int) -> World:
     if all(each.is_guest for each in islands):  # a run needs a trusted learner
         islands[-1] = replace(islands[-1], is_guest=False)
     conditions = Conditions(seed=seed, merge_s=dice.choice([0.01, 0.3]))
+    if seed >= FIRST_WITH_THIN_LINKS and seed % 2:
+        # Only the usual rules follow the links.
+        settings = replace(settings, tau="auto", unmerged="carry")
+        islands = [replace(each, link=_with_new_speeds(each.link, dice)) for each in islands]
+        some, full = (FRAGMENT_BYTES,) * settings.P, (8 * FRAGMENT_BYTES,) * settings.P
+        conditions = replace(conditions, sizes=BodySizes(some, some, full, initial=some))
+        run = replace(run, up_bytes=sum(some), down_bytes=sum(some))
     payload = None
     if seed >= FIRST_WITH_SHARES and not run.dataset_items:
         trusted = [each.name for each in islands if not each.is_guest]
         payload = OwnData(random.Random(f"shares {seed}"), trusted, settings)
         run = replace(run, **payload.run)
     world = World(settings, run, islands, conditions, payload)
+    if payload is not None:
+        payload.paced_steps = lambda number: world.syncer.core.state.fragments[number].paced_steps
     lies = random.Random(f"lies {seed}")  # its own seed, so that the rest of the run stays the same
     if 3 <= len(names) > settings.quorum and lies.random() < 1 / 3:
         world.learners[names[0]].boast = lies.choice([50, 10_000])
@@ -168,6 +184,12 @@ def _draw_island(dice: random.Random, name: str) -> Island:
     return Island(name, step_s, dice.choice([0.0, 0.1]), link, joins_at_s=dice.random() * 3)
 
 
+def _with_new_speeds(link: Link, dice: random.Random) -> Link:
+    """In each direction, a fragment takes between a hundredth of a second and five seconds."""
+    up, down = (FRAGMENT_BYTES / dice.choice([0.01, 0.01, 0.5, 2.0, 5.0]) for _ in range(2))
+    return replace(link, up_bytes_s=up, down_bytes_s=down)
+
+
 class OwnData(Payload):
     """Sites with unlike data: the run file says so, or the syncer has to notice it.
 
@@ -188,6 +210,9 @@ class OwnData(Payload):
         self.ahead: dict[tuple[int, str, str], float] = {}
         """How far some data has got ahead of another in a fragment, since it last was behind."""
         self.counted = dict.fromkeys(self.data.values(), 0.0)
+        self.paced_steps: Callable[[int], int] = lambda fragment: 0
+        """How many steps the links have needed for a fragment's recent rounds."""
+        self.longest_period = settings.H
 
     def plan(self, learner: str) -> SitePlan | None:
         if learner not in self.trusted:
@@ -210,13 +235,12 @@ class OwnData(Payload):
         # Only the data of sites that have joined can be compared.
         present = {key.lstrip("#") for key, _ in order.leads} & {*self.counted}
         gained = dict.fromkeys(sorted(present), 0.0)
+        paced_steps = self.paced_steps(order.fragment)
+        self.longest_period = max(self.longest_period, paced_steps)
         for part in ours if order.leads else ():
             data = self.data[part.cut.id.learner]
-            steps = (
-                part.counts
-                * part.cut.steps
-                * contribution_of(part.cut, order.version - 1, self.settings).scale
-            )
+            usual = contribution_of(part.cut, order.version - 1, self.settings, paced_steps)
+            steps = part.counts * part.cut.steps * usual.scale
             gained[data] += steps / self.sizes.get(data, 1.0)
             self.counted[data] += steps
         self.ahead = {  # data starts afresh after a trial, or if the run has stopped expecting it
@@ -230,7 +254,7 @@ class OwnData(Payload):
             largest = max(self.sizes.get(each, 1.0) for each in gained)
             more = (gained[one] - gained[other]) * largest
             self.ahead[key] = max(0.0, self.ahead.get(key, 0.0) + more)
-            assert self.ahead[key] <= 2 * self.settings.H + 1e-6, f"{one} ran ahead of {other}"
+            assert self.ahead[key] <= 2 * self.longest_period + 1e-6, f"{one} ran ahead of {other}"
         return super().merge(order, contributions)
 
 
@@ -252,6 +276,7 @@ class Storm:
             "kill_syncer": self._kill_syncer,
             "disk_full": self._disk_full,
             "evaluate": lambda: self._learner().evaluate(self.dice.choice([3.0, 40.0])),
+            "change_link": self._change_link,
         }
 
     def strike(self) -> None:
@@ -275,6 +300,10 @@ class Storm:
         node = self._learner()
         node.cut_link()
         self.world.clock.after(self.dice.choice([1.0, 10.0, 30.0]), node.mend_link)
+
+    def _change_link(self) -> None:
+        node = self._learner()
+        node.island = replace(node.island, link=_with_new_speeds(node.island.link, self.dice))
 
     def _leave(self) -> None:
         node = self._learner()
@@ -324,6 +353,7 @@ def _expect_progress(world: World) -> None:
     step_s = max(node.island.step_s for node in world.learners.values())
     settings = world.settings
     limit_s = 200.0 + world.run.max_away_s + 12 * settings.H * step_s * (1 + settings.P / 2)
+    limit_s += 25 * max(_round_s(node, world) for node in world.learners.values())
 
     honest = [node for node in world.learners.values() if node.boast == 1]
     able = [node.name for node in honest if _keeps_up(node, world)]
@@ -335,7 +365,8 @@ def _expect_progress(world: World) -> None:
             return f"merges by fragment {rounds}"
         recent = list(world.checks.merged_in)[merged_before:]
         merged = {(cut.learner, fragment) for cut, fragment in recent}
-        wanted = {(name, p) for name in able for p in range(settings.P)}
+        told = world.syncer.core.state.pace.too_slow  # any other site has to count
+        wanted = {(name, p) for name in able if name not in told for p in range(settings.P)}
         return f"nothing merged of {sorted(wanted - merged)}" if wanted - merged else ""
 
     while what := missing():
@@ -364,8 +395,16 @@ def _expect_shares(world: World) -> None:
         def has_advanced() -> bool:
             return state.spent > spent and all(payload.counted[e] > before[e] for e in before)
 
-        if not world.run_until(has_advanced, 100.0 * world.settings.H):
+        limit_s = 100.0 * world.settings.H + 25 * max(_round_s(node, world) for node in nodes)
+        if not world.run_until(has_advanced, limit_s):
             raise Violation(f"the model is still held: {world.syncer.core.status()}")
+
+
+def _round_s(node: LearnerNode, world: World) -> float:
+    """How long the learner's link needs for a round; 0 if it has no limit."""
+    link = node.island.link
+    slowest_bytes_s = min(link.up_bytes_s, link.down_bytes_s)
+    return world.run.up_bytes / slowest_bytes_s if slowest_bytes_s else 0.0
 
 
 def _keeps_up(node: LearnerNode, world: World) -> bool:
@@ -415,7 +454,7 @@ def main() -> int:
     """Simulate the runs, and print a summary."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="number of runs")
-    parser.add_argument("--first", type=int, default=FIRST_WITH_SHARES, help="the first seed")
+    parser.add_argument("--first", type=int, default=FIRST_WITH_THIN_LINKS, help="the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="number of processes")
     parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
     arguments = parser.parse_args()

@@ -177,6 +177,23 @@ def test_joining_with_a_large_model_may_take_longer_than_the_limit(tmp_path: Pat
         assert time.monotonic() - began_s > options.join_s
 
 
+@pytest.mark.slow
+def test_loop_that_ends_on_a_thin_link_gets_the_time_to_send_its_work(tmp_path: Path) -> None:
+    """An upload of the whole model takes two seconds, far more than `leave_s`."""
+    model = nn.Sequential(*(nn.Linear(128, 128, bias=False) for _ in range(2)))
+    options = IslandOptions(leave_s=0.2, max_up_mbit_s=0.26)
+    with serving(tmp_path, settings_of(), new=True) as service:
+        invite = invite_to(RUN, (Address("127.0.0.1", service.address.port),), "", SECRET)
+        with atoll.join(model, invite=invite, name="a", options=options) as learner:
+            for _ in range(60):
+                for parameter in model.parameters():
+                    parameter.detach().add_(1e-3)
+                time.sleep(0.05)
+                learner.step(tokens=1)
+        state = service.driver.open_run().state
+        until(lambda: state.merged == 60, "all of its steps")
+
+
 def test_sites_with_the_same_pretrained_model_do_not_download_it(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(M=3), new=True) as service:
         invite = invite_to(RUN, (Address("127.0.0.1", service.address.port),), "", SECRET)

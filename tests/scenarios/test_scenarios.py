@@ -8,6 +8,8 @@ PYTEST_FLAGS="-k ssh"`. The commands are the scripts in `user/`, and trl.
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -126,3 +128,13 @@ def test_scenario(scenario: Scenario, tmp_path: Path) -> None:
     check_sites(outcome)
     check_log(outcome)
     shutil.rmtree(tmp_path)  # a real model takes gigabytes
+
+
+@pytest.mark.scenario
+@pytest.mark.timeout(900)
+def test_site_on_a_thin_link_gets_its_share_of_a_large_model(tmp_path: Path) -> None:
+    """A cell of the twin, which judges the export by itself. Real training can't be scaled so."""
+    twin = Path(__file__).parents[2] / "benchmarks" / "twin.py"
+    cell = ["--cells", "1b-100mbit", "--first-site", "near", "--keep", str(tmp_path)]
+    assert subprocess.run([sys.executable, twin, *cell], check=False).returncode == 0
+    shutil.rmtree(tmp_path)

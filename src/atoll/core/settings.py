@@ -145,13 +145,13 @@ class ProtocolSettings:
             version += 1
         return version + math.ceil(max(0, num_steps) / self.H)
 
-    def installs_at_a_boundary(self, tau: int, paced_steps: int) -> int:
+    def installs_at_a_boundary(self, tau: int) -> int:
         """How many fragments may be installed between two steps: as many as arrive in tau steps.
 
         A lower limit would delay some installs. A higher one would make the first step after an
         outage slow.
         """
-        return math.ceil(tau * self.P / self.period_steps(0, paced_steps))
+        return math.ceil(tau * self.P / self.period_steps(0))
 
     def first_offset_steps(self, fragment: int) -> int:
         """The step of a fragment's first call. First calls are spread over the first H steps."""

@@ -358,8 +358,7 @@ class LearnerCore:
             backwards = each.stream < 0 and not 0 <= each.first < each.stop
             if each.lease < 1 or each.turn < 0 or backwards:
                 return f"lease {each.lease} from {each.first} to {each.stop}"
-        wrong = (self._fragments.what_is_wrong(told, news.period) for told in news.fragments)
-        return next(filter(None, wrong), "")
+        return next(filter(None, map(self._fragments.what_is_wrong, news.fragments)), "")
 
     def _apply_news(self, news: msg.News) -> None:
         state = self.state

@@ -98,10 +98,9 @@ class LearnerFragments:
 
     # ------------------------------------------------------------ what the syncer says
 
-    def what_is_wrong(self, news: msg.FragmentNews, paced_steps: int) -> str:
+    def what_is_wrong(self, news: msg.FragmentNews) -> str:
         """What is wrong with news about a fragment, if anything."""
-        fixed_tau = 1 if self.settings.tau == "auto" else self.settings.tau
-        longest = max(self.settings.H, paced_steps, fixed_tau)
+        longest = max(self.settings.H, 1 if self.settings.tau == "auto" else self.settings.tau)
         known = self.state.holding(news.fragment) is not None and news.version >= 0
         mine = news.merged_cut < self.state.next_cut and news.merged_in <= news.version
         if known and mine and news.call >= 0 and 1 <= news.tau <= longest:
@@ -214,7 +213,7 @@ class LearnerFragments:
         """Order installs, but only a few per boundary, because each one delays the loop. The
         fragments furthest behind go first, or a slow learner would never get to the last ones.
         """
-        limit = self.settings.installs_at_a_boundary(self.state.tau, self.state.paced_steps)
+        limit = self.settings.installs_at_a_boundary(self.state.tau)
         if self.state.phase == JOINING:
             limit = self.settings.P
         room = limit - len([h for h in self.state.holdings if h.install is not None])

@@ -138,7 +138,7 @@ class LearnerState:
     tau: int = 1
     """Steps from call to install, as given in the newest call."""
     paced_steps: int = 0
-    """The `period` of the newest news. Limits grow with it."""
+    """The `period` of the newest news. The limit for the age of work grows with it."""
     link: LinkMeasured = field(default_factory=LinkMeasured)
     fetch_s: float = 0.0
     """Smoothed time from the announcement of a version until it is downloaded."""

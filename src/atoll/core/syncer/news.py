@@ -68,7 +68,7 @@ def news_for(
         initialise=state.phase == INITIAL and life == state.initialiser_life,
         fragments=tuple(
             [
-                _fragment_news(each, member)
+                _fragment_news(each, member, settings)
                 for each in state.fragments
                 if each.version >= 0 and (each.changed > heard or each.number in again)
             ]
@@ -93,13 +93,15 @@ def _link_warning(state: SyncerState, member: Member) -> str:
     return sentence(TOO_SLOW, {member.name: slow_links(state)[member.name]})
 
 
-def _fragment_news(fragment: Fragment, member: Member) -> msg.FragmentNews:
+def _fragment_news(
+    fragment: Fragment, member: Member, settings: ProtocolSettings
+) -> msg.FragmentNews:
     merged, merged_in, call, tau = 0, -1, 0, 1
     mark, round = fragment.marks.get(member.name), fragment.round
     if mark is not None and mark.incarnation == member.incarnation:
         merged, merged_in = mark.cut, mark.version
     if round is not None and round.awaits(member.name):
-        call, tau = round.number, round.tau
+        call, tau = round.number, min(round.tau, settings.H)  # version 0.3 refuses a longer tau
     which = (fragment.number, fragment.version, fragment.digest)
     return msg.FragmentNews(*which, merged, merged_in, call, tau)
 

@@ -177,7 +177,7 @@ class Together:
         self.now_s = first.now_s
         mailbox.joined, mailbox.incarnation = first.joined, first.incarnation
         mailbox.progress = RunProgress(
-            first.merged, first.budget, first.settled, first.in_steps, first.is_over
+            first.merged, first.budget, first.settled, first.in_steps, first.is_over, first.period
         )
         for rank, row in enumerate(rows):
             if row.end == HAS_DIED:
