@@ -47,9 +47,9 @@ def test_every_site_fits_or_is_told_and_the_fastest_fits(
 
 def test_speed_is_known_before_parallel_transfers_have_ended() -> None:
     meter = Meter()
-    marks = [meter.began(0.0) for _ in range(6)]
+    tiles = [meter.began(0.0) for _ in range(6)]
     assert meter.bytes_s == 0
-    meter.ended(12.0, marks[0], 4_000_000)
+    meter.ended(12.0, tiles[0], 4_000_000)
     assert meter.bytes_s == 2_000_000
 
 
@@ -61,3 +61,13 @@ def test_idle_time_failures_and_a_single_stall_do_not_count() -> None:
         meter.ended(began_s + took_s, meter.began(began_s), num_bytes)
         speeds.append(meter.bytes_s)
     assert speeds == [100, 100, 100, 100, 100, 10, 10, 10]
+
+
+def test_stall_of_parallel_tiles_counts_once() -> None:
+    meter, speeds = Meter(), []
+    for number, took_s in enumerate([0.06, 0.06, 25.0, 0.06]):
+        tiles = [meter.began(100.0 * number) for _ in range(6)]
+        for tile in tiles:
+            meter.ended(100.0 * number + took_s, tile, 1000)
+        speeds.append(meter.bytes_s)
+    assert speeds == [100_000] * 4

@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
+from atoll.core import events as ev
 from atoll.core.effects import Merge
 from atoll.core.reasons import ENDED
-from atoll.core.syncer.causes import causes_of
+from atoll.core.syncer.causes import UNSENT, causes_of
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
@@ -141,8 +142,23 @@ def test_slow_or_absent_site_does_not_stretch_rounds(fault: str) -> None:
 def test_rounds_shorten_when_the_thin_site_dies() -> None:
     run = start(8e9, [NEAR, link(100)], 2000).go(100.0)
     run["b"].kill()
-    since_s = run.now_s
+    since_s = run.go(run.world.run.max_away_s).now_s
     assert len(run.go(60.0).merges_since(since_s)) > 2 * P
+
+
+def test_brief_outage_of_the_thin_site_costs_none_of_its_work() -> None:
+    run = start(8e9, [NEAR, link(100)], 820).go(500.0)
+    run["b"].cut_link()
+    run.go(90.0)["b"].mend_link()
+    assert period(run.go(30.0)) == 204
+    assert min(finish(run).values()) > 0.9 and "too_old" not in run.fates("b")
+
+
+def test_last_round_does_not_wait_for_a_site_whose_transfers_are_stuck() -> None:
+    run = start(8e9, [NEAR, NEAR, link(1)], 2000).go(60.0)
+    run["c"].tell(ev.Trouble(UNSENT, is_there=True))
+    run.go(10.0).world.syncer.tell(ev.StopAsked("enough"))
+    run.until(lambda: run["a"].over_code == ENDED, 60.0)
 
 
 def test_site_that_is_not_worth_waiting_for_is_told_what_it_would_need() -> None:

@@ -1,59 +1,72 @@
 """Measures one direction of a link, in bytes per second while bytes move. It is told the time.
 
 Several tiles travel at once, so each is charged its part of the time. If six tiles of 4 MB begin
-together and the first ends after 2 s, it has had the link for a third of a second: 12 MB/s. That
-gives a speed after a few tiles, long before a large fragment has arrived.
+together and the first ends after 12 s, it has had the link for 2 s: 2 MB/s. That gives a speed
+after a few tiles, long before a large fragment has arrived.
 
 Tiles add up to *samples*. The speed is the median of the last three, because a single one may
-include an outage or a frozen syncer, which say nothing about the link's speed.
+include an outage or a frozen syncer, which say nothing about the link's speed. A tile belongs to
+the sample in which it began. Otherwise one stall of six tiles would spoil six samples.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-
-from atoll.core.arithmetic import median
+from dataclasses import dataclass
 
 SAMPLE_S = 1.0
-"""A sample ends after this much of the link's time, or when the link falls idle."""
+"""A sample takes no new tiles after this much of the link's time, or once the link falls idle."""
 NUM_SAMPLES = 3
 
 
 @dataclass(slots=True)
+class Sample:
+    """Some tiles' bytes, and the time that they were charged."""
+
+    num_bytes: int = 0
+    took_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Moving:
+    """A tile under way: its sample, and the meter's `_charged_s` when it began."""
+
+    sample: Sample
+    charged_s: float
+
+
 class Meter:
-    """Call `began` and `ended` for every transfer. Not thread-safe."""
+    """Call `began` and `ended` for every tile, one call at a time."""
 
-    _num_moving: int = 0
-    _now_s: float = 0.0
-    _charged_s: float = 0.0
-    """What a transfer would have been charged by now, had it been moving from the start."""
-    _sample_bytes: int = 0
-    _sample_s: float = 0.0
-    _samples: list[float] = field(default_factory=list)
-
-    @property
-    def bytes_s(self) -> int:
+    def __init__(self) -> None:
+        self.bytes_s = 0
         """The link's speed; 0 before the first sample."""
-        return round(median(self._samples))
+        self._num_moving = 0
+        self._now_s = 0.0
+        self._charged_s = 0.0
+        """What a tile would have been charged by now, had it been moving from the start."""
+        self._open = Sample()
+        self._samples: list[Sample] = []
 
-    def began(self, now_s: float) -> float:
-        """A transfer begins. Returns a mark to pass to `ended`."""
+    def began(self, now_s: float) -> Moving:
+        """A tile begins to move. Pass the result to `ended`."""
         self._advance(now_s)
         self._num_moving += 1
-        return self._charged_s
+        return Moving(self._open, self._charged_s)
 
-    def ended(self, now_s: float, mark: float, num_bytes: int) -> None:
-        """A transfer has ended. If it failed, `num_bytes` is 0, and its time doesn't count."""
+    def ended(self, now_s: float, tile: Moving, num_bytes: int) -> None:
+        """A tile has arrived. If it failed, `num_bytes` is 0, and its time doesn't count."""
         self._advance(now_s)
         self._num_moving -= 1
         if num_bytes:
-            self._sample_bytes += num_bytes
-            self._sample_s += self._charged_s - mark
-        is_complete = self._sample_s >= SAMPLE_S or not self._num_moving
-        if is_complete and self._sample_s > 0:
-            sample = max(1.0, self._sample_bytes / self._sample_s)
-            self._samples = [*self._samples, sample][-NUM_SAMPLES:]
-            self._sample_bytes, self._sample_s = 0, 0.0
+            tile.sample.num_bytes += num_bytes
+            tile.sample.took_s += self._charged_s - tile.charged_s
+        is_complete = self._open.took_s >= SAMPLE_S or not self._num_moving
+        if is_complete and self._open.took_s > 0:
+            self._samples = [*self._samples, self._open][-NUM_SAMPLES:]
+            self._open = Sample()
+        if self._samples:
+            speeds = sorted(sample.num_bytes / sample.took_s for sample in self._samples)
+            self.bytes_s = max(1, round(speeds[len(speeds) // 2]))  # of two, the faster
 
     def _advance(self, now_s: float) -> None:
         if self._num_moving:

@@ -65,8 +65,8 @@ class Pace:
 
     steps: int = 0
     """May be below H, which is then the period. 0 if nothing has been measured."""
-    round_s: float = 0.0
-    """The same in seconds."""
+    period_s: float = 0.0
+    """The same in seconds. It includes the headroom, unlike a link's `round_s`."""
     link: SiteLink | None = None
     """The link that needs these steps. None if it is the syncer's merging."""
     too_slow: dict[str, tuple[float, float]] = field(default_factory=dict, hash=False)

@@ -129,12 +129,12 @@ class TransferThreads:
         """Call `move`, which transfers a file and returns it, and add its time to the `meter`."""
         body = None
         with self._meter_lock:
-            mark = self.meter.began(time.monotonic())
+            tile = self.meter.began(time.monotonic())
         try:
             body = move()
         finally:
             with self._meter_lock:
-                self.meter.ended(time.monotonic(), mark, len(body or b""))
+                self.meter.ended(time.monotonic(), tile, len(body or b""))
         return body
 
     def note_progress(self) -> None:

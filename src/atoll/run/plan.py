@@ -5,6 +5,7 @@ parameters once per round. A round lasts H steps at the fastest site, because th
 for the others (K = 1). The size of the encoded model and the length of a round determine the load
 on each link, how much the syncer has to merge and write, and what the traffic costs. For example,
 12 billion parameters take 12 GB in int8. Sending that in 24 steps of 3 s (72 s) needs 1.3 Gbit/s.
+A real run lengthens its rounds if a link has less (`core/pace.py`). The plan suggests a larger H.
 
 A run's first rounds are shorter (`first_H`), so they decide what the links and the syncer must be
 able to carry. `choose` starts with the settings that train best. If they overload a link or the

@@ -67,7 +67,7 @@ run = "{run}"
 M = {learners}
 # How many learners a merge needs: a number, or "all".
 K = 1
-# Steps between merges of each fragment.
+# The fewest steps between merges of each fragment. Slow links add more by themselves.
 # H = {defaults.protocol.H}
 
 [service]

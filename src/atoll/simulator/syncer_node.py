@@ -92,8 +92,8 @@ class SyncerNode:
             for each in order.contributions:
                 self.contributions.pop(_key(each.cut), None)
             self._durable(ev.MergeRecovered(order, digest))
-            found = (self.world.payload.outliers, self.world.payload.cosines, busy_s)
-            merged = ev.Merged(order.fragment, order.version, digest, *found)
+            found = (self.world.payload.outliers, self.world.payload.cosines)
+            merged = ev.Merged(order.fragment, order.version, digest, *found, took_s=busy_s)
             self._after(half_s, lambda: self.tell(merged))
 
         self._after(self._busy_until_s - now_s + half_s, durable)

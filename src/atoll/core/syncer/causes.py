@@ -35,8 +35,8 @@ CAUSES = {
     f"syncer reports trouble, large packets are being dropped, usually by {SMALL_MTU} there",
     LOSSY: "the link to {who} is losing more than one packet in ten, so work arrives late or not "
     "at all. Check the cable, Wi-Fi or VPN there",
-    TOO_SLOW: "little or no work is merged from {who}, because the run doesn't wait for so slow a "
-    "link. Give it a faster link, or stop it",
+    TOO_SLOW: "the link of {who} is too slow to wait for, so little of its work may be merged. "
+    "Give it a faster link, or stop it",
     UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",
     MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
     "back: atoll retire RUN {first}",

@@ -101,7 +101,7 @@ def _fragment_news(
     if mark is not None and mark.incarnation == member.incarnation:
         merged, merged_in = mark.cut, mark.version
     if round is not None and round.awaits(member.name):
-        call, tau = round.number, min(round.tau, settings.H)  # version 0.3 refuses a longer tau
+        call, tau = round.number, min(round.tau, settings.H)  # learners refuse a longer one
     which = (fragment.number, fragment.version, fragment.digest)
     return msg.FragmentNews(*which, merged, merged_in, call, tau)
 

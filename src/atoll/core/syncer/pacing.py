@@ -1,8 +1,8 @@
 """Fits a run to its links: collects what was measured, and applies the pace (`core/pace.py`).
 
 Each learner reports the speed of its link, measured while bytes move (`core/meter.py`). So slow
-steps, an evaluation or a crash don't look like a slow link. A site that is away doesn't count, and
-neither does one whose transfers are stuck.
+steps, an evaluation or a crash don't look like a slow link. A site whose transfers are stuck
+doesn't count, and neither does one that has been away for a whole round.
 
 The pace only widens the gap between two calls (`next_call_s`), so a change takes effect at once.
 With P = 8 and rounds of 408 s, calls are 51 s apart. By then the last upload has ended, so a cut
@@ -42,7 +42,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     if not step_s:
         return False
     state.paced_s, before = state.now_s, state.pace
-    members = [member for member in state.roster.everybody() if _has_a_link(member)]
+    members = [member for member in state.roster.everybody() if _has_a_link(member, state)]
     timing = Timing(
         step_s=step_s,
         shortest_steps=settings.H,
@@ -54,16 +54,20 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     _tell(state, settings, before, out)
     for fragment in state.fragments:
         fragment.paces[-1] = max(fragment.paces[-1], state.pace.steps)
-    return state.pace.round_s < before.round_s
+    return state.pace.period_s < before.period_s
 
 
 def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
     """When the links will be free for the next call."""
-    return state.called_s + state.pace.round_s / settings.P
+    return state.called_s + state.pace.period_s / settings.P
 
 
-def _has_a_link(member: Member) -> bool:
-    return member.state != AWAY and UNSENT not in member.said.troubles
+def _has_a_link(member: Member, state: SyncerState) -> bool:
+    """Whether the learner's link counts. If rounds were short during every brief outage, the site
+    would come back to more versions than its link can catch up with.
+    """
+    is_gone = member.state == AWAY and state.now_s >= member.since_s + state.pace.period_s
+    return not is_gone and UNSENT not in member.said.troubles
 
 
 def _upload_s(member: Member, run: RunSettings) -> float:
@@ -85,15 +89,21 @@ def allowance_s(state: SyncerState, settings: ProtocolSettings) -> float:
     Just missing a long round is costly: the cut waits for the next one, and often makes the site's
     next upload useless. So the links get twice the time that they should need for a fragment.
     """
-    return 2 * state.pace.round_s / settings.P
+    return 2 * state.pace.period_s / settings.P
 
 
-def last_allowance_s(state: SyncerState, run: RunSettings) -> float:
+def last_allowance_s(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
     """The same for the last round, in which all fragments are called at once.
 
     A learner may have to fetch a fragment's previous version before it can send its cut.
     """
-    members = [m for m in guests.trusted_live(state) if m.name not in state.pace.too_slow]
+    if not settings.follows_links:
+        return 0.0
+    members = [
+        member
+        for member in guests.trusted_live(state)
+        if _has_a_link(member, state) and member.name not in state.pace.too_slow
+    ]
     return 2 * max((_download_s(m, run) + _upload_s(m, run) for m in members), default=0.0)
 
 

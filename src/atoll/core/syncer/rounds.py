@@ -187,7 +187,7 @@ class Rounds:
         fragment.in_last_round = True
         limit_s = max(self.settings.min_round_s, self.run.last_round_s)
         round.deadline_s = min(deadline_s, self._now + limit_s)
-        round.allow(pacing.last_allowance_s(self.state, self.run))
+        round.allow(pacing.last_allowance_s(self.state, self.settings, self.run))
 
     # ------------------------------------------------------------ who is there
 
@@ -226,7 +226,8 @@ class Rounds:
             return
 
         def is_waited(member: Member) -> bool:
-            if member.name in state.pace.too_slow or guests.is_left_out(state, member):
+            is_too_slow = member.name in state.pace.too_slow and not fragment.in_last_round
+            if is_too_slow or guests.is_left_out(state, member):
                 return False
             return member.state == LIVE and _is_waited_for(fragment, member)
 
@@ -448,7 +449,7 @@ class Rounds:
         usual = self.state.usual_step[0] or median([cut.tokens / cut.steps for cut in trusted])
         for member in live:
             if _was_merged_lately(fragment, member) and member.name not in cuts and member.step > 0:
-                # While the pacing learner takes H steps, one that is half as fast takes H / 2.
+                # While the pacing learner takes 24 steps, one that is half as fast takes 12.
                 speed = pacing_s / max(pacing_s, member.pace_s) if pacing_s > 0 else 1.0
                 steps = speed * self.settings.period_steps(fragment.version, self.state.pace.steps)
                 tokens = member.step_tokens or min(member.tokens / member.step, usual)
