@@ -127,6 +127,7 @@ def test_rounds_follow_a_link_that_falls_to_a_tenth_and_recovers() -> None:
 
 def test_late_site_catches_up_over_a_thin_link() -> None:
     run = start(1e9, [NEAR, Island("b", STEP_S, link=link(100), joins_at_s=300.0)], 2000)
+    assert run.go(330.0).syncer.status()["remark"] == "still downloading the model: b"
     run.until(lambda: run["b"].step > 0, 1000.0)
     since_s = run.go(300.0).now_s
     assert run.go(200.0).share_of_rounds("b", since_s) > 0.9 and period(run) == 26

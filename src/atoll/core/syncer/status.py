@@ -80,6 +80,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or state.disagreement()
         or _limited_guests(state, settings)
         or too_few
+        or _downloading(state)
         or pace,
         "period": max(settings.H, state.paced_steps),
         "pace": pace,
@@ -105,6 +106,12 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "repeated_streams": book.stream_repeats,
         "data_pass": book.turn,
     }
+
+
+def _downloading(state: SyncerState) -> str:
+    """A remark if sites have joined, but don't train yet because they are far behind."""
+    names = [m.name for m in state.roster.live() if m.said.backlog and not m.step]
+    return f"still downloading the model: {enumerated(names)}" if names else ""
 
 
 def _limited_guests(state: SyncerState, settings: ProtocolSettings) -> str:
