@@ -236,9 +236,8 @@ def main() -> int:
         if any(CELLS[name].in_bucket for name in asked.cells):
             stack.enter_context(s3_server(root / "s3"))
         pool = stack.enter_context(ThreadPoolExecutor(asked.jobs))
-        runs = [
-            pool.submit(play, n, place, root) for n in asked.cells for place in asked.first_site
-        ]
+        cases = [(name, place) for place in asked.first_site for name in asked.cells]
+        runs = [pool.submit(play, name, place, root) for name, place in cases]
         results = dict(run.result() for run in runs)
     if len(results) == len(CELLS) * len(PLACES):
         cells = {label: asdict(result) for label, result in results.items()}

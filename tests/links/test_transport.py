@@ -275,3 +275,11 @@ def test_printed_endpoint_does_not_show_the_pass(
     invite = new_syncer().invite
     endpoint = endpoint_of(invite)
     assert invite.pass_.seal not in f"{endpoint!r} {endpoint}"
+
+
+def test_only_large_tiles_show_the_speed_of_a_link(rig: Rig) -> None:
+    parcel = Parcel(LAYOUT, 0, CUT, lambda tile: FILES[tile])
+    rig.transport.send_tiles(rig.own, parcel, [2])
+    assert rig.transport.up.meter.bytes_s == 0
+    rig.transport.send_tiles(rig.own, parcel, [0])
+    assert rig.transport.up.meter.bytes_s > 0 == rig.transport.down.meter.bytes_s

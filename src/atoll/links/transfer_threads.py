@@ -125,8 +125,10 @@ class TransferThreads:
         if errors:
             raise errors[0]
 
-    def measure(self, move: Callable[[], Body | None]) -> Body | None:
-        """Call `move`, which transfers a file and returns it, and add its time to the `meter`."""
+    def measure(self, move: Callable[[], Body | None], *, counts: bool) -> Body | None:
+        """Call `move`, which transfers a file and returns it. If it `counts`, tell the `meter`."""
+        if not counts:
+            return move()
         body = None
         with self._meter_lock:
             tile = self.meter.began(time.monotonic())

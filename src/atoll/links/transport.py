@@ -11,6 +11,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from typing import Any, ClassVar, Protocol, TypeVar
 
@@ -29,6 +30,7 @@ from atoll.store.log.values import CopyDiffers, Download, Kept, TileReader
 from atoll.tensors import Layout
 from atoll.tensors.published import Published, Update, Version
 from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tiles import Tile
 
 T = TypeVar("T")
 JSON = "application/json"
@@ -186,7 +188,7 @@ class Transport(ABC):
                 self.put(connection, parcel.place, tile, body, lane)
                 return body
 
-            self.up.measure(put)
+            self.up.measure(put, counts=_shows_speed(layout.tiles[parcel.fragment], tile))
 
         self.up.carry(own, in_lane_order(layout, parcel.fragment, numbers), send)
 
@@ -265,7 +267,8 @@ class Transport(ABC):
 
         def get(name: str, max_bytes: int) -> Body | None:
             lane = tiles[tile].owner(layout.num_lanes)
-            body = self.down.measure(lambda: self.get(connection, lane, name, max_bytes))
+            move = partial(self.get, connection, lane, name, max_bytes)
+            body = self.down.measure(move, counts=_shows_speed(tiles, tile))
             self.num_received += len(body or b"")
             return body
 
@@ -281,6 +284,13 @@ def decoded(body: bytes, kind: type[T]) -> T:
         return msgspec.json.decode(body, type=kind)
     except msgspec.MsgspecError as error:
         raise LinkBrokenError(f"the answer isn't from an Atoll syncer: {error}") from error
+
+
+def _shows_speed(tiles: Sequence[Tile], number: int) -> bool:
+    """Whether a tile's time says something about the link's speed. A fragment's small tiles, such
+    as a norm's weights, take a round trip on any link.
+    """
+    return 2 * tiles[number].size >= max(tile.size for tile in tiles)
 
 
 def _check(wanted: Callable[[], bool]) -> None:
