@@ -21,6 +21,8 @@ NUMEL = NUM_BLOCKS * 8 * WIDTH**2
 NUM_COLUMNS, MAX_SITES = 16, 8
 """Site n moves column n. All sites move the last eight, so that their work agrees."""
 MOVE = 1e-5
+STEP_TOKENS = 1000
+"""For a whole site. All sites have the same batch, so that equal shares are right."""
 
 
 def pretrained() -> nn.Module:
@@ -49,6 +51,7 @@ def main(home: Path, number: int, step_s: float) -> None:
         dist.init_process_group("gloo")
     model, move = pretrained(), torch.zeros(NUM_COLUMNS)
     move[number] = move[MAX_SITES:] = MOVE
+    num_tokens = STEP_TOKENS // int(os.environ.get("WORLD_SIZE", "1"))
     loaded_s = time.monotonic()
     with atoll.join(model, invite=home / f"{number}.invite", name=f"site{number}") as learner:
         due_s = time.monotonic()
@@ -58,7 +61,7 @@ def main(home: Path, number: int, step_s: float) -> None:
                 parameter.detach().view(-1, NUM_COLUMNS).add_(move)
             due_s += step_s  # by the clock, so that all sites take the same number of steps
             time.sleep(max(0.0, due_s - time.monotonic()))
-            if not learner.step(tokens=1000):
+            if not learner.step(tokens=num_tokens):
                 break
     if os.environ.get("RANK", "0") == "0":
         save_file(model.state_dict(), home / f"{number}.safetensors")

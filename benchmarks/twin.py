@@ -28,7 +28,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -83,7 +82,7 @@ class Cell:
 THIN = ((100.0, 100.0),)
 REGIONS = tuple((mbit_s, mbit_s) for mbit_s in (5e3, 4e3, 4e3, 3e3, 3e3, 2e3, 2e3))
 CELLS = {
-    "1b-100mbit": Cell(1e9, THIN, steps=320, speed_up=8),
+    "1b-100mbit": Cell(1e9, THIN, steps=400, speed_up=8),
     "8b-1gbit": Cell(8e9, ((1e3, 1e3),), steps=300, speed_up=5),
     "8b-100mbit": Cell(8e9, THIN, steps=2400, speed_up=20),
     "12b-eight-sites": Cell(12e9, REGIONS, steps=200, speed_up=2),
@@ -101,8 +100,6 @@ class Result:
     shares: list[float]
     """Each site's part of the export, 1 being an equal part."""
     have_final_model: bool
-    usual_period: int
-    longest_period: int
     num_rounds: int
     first_step_s: float
     """From having the model to the first step, at the slowest site and at full size."""
@@ -186,14 +183,11 @@ class Twin:
         steps = steps_of_sites(export)[: len(sites)]
         finals = [load_file(self.home / f"{n}.safetensors") for n in range(len(sites))]
         waits_s = [float((self.home / f"{n}.wait").read_text()) for n in range(len(sites))]
-        periods = [status["period"] for status in statuses]
         healths = [status["health"] for status in statuses]
         unhealthy = [h["why"] for h in healths if h["state"] in ("degraded", "stopped")]
         return Result(
             shares=[round(len(steps) * own / sum(steps), 3) for own in steps],
             have_final_model=all(own[key].equal(export[key]) for own in finals for key in export),
-            usual_period=round(median(periods)),
-            longest_period=max(periods),
             num_rounds=min(fragment["version"] for fragment in statuses[-1]["fragments"]),
             first_step_s=round(max(waits_s) * self.cell.speed_up),
             healthy_share=round(1 - len(unhealthy) / len(healths), 2),

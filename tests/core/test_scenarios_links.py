@@ -100,10 +100,11 @@ def test_every_site_gets_its_share(
     run = start(params, sites, steps).go(steps * STEP_S / 2)
     assert period(run) == pytest.approx(expected, abs=1) and not degraded(run)
     assert min(finish(run).values()) > 0.9
+    assert len([code for _, code, _ in run.notes if code == "pace"]) <= 1, "the pace is steady"
 
 
 def test_status_names_the_link_that_sets_the_pace() -> None:
-    run = start(8e9, [NEAR, link(100)], 2000).go(60.0)
+    run = start(8e9, [NEAR, link(100)], 2000).go(400.0)
     said = "a round takes 204 steps, because of b's link (100 Mbit/s)"
     assert run.syncer.status()["remark"] == said
     assert [text for _, code, text in run.notes if code == "pace"] == [said]
@@ -123,6 +124,16 @@ def test_rounds_follow_a_link_that_falls_to_a_tenth_and_recovers() -> None:
         run["b"].island = replace(run["b"].island, link=link(mbit_s))
         assert period(run.go(for_s)) == pytest.approx(expected, abs=1)
     assert min(finish(run).values()) > 0.9
+
+
+def test_uploads_that_pile_up_before_a_fall_is_measured_are_worked_off(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 45.0)
+    run = start(1e9, [link(100), link(100)], 1200).go(100.0)
+    for node in run.world.learners.values():
+        node.island = replace(node.island, link=link(10))
+    assert run.go(700.0).syncer.state.roster.members["a"].arrive_s < 100.0, "an upload takes 53 s"
 
 
 def test_late_site_catches_up_over_a_thin_link() -> None:
@@ -151,7 +162,7 @@ def test_brief_outage_of_the_thin_site_costs_none_of_its_work() -> None:
     run = start(8e9, [NEAR, link(100)], 820).go(500.0)
     run["b"].cut_link()
     run.go(90.0)["b"].mend_link()
-    assert period(run.go(30.0)) == 204
+    assert run.go(30.0).syncer.state.roster.members["b"].said.backlog == 0
     assert min(finish(run).values()) > 0.9 and "too_old" not in run.fates("b")
 
 

@@ -19,7 +19,7 @@ NUM_SAMPLES = 3
 
 
 @dataclass(slots=True)
-class Sample:
+class LinkSample:
     """Some tiles' bytes, and the time that they were charged."""
 
     num_bytes: int = 0
@@ -30,7 +30,7 @@ class Sample:
 class Moving:
     """A tile under way: its sample, and the meter's `_charged_s` when it began."""
 
-    sample: Sample
+    sample: LinkSample
     charged_s: float
 
 
@@ -44,8 +44,8 @@ class Meter:
         self._now_s = 0.0
         self._charged_s = 0.0
         """What a tile would have been charged by now, had it been moving from the start."""
-        self._open = Sample()
-        self._samples: list[Sample] = []
+        self._open = LinkSample()
+        self._samples: list[LinkSample] = []
 
     def began(self, now_s: float) -> Moving:
         """A tile begins to move. Pass the result to `ended`."""
@@ -63,7 +63,7 @@ class Meter:
         is_complete = self._open.took_s >= SAMPLE_S or not self._num_moving
         if is_complete and self._open.took_s > 0:
             self._samples = [*self._samples, self._open][-NUM_SAMPLES:]
-            self._open = Sample()
+            self._open = LinkSample()
         if self._samples:
             speeds = sorted(sample.num_bytes / sample.took_s for sample in self._samples)
             self.bytes_s = max(1, round(speeds[len(speeds) // 2]))  # of two, the faster

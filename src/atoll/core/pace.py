@@ -21,7 +21,7 @@ need. If each site has data that the others lack, the run waits for every one of
 
 **A site that is behind** has to download the versions that it missed, on top of the new ones. With
 `HEADROOM` alone, that would take five rounds for each missed one. So its backlog lengthens the
-period until it has caught up.
+period until it has caught up. The same goes for uploads that have piled up.
 
 This is a pure function of what was measured. `syncer/pacing.py` applies it to a run.
 """
@@ -55,8 +55,13 @@ class SiteLink:
     mbit_s: float
     tokens_per_s: float
     backlog_s: float = 0.0
-    """How long it needs to download the versions that it has missed, and a round's new ones."""
+    """How long it needs for a round, if transfers that have piled up come on top."""
     is_guest: bool = False
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether it needs more than usual for now."""
+        return self.backlog_s > self.round_s
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from atoll.core.syncer.causes import TOO_SLOW, UNSENT, sentence, shown_speed, sl
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.quorum import pacing_step_s
 from atoll.core.syncer.roster import AWAY, Member
-from atoll.core.syncer.state import SyncerState
+from atoll.core.syncer.state import TRAINING, SyncerState
 
 EVERY_S = 0.25
 """How often to work out the pace. With hundreds of learners, every report would be too often."""
@@ -36,7 +36,9 @@ WORTH_TELLING = 1.5
 
 def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> bool:
     """Work out the pace again if it is time. Returns whether rounds have become shorter."""
-    if not settings.follows_links or not run.up_bytes or state.now_s < state.paced_s + EVERY_S:
+    if not settings.follows_links or not run.up_bytes:
+        return False
+    if state.phase != TRAINING or state.now_s < state.paced_s + EVERY_S:
         return False
     step_s = pacing_step_s(settings, guests.trusted_live(state))
     if not step_s:
@@ -117,16 +119,27 @@ def _links_of(
     for member in members:
         up_s, down_s = _upload_s(member, run), _download_s(member, run)
         num_bytes, round_s = (run.up_bytes, up_s) if up_s >= down_s else (run.down_bytes, down_s)
+        catching_up_s = down_s * (1 + member.said.backlog / settings.P)
+        sending_s = 2 * up_s if _has_piled_up(member, state, up_s / settings.P) else up_s
         link = SiteLink(
             member.name,
             round_s,
             mbit_s=8e-6 * num_bytes / round_s if round_s else 0.0,
             tokens_per_s=rates.get(member.name, usual_rate),
-            backlog_s=down_s * (1 + member.said.backlog / settings.P),
+            backlog_s=max(catching_up_s, sending_s),
             is_guest=member.name in state.guests,
         )
         links.append(link)
     return links
+
+
+def _has_piled_up(member: Member, state: SyncerState, upload_s: float) -> bool:
+    """Whether a learner's cuts queue for its link, as they do after a sudden fall in its speed.
+
+    Two uploads may overlap briefly in any round, but then both are done in twice the time of one.
+    """
+    calls_s = [state.fragments[cut.fragment].called_s(cut.call) for cut in member.said.sending]
+    return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + member.pace_s
 
 
 def _run_steps(state: SyncerState, run: RunSettings, step_s: float) -> float:
@@ -142,7 +155,8 @@ def _run_steps(state: SyncerState, run: RunSettings, step_s: float) -> float:
 def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Journal) -> None:
     """Log a period that has changed much, and sites that have become too slow."""
     period, told = max(settings.H, state.pace.steps), max(settings.H, state.told_period)
-    if max(period, told) >= WORTH_TELLING * min(period, told):
+    is_passing = state.pace.link is not None and state.pace.link.is_catching_up
+    if max(period, told) >= WORTH_TELLING * min(period, told) and not is_passing:
         state.told_period = period
         out.note("pace", explained(state, settings) or f"a round takes {period} steps again")
     for name, link in slow_links(state).items():
@@ -159,4 +173,5 @@ def explained(state: SyncerState, settings: ProtocolSettings) -> str:
     if link is None:
         return f"a round takes {steps:,} steps, because the syncer can't merge faster"
     speed = shown_speed(link.mbit_s)
-    return f"a round takes {steps:,} steps, because of {link.name}'s link ({speed})"
+    for_now = ", until it has caught up" if link.is_catching_up else ""
+    return f"a round takes {steps:,} steps, because of {link.name}'s link ({speed}){for_now}"
