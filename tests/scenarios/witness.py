@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import deque
 from typing import Any
 
 import numpy as np
@@ -43,6 +44,7 @@ class Witness:
     def __init__(self, store: Blobs) -> None:
         self._store = store
         self._num_entries, self._last_digest = 0, ""
+        self._unchecked: deque[dict[str, Any]] = deque()
         self._values: dict[int, list[np.ndarray]] = {}
         self._layout: Layout | None = None
         self.newest: dict[int, int] = {}
@@ -54,7 +56,16 @@ class Witness:
         self.syncer_pid = self.epoch = self.epoch_of_last_merge = 0
 
     def catch_up(self) -> None:
-        """Read all new entries."""
+        """Check all new entries."""
+        self._read_ahead()
+        while self._unchecked:
+            self._take(self._unchecked.popleft())
+            self._read_ahead()
+
+    def _read_ahead(self) -> None:
+        """Read the new entries and their files. Checking a large model takes so long that the run
+        could delete them meanwhile.
+        """
         while (file := self._store.get(f"log/{self._num_entries + 1:012d}")) is not None:
             digest, text = bytes(file).splitlines()
             assert hashlib.sha256(text).hexdigest() == digest.decode(), "an entry is damaged"
@@ -63,7 +74,11 @@ class Witness:
             self._num_entries, self._last_digest = self._num_entries + 1, digest.decode()
             self.epoch, self.syncer_pid = entry["epoch"], entry["owner"]["pid"]
             for fact in entry["facts"]:
-                self._take(fact)
+                if fact["type"] in ("merge", "folded"):
+                    stored = fact["stored"]
+                    names = [f"{stored['name']}.{n:04d}" for n in range(len(stored["tiles"]))]
+                    stored["files"] = [self._store.get(name) or b"" for name in names]
+                self._unchecked.append(fact | {"epoch": self.epoch})
 
     def lives_of(self, learner: str) -> set[int]:
         """The incarnations of a learner whose work has been merged."""
@@ -73,13 +88,13 @@ class Witness:
         if fact["type"] == "layout":
             self._layout = Layout.from_dict(fact["layout"])
         elif fact["type"] == "merge":
-            self._take_merge(fact["merge"], fact["stored"])
+            self._take_merge(fact["merge"], fact["stored"], fact["epoch"])
         elif fact["type"] == "folded":
             _, fragment, file = fact["stored"]["name"].split("/")
             found = sum(map(bit_sum, self._tiles(fact["stored"])))
             assert found == self.bit_sums[int(fragment), int(file[:8])], f"{file} is a bad copy"
 
-    def _take_merge(self, merge: dict[str, Any], stored: dict[str, Any]) -> None:
+    def _take_merge(self, merge: dict[str, Any], stored: dict[str, Any], epoch: int) -> None:
         fragment, version, tiles = merge["fragment"], merge["version"], self._tiles(stored)
         assert version == self.newest.get(fragment, -1) + 1, f"version {version} is out of order"
         if stored["name"].endswith(".step"):
@@ -87,7 +102,7 @@ class Witness:
             for number, kind in enumerate(kinds):
                 if not kind.is_buffer:  # a buffer's file has values, not changes
                     tiles[number] = before[number] + tiles[number]
-            self.epoch_of_last_merge = self.epoch
+            self.epoch_of_last_merge = epoch
         self._values[fragment], self.newest[fragment] = tiles, version
         self.bit_sums[fragment, version] = sum(map(bit_sum, tiles))
         for contribution in merge["contributions"]:
@@ -100,7 +115,7 @@ class Witness:
         tiles = []
         for number, digest in enumerate(stored["tiles"]):
             name = f"{stored['name']}.{number:04d}"
-            file = bytes(self._store.get(name) or b"")
+            file = bytes(stored["files"][number])
             assert hashlib.sha256(file).hexdigest()[:32] == digest, f"{name} isn't as the log says"
             tiles.append(decoded(file))
         return tiles
