@@ -92,12 +92,16 @@ def test_export_has_learned_from_two_learners_and_two_mergers_over_tls(
             learner = stack.enter_context(atoll.join(model, optimizer, invite=invite, name=name))
             sites.append((model, optimizer, learner))
             until(lambda g=goal: train() or service.counts.merges >= g, "merges", LIMIT_S)
+        # Running statistics trail weights that still move, on one machine too.
+        for _, optimizer, _ in sites:
+            optimizer.param_groups[0]["lr"] = 0.0
+        until(lambda: train() or service.counts.merges >= 44, "the model to settle", LIMIT_S)
         assert len(mergers_of(os.getpid())) == 2 and service.counts.snapshots
         assert {*fetch_status(invite)["merged_in"]} == {"early", "late"}
         exported = classifier().eval()
         exported.load_state_dict(dict(from_syncer(invite).tensors), strict=False)
     inputs, labels = examples(2000)
-    assert (exported(inputs).argmax(1) == labels).float().mean() > 0.8
+    assert (exported(inputs).argmax(1) == labels).float().mean() > 0.9
     assert not mergers_of(os.getpid())
 
 
