@@ -1,4 +1,4 @@
-"""A site of `twin.py`: `python _twin_site.py FOLDER NUMBER STEP_S`, alone or under torchrun."""
+"""A site of `twin.py`: `python _twin_site.py NUMBER STEP_S`, alone or under torchrun."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def steps_of_sites(weights: Mapping[str, Tensor]) -> list[float]:
     return [float(column) * NUM_COLUMNS / NUMEL / MOVE for column in moved]
 
 
-def main(home: Path, number: int, step_s: float) -> None:
+def main(number: int, step_s: float) -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     if "RANK" in os.environ:
         dist.init_process_group("gloo")
@@ -53,7 +53,7 @@ def main(home: Path, number: int, step_s: float) -> None:
     move[number] = move[MAX_SITES:] = MOVE
     num_tokens = STEP_TOKENS // int(os.environ.get("WORLD_SIZE", "1"))
     loaded_s = time.monotonic()
-    with atoll.join(model, invite=home / f"{number}.invite", name=f"site{number}") as learner:
+    with atoll.join(model) as learner:
         due_s = time.monotonic()
         wait_s = due_s - loaded_s
         while True:
@@ -64,11 +64,11 @@ def main(home: Path, number: int, step_s: float) -> None:
             if not learner.step(tokens=num_tokens):
                 break
     if os.environ.get("RANK", "0") == "0":
-        save_file(model.state_dict(), home / f"{number}.safetensors")
-        (home / f"{number}.wait").write_text(str(wait_s))
+        save_file(model.state_dict(), f"{number}.safetensors")
+        Path(f"{number}.wait").write_text(str(wait_s))
     if dist.is_initialized():
         dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]))
+    main(int(sys.argv[1]), float(sys.argv[2]))

@@ -19,36 +19,30 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import subprocess
 import sys
 import tempfile
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from _common import machine, processor, write_results
+from _linked_run import LinkedRun
 from _twin_site import NUMEL, steps_of_sites
 from safetensors.torch import load_file
 from scripts.s3_server import s3_server
 
 from atoll.chaos.network import Links
 from atoll.chaos.proxy import Shape
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import read_invite, write_invite
-from atoll.run.run_folder import free_port, invite_at
-from atoll.run.watcher import fetch_status
+from atoll.run.run_folder import free_port
 
 STEP_S = 2.0
 LEAST_SHARE = 0.9
 LIMIT_S = 1800.0
-ATOLL = [sys.executable, "-m", "atoll"]
-SITE = str(Path(__file__).with_name("_twin_site.py"))
+SITE = str(Path(__file__).resolve().with_name("_twin_site.py"))
 SYNCER = (
     "import runpy, atoll.tensors.tiles as tiles; tiles.TILE_NUMEL = 1 << 17; "
     "runpy.run_module('atoll', run_name='__main__')"
@@ -113,76 +107,45 @@ class Result:
 
 
 class Twin:
-    """One run. Everything that it starts ends with `stack`."""
+    """One run of a cell."""
 
-    def __init__(self, cell: Cell, has_near: bool, home: Path, stack: ExitStack) -> None:
-        self.cell, self.home, self._stack = cell, home, stack
+    def __init__(self, cell: Cell, has_near: bool, run: LinkedRun) -> None:
+        self.cell, self.run = cell, run
         self.speeds = (NEAR if has_near else cell.links[-1], *cell.links)
-        self.folder = home / "reef"
 
     def play(self) -> Result:
         cell, num_sites = self.cell, len(self.speeds)
-        if cell.in_bucket:
-            port = int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2])
-            where = ["--at", f"s3://runs/{self.home.name}"]
-        else:
-            port = free_port()
-            where = ["--address", f"127.0.0.1:{port}"]
-        size = ["--learners", str(num_sites), "--steps", str(cell.steps * num_sites)]
-        self._atoll("init", str(self.folder), *size, *where)
-        self._start("syncer", [sys.executable, "-c", SYNCER, "syncer", str(self.folder)], {})
-        self._links = Links(port, num_sites)
-        self._links.open()
-        self._stack.callback(self._links.close)
-        self._shape(1.0)
-        sites = [self._start_site(number) for number in range(num_sites)]
-        statuses = self._watch(sites)
-        self._atoll("export", str(self.folder), "--out", str(self.home / "export"))
-        return self._result(sites, statuses)
+        length = ["--steps", str(cell.steps * num_sites)]
+        links = self.run.open(num_sites, length, [sys.executable, "-c", SYNCER])
+        self._shape(links, 1.0)
+        for number in range(num_sites):
+            self.run.start_site(number, self._command(number))
+        statuses = []
+        for status in self.run.statuses(LIMIT_S):
+            statuses.append(status)
+            step = max(site["step"] for site in status["learners"].values())
+            first, last = cell.dip_steps
+            self._shape(links, 0.1 if first <= step < last else 1.0)
+        return self._result(statuses)
 
-    def _shape(self, factor: float) -> None:
+    def _shape(self, links: Links, factor: float) -> None:
         scale = factor * self.cell.speed_up * NUMEL / self.cell.params
         for number, (up, down) in enumerate(self.speeds):
-            self._links.shape([number], Shape(up * scale), Shape(down * scale))
+            links.shape([number], Shape(up * scale), Shape(down * scale))
 
-    def _start_site(self, number: int) -> subprocess.Popen[bytes]:
-        port, invite = self._links.ports[number], read_invite(self.folder / "run.invite")
-        variables = {}
-        if self.cell.in_bucket:
-            variables["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{port}"
-        else:
-            invite = replace(invite, addresses=(Address("127.0.0.1", port),))
-        write_invite(self.home / f"{number}.invite", invite)
+    def _command(self, number: int) -> list[str]:
         python = [sys.executable]
         if self.cell.num_ranks > 1 and number == len(self.speeds) - 1:
             ranks = [f"--nproc-per-node={self.cell.num_ranks}", f"--master-port={free_port()}"]
             python += ["-m", "torch.distributed.run", *ranks]
-        words = [str(self.home), str(number), str(STEP_S / self.cell.speed_up)]
-        return self._start(str(number), [*python, SITE, *words], variables)
+        return [*python, SITE, str(number), str(STEP_S / self.cell.speed_up)]
 
-    def _watch(self, sites: list[subprocess.Popen[bytes]]) -> list[dict[str, Any]]:
-        """Wait for the sites to end. Returns the run's status at every second of its training."""
-        statuses: list[dict[str, Any]] = []
-        until_s = time.monotonic() + LIMIT_S
-        while any(site.poll() is None for site in sites) and time.monotonic() < until_s:
-            time.sleep(1.0)
-            status = fetch_status(invite_at(self.folder))
-            step = max((site["step"] for site in status.get("learners", {}).values()), default=0)
-            if step and status["phase"] == "training":
-                statuses.append(dict(status))
-                first, last = self.cell.dip_steps
-                self._shape(0.1 if first <= step < last else 1.0)
-        return statuses
-
-    def _result(
-        self, sites: list[subprocess.Popen[bytes]], statuses: list[dict[str, Any]]
-    ) -> Result:
-        if any(site.poll() != 0 for site in sites):
-            raise RuntimeError(f"a site has failed, or hasn't ended: see {self.home}")
-        export = load_file(self.home / "export" / "model.safetensors")
-        steps = steps_of_sites(export)[: len(sites)]
-        finals = [load_file(self.home / f"{n}.safetensors") for n in range(len(sites))]
-        waits_s = [float((self.home / f"{n}.wait").read_text()) for n in range(len(sites))]
+    def _result(self, statuses: list[dict[str, Any]]) -> Result:
+        home, numbers = self.run.home, range(len(self.speeds))
+        export = load_file(self.run.export() / "model.safetensors")
+        steps = steps_of_sites(export)[: len(numbers)]
+        finals = [load_file(home / f"{number}.safetensors") for number in numbers]
+        waits_s = [float((home / f"{number}.wait").read_text()) for number in numbers]
         healths = [status["health"] for status in statuses]
         unhealthy = [h["why"] for h in healths if h["state"] in ("degraded", "stopped")]
         return Result(
@@ -194,25 +157,13 @@ class Twin:
             complaints=list(dict.fromkeys(unhealthy))[:3],
         )
 
-    def _start(
-        self, name: str, command: list[str], variables: dict[str, str]
-    ) -> subprocess.Popen[bytes]:
-        environment = os.environ | {"OMP_NUM_THREADS": "1"} | variables
-        with (self.home / f"{name}.log").open("wb") as log:
-            process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
-        self._stack.enter_context(process)
-        self._stack.callback(process.terminate)
-        return process
-
-    def _atoll(self, *words: str) -> None:
-        subprocess.run([*ATOLL, *words], check=True, stdout=subprocess.DEVNULL)
-
 
 def play(name: str, place: str, root: Path) -> tuple[str, Result]:
     label = f"{name}-{place}"
     (root / label).mkdir()
     with ExitStack() as stack:
-        result = Twin(CELLS[name], place == "near", root / label, stack).play()
+        run = LinkedRun(root / label, stack, CELLS[name].in_bucket)
+        result = Twin(CELLS[name], place == "near", run).play()
     print(label, json.dumps(asdict(result)), flush=True)
     return label, result
 
@@ -226,7 +177,7 @@ def main() -> int:
     asked = parser.parse_args()
     report = {"machine": machine(), "jobs": asked.jobs}
     with ExitStack() as stack:
-        root = asked.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        root = Path(asked.keep or stack.enter_context(tempfile.TemporaryDirectory())).resolve()
         if any(CELLS[name].in_bucket for name in asked.cells):
             stack.enter_context(s3_server(root / "s3"))
         pool = stack.enter_context(ThreadPoolExecutor(asked.jobs))

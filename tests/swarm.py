@@ -46,6 +46,9 @@ FIRST_WITH_SHARES = 10_000_000
 """The same for sites with unlike data."""
 FIRST_WITH_THIN_LINKS = 100_000_000
 """The same for links that are thin, lopsided and changing. From here on, odd seeds have them."""
+FIRST_WITH_OWN_WEIGHTS = 200_000_000
+"""The same for sites that load weights: mostly the same, but not always."""
+WEIGHTS = ("base", "base", "base", "other", "")
 FRAGMENT_BYTES = 10**6
 LEASE_COMES_S = 10.0
 """A learner that has just joined gets its first lease within this time."""
@@ -116,6 +119,12 @@ def _draw_world(dice: random.Random, seed: int) -> World:
         some, full = (FRAGMENT_BYTES,) * settings.P, (8 * FRAGMENT_BYTES,) * settings.P
         conditions = replace(conditions, sizes=BodySizes(some, some, full, initial=some))
         run = replace(run, up_bytes=sum(some), down_bytes=sum(some))
+    if seed >= FIRST_WITH_OWN_WEIGHTS:
+        weights = random.Random(f"weights {seed}")
+        islands = [replace(each, weights=weights.choice(WEIGHTS)) for each in islands]
+        if run.up_bytes:  # version 0 takes long enough for faults to hit it
+            slow = (weights.choice([1, 4]) * FRAGMENT_BYTES,) * settings.P
+            conditions = replace(conditions, sizes=replace(conditions.sizes, initial=slow))
     payload = None
     if seed >= FIRST_WITH_SHARES and not run.dataset_items:
         trusted = [each.name for each in islands if not each.is_guest]
@@ -454,7 +463,7 @@ def main() -> int:
     """Simulate the runs, and print a summary."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="number of runs")
-    parser.add_argument("--first", type=int, default=FIRST_WITH_THIN_LINKS, help="the first seed")
+    parser.add_argument("--first", type=int, default=FIRST_WITH_OWN_WEIGHTS, help="the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="number of processes")
     parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
     arguments = parser.parse_args()

@@ -53,14 +53,15 @@ def start(
         site if isinstance(site, Island) else Island(name, STEP_S, link=site)
         for name, site in zip("abcdefgh", sites, strict=False)
     ]
+    islands = [replace(island, weights=island.weights or "base") for island in islands]
     num_trusted = len([island for island in islands if not island.is_guest])
-    sizes = body_sizes([int(params) // P] * P, "int4", "int4")
-    sizes = replace(sizes, initial=(0,) * P)  # they have the same weights
+    sizes = body_sizes([int(params) // P] * P, "int4", "int4", initial="bf16")
     run |= {"up_bytes": sum(sizes.up), "down_bytes": sum(sizes.down)}
     run |= {"run": "reef", "budget_steps": steps * num_trusted}
     settings = settings_from({"run": run, "protocol": {"M": num_trusted}})
     conditions = Conditions(sizes=sizes, busy_s=busy_s)
-    return Run(World(settings.protocol, settings.run, islands, conditions, Work()))
+    run_settings = replace(settings.run, fragment_sizes=(int(params) // P,) * P)
+    return Run(World(settings.protocol, run_settings, islands, conditions, Work()))
 
 
 def finish(run: Run) -> dict[str, float]:
@@ -130,7 +131,7 @@ def test_uploads_that_pile_up_before_a_fall_is_measured_are_worked_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 45.0)
-    run = start(1e9, [link(100), link(100)], 1200).go(100.0)
+    run = start(1e9, [link(100), link(100)], 1200).go(180.0)  # version 0 takes 80 s
     for node in run.world.learners.values():
         node.island = replace(node.island, link=link(10))
     assert run.go(700.0).syncer.state.roster.members["a"].arrive_s < 100.0, "an upload takes 53 s"

@@ -13,6 +13,7 @@ import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import CutId
+from atoll.core.syncer.state import INITIAL
 from atoll.core.syncer.status import doing
 from atoll.simulator.network import Link
 from pair import HandLearner, HandSyncer, Run, codes, of, said, sail, sends
@@ -23,7 +24,7 @@ from pair import HandLearner, HandSyncer, Run, codes, of, said, sail, sends
 def test_no_fragment_is_called_before_version_0() -> None:
     syncer = HandSyncer("a", P=1, H=4)
     empty = HandSyncer("a", P=1, H=4)
-    empty.core.state.fragments[0].version = -1
+    empty.core.state.phase, empty.core.state.fragments[0].version = INITIAL, -1
     assert said(syncer.steps(4), words.Call)
     assert not said(empty.steps(9), words.Call)
 

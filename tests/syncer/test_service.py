@@ -8,7 +8,7 @@ import math
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from threading import Event, Thread
@@ -423,7 +423,8 @@ def test_request_that_is_repeated_while_the_log_hangs_is_applied_once(
         files = files_of(client.layout.tiles[0], "fp32", thetas(client.layout)[0])
 
         def send_version_0() -> Reply:
-            client.http.put_tiles(path, files)
+            with suppress(ConnectionError):  # once version 0 is saved, later tiles are cut off
+                client.http.put_tiles(path, files)
             return client.http.commit(path, files)
 
         ask = client.bring_layout if what == "layout" else send_version_0

@@ -193,10 +193,25 @@ class Fetch:
 
 
 @dataclass(frozen=True, slots=True)
-class UploadInitial:
-    """Upload the current parameters of every fragment as version 0."""
+class ReadOwn:
+    """Read the model's own weights, one fragment after another (`learner/start.py`)."""
 
     reason: Reason
+
+
+@dataclass(frozen=True, slots=True)
+class ForgetOwn:
+    """The own weights aren't version 0, so no download may build on them."""
+
+    reason: Reason
+
+
+@dataclass(frozen=True, slots=True)
+class UploadInitial:
+    """Upload these fragments of the own weights as version 0. Skip any that is saved meanwhile."""
+
+    reason: Reason
+    fragments: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,6 +256,8 @@ LearnerEffect = (
     | Upload
     | Forget
     | Fetch
+    | ReadOwn
+    | ForgetOwn
     | UploadInitial
     | Connect
     | UseLease

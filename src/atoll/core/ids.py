@@ -6,7 +6,9 @@ lives (*incarnation*). The learner numbers its cuts.
 
 from __future__ import annotations
 
+import hashlib
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 LONGEST_NAME = 64
@@ -58,3 +60,8 @@ class Mark:
     incarnation: int
     cut: int
     version: int
+
+
+def initial_digest(fragments: Iterable[str]) -> str:
+    """The digest of a model's initial weights, from those of its fragments' version 0."""
+    return hashlib.sha256(" ".join(fragments).encode()).hexdigest()[:32]

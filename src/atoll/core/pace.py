@@ -73,9 +73,11 @@ class Pace:
     period_s: float = 0.0
     """The same in seconds. It includes the headroom, unlike a link's `round_s`."""
     link: SiteLink | None = None
-    """The link that needs these steps. None if it is the syncer's merging."""
+    """The link that needs these steps. None if it is the syncer's merging, or `is_awaiting`."""
     too_slow: dict[str, tuple[float, float]] = field(default_factory=dict, hash=False)
     """The sites that aren't waited for, with the Mbit/s that each has and that it would need."""
+    is_awaiting: bool = False
+    """Whether the steps are for a site that is yet to come."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,13 @@ class Timing:
     """How long the syncer needs to merge every fragment once."""
     num_needed: int = 1
     """The run can't do without this many trusted sites, however slow their links are."""
+    awaited_s: float = 0.0
+    """How long a round may take at a site that is yet to come; 0 if none is expected."""
+
+    @property
+    def least_s(self) -> float:
+        """How long a round takes even if all measured links are fast."""
+        return max(self.merging_s, self.awaited_s)
 
 
 def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
@@ -99,8 +108,8 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
     round_s = _best_round_s(trusted, timing, before)
     waited_for = [site for site in trusted if site.round_s <= round_s]
     slowest = max(waited_for, key=_needed_s, default=None)
-    if slowest is None or _needed_s(slowest) <= timing.merging_s:
-        slowest, needed_s = None, timing.merging_s
+    if slowest is None or _needed_s(slowest) <= timing.least_s:
+        slowest, needed_s = None, timing.least_s
     else:
         needed_s = _needed_s(slowest)
     steps = math.ceil(min(LONGEST_PERIOD, HEADROOM * needed_s / timing.step_s))
@@ -112,7 +121,8 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
     }
     # Keep the first figures. Otherwise each new measurement would be a new warning.
     too_slow |= {name: speeds for name, speeds in before.too_slow.items() if name in too_slow}
-    return Pace(steps, HEADROOM * needed_s, slowest, too_slow)
+    is_awaiting = slowest is None and timing.awaited_s > timing.merging_s
+    return Pace(steps, HEADROOM * needed_s, slowest, too_slow, is_awaiting)
 
 
 def _needed_s(site: SiteLink) -> float:
@@ -124,7 +134,7 @@ def _best_round_s(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> fl
     shortest_s = timing.shortest_steps * timing.step_s / HEADROOM
     by_speed = sorted(sites, key=lambda site: site.round_s)
     needed_s = [site.round_s for site in by_speed[: timing.num_needed]]
-    least_s = max(shortest_s, timing.merging_s, *needed_s)
+    least_s = max(shortest_s, timing.least_s, *needed_s)
     current_s = max((s.round_s for s in sites if s.name not in before.too_slow), default=0.0)
     best_s, best_worth, tokens_per_s = least_s, 0.0, 0.0
     for site in by_speed:

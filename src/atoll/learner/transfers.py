@@ -16,7 +16,7 @@ from itertools import count
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut
+from atoll.core.ids import Cut, initial_digest
 from atoll.core.learner.state import NON_FINITE
 from atoll.core.settings import SettingsError
 from atoll.learner.island.jobs import CutJob, Jobs
@@ -25,8 +25,9 @@ from atoll.learner.run_terms import RunTerms
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Parcel, Transport
+from atoll.store.log.chain import tile_digest, version_digest
 from atoll.store.log.values import Kept
-from atoll.tensors.published import Update, Version
+from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.tile_files import TileFile
 
 INITIAL_PAUSE_S = 1.0
@@ -42,6 +43,14 @@ class FetchedVersion:
     fragment: int
     update: Update
     base: Version | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class OwnFragment:
+    """A fragment of the model's own weights, in the form of a downloaded version 0."""
+
+    fragment: int
+    update: Update
 
 
 class Transfers:
@@ -60,6 +69,8 @@ class Transfers:
         self._stopped = threading.Event()
         self._kept: dict[int, tuple[Version | None, Kept]] = {}
         """The tiles of each download that failed, and its base."""
+        self.saved_fragments: frozenset[int] = frozenset()
+        """The fragments whose version 0 the syncer has. The driver keeps this up to date."""
         self.transport = transport
 
     def stop(self, limit_s: float) -> None:
@@ -116,9 +127,10 @@ class Transfers:
                 raise GivenUpError("this cut isn't needed any more")
         return job.files.result()
 
-    def _own_files(self, fragment: int) -> list[TileFile]:
-        """The model's exact values. Only ask while joining: they are copied at a boundary."""
-        self._jobs.order(job := CutJob(fragment))
+    def _own_files(self, fragment: int, of_shard: bool = False) -> list[TileFile]:
+        """The exact values of the model, or else of its installed version."""
+        job = CutJob(fragment, of_shard=of_shard)
+        self._jobs.order(job)
         files = self.encoded(job)
         self.transport.up.note_progress()
         return [file if file.codec == "bf16" else TileFile.exact(file.values()) for file in files]
@@ -164,36 +176,60 @@ class Transfers:
 
     # ------------------------------------------------------------ version 0
 
-    def upload_initial(self) -> None:
-        """Send this model's weights as the run's version 0."""
-        self.transport.up.submit(
-            lambda own: self._tell(ev.InitialUploaded(self._upload_initial(own)))
-        )
+    def read_own(self) -> None:
+        """Read the weights that the model began with."""
+        self.transport.down.submit(lambda _: self._tell(ev.OwnRead(self._read_own())))
 
-    def _upload_initial(self, own: Connection) -> str:
-        """Send version 0 of every fragment. Returns why the syncer refused one, if it did."""
+    def _read_own(self) -> str:
+        """Pass each fragment to the driver. Returns their digest, or "" if they are unusable."""
+        digests = []
         for fragment in range(self.terms.protocol.P):
             try:
-                bodies = [each.body for each in self._own_files(fragment)]
-            except GivenUpError as error:
-                return str(error)
-            except NotFiniteError as error:
-                raise SettingsError(
-                    f"{error}, so the run can't start with this model: initialise it. After "
-                    "model.to_empty(...), call reset_parameters() on each layer"
-                ) from None
-            parcel = Parcel(self._layout, fragment, None, bodies.__getitem__)
-            for attempt in count():
-                try:
-                    self.transport.upload(
-                        own, parcel, lambda: not self._stopped.is_set(), again=attempt > 0
-                    )
-                    break
-                except LinkError as error:
-                    if is_final(error):
-                        return str(error)
-                    log.warning(
-                        "can't send fragment %d of the initial weights: %s", fragment, error
-                    )
-                    self._stopped.wait(INITIAL_PAUSE_S)
-        return ""
+                files = self._own_files(fragment)
+            except (NotFiniteError, GivenUpError):
+                return ""
+            digests.append(version_digest("", [tile_digest(file.body) for file in files]))
+            update = Update(0, digests[-1], [TileUpdate(file) for file in files])
+            self._tell(OwnFragment(fragment, update))
+        return initial_digest(digests)
+
+    def upload_initial(self, fragments: Sequence[int], of_shard: bool) -> None:
+        """Send the own weights as the run's version 0. For `of_shard`, see `CutJob`."""
+
+        def upload(own: Connection) -> None:
+            try:
+                for fragment in fragments:
+                    with suppress(GivenUpError):  # another learner was faster
+                        self._upload_initial(own, fragment, of_shard)
+            except LinkError as error:
+                self._tell(ev.InitialUploaded(str(error)))
+            else:
+                self._tell(ev.InitialUploaded())
+
+        self.transport.up.submit(upload)
+
+    def _upload_initial(self, own: Connection, fragment: int, of_shard: bool) -> None:
+        """Send a fragment until the syncer has it. Raises LinkError if that is in vain."""
+
+        def is_wanted() -> bool:
+            return fragment not in self.saved_fragments and not self._stopped.is_set()
+
+        if not is_wanted():
+            return
+        try:
+            bodies = [file.body for file in self._own_files(fragment, of_shard)]
+        except NotFiniteError as error:
+            raise SettingsError(
+                f"{error}, so the run can't start with this model: initialise it. After "
+                "model.to_empty(...), call reset_parameters() on each layer"
+            ) from None
+        parcel = Parcel(self._layout, fragment, None, bodies.__getitem__)
+        for attempt in count():
+            try:
+                self.transport.upload(own, parcel, is_wanted, again=attempt > 0)
+                break
+            except LinkError as error:
+                if is_final(error):
+                    raise
+                log.warning("can't send fragment %d of the initial weights: %s", fragment, error)
+                self._stopped.wait(INITIAL_PAUSE_S)

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut
+from atoll.core.ids import Cut, initial_digest
 from atoll.core.learner.core import LearnerCore
 from atoll.core.learner.lease_reader import LeaseReader
-from atoll.core.learner.state import JOINING, LEAVING, OVER, TRAINING
+from atoll.core.learner.state import JOINING, LEAVING, OVER, READING, TRAINING
 from atoll.core.syncer.leases import LEASES_AHEAD
 from atoll.simulator.network import Island
 from atoll.simulator.wire import Wire
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 RECONNECT_S = 0.5
 MEASURED_AFTER_S = 5.0
 """A real driver knows a link's speed after a few tiles. Here a fragment travels in one piece."""
+READ_OWN_S = 1.0
 UNLIMITED_BYTES_S = 10**12
 ITEMS_PER_STEP = 4
 """Items of the data set that a simulated step trains on."""
@@ -54,6 +55,8 @@ class LearnerNode:
         self.pace_s = 0.0
         self.waiting: list[Callable[[], None]] = []
         self.over_code = ""
+        self.own_bases: set[int] = set()
+        """The fragments that it has read from its own weights, and not downloaded in full since."""
         self.leases = LeaseReader()
         self.repeats = 0
         self.sizes = world.conditions.sizes
@@ -71,10 +74,11 @@ class LearnerNode:
         self.connection, self.waiting = 0, []
         self.step = self.tokens = 0
         self.pace_s = 0.0
-        self.over_code = ""
+        self.over_code, self.own_bases = "", set()
         self.leases, self.repeats = LeaseReader(), 0
         self.world.payload.start(self.name)
-        self.tell(ev.JoinAsked(f"{self.name}#{self.life}", self.world.payload.plan(self.name)))
+        process, plan = f"{self.name}#{self.life}", self.world.payload.plan(self.name)
+        self.tell(ev.JoinAsked(process, plan, may_use_own=bool(self.island.weights)))
         self._schedule_step()
 
     def kill(self) -> None:
@@ -163,7 +167,9 @@ class LearnerNode:
             case fx.Connect():
                 self._connect()
             case fx.UploadInitial():
-                self._upload_initial()
+                self._upload_initial(effect.fragments)
+            case fx.ReadOwn():
+                self._after(READ_OWN_S, self._read_own)
             case fx.UseLease():
                 self.leases.begin_life(self.core.state.incarnation)
                 self.leases.take(effect.lease)
@@ -283,6 +289,7 @@ class LearnerNode:
         return not connection or self.connection != connection
 
     def _upload(self, cut: Cut) -> None:
+        self._check_base(cut.fragment)
         body = self.world.payload.upload(cut)
         defect, self.corrupt_next = self.corrupt_next, ""
         took_s = self.wire.send_up_s(self.sizes.contribution_bytes(cut.fragment))
@@ -302,6 +309,9 @@ class LearnerNode:
         connection = self.connection
         version = self.world.published_version(order.fragment)
         base = -1 if order.full else self._base(order.fragment)
+        if base < 0:
+            self.own_bases.discard(order.fragment)
+        self._check_base(order.fragment)
         size = self.sizes.news_bytes(order.fragment, base, version) if version >= 0 else 0
         took_s = self.wire.send_down_s(size)
         self._measure(took_s, down_bytes_s=self.island.link.down_bytes_s)
@@ -334,17 +344,40 @@ class LearnerNode:
         holding = self.core.state.holdings[fragment]
         return max(holding.base, holding.fetched)
 
-    def _upload_initial(self, fragment: int = 0) -> None:
+    def _own_digest(self, fragment: int) -> str:
+        return f"{self.island.weights} {fragment}"
+
+    def _check_base(self, fragment: int) -> None:
+        if fragment in self.own_bases:
+            saved = self.world.syncer.first_digests[fragment]
+            assert saved == self._own_digest(fragment), f"{self.name} builds on other weights"
+
+    def _read_own(self) -> None:
+        fragments = range(self.world.settings.P)
+        if self.core.state.own == READING:
+            self.own_bases = set(fragments)
+        for fragment in fragments:
+            self.tell(ev.OwnFragmentRead(fragment))
+        self.tell(ev.OwnRead(initial_digest(map(self._own_digest, fragments))))
+
+    def _upload_initial(self, fragments: tuple[int, ...]) -> None:
         """Send one fragment after another. If this process dies, another one sends the rest."""
-        if fragment == self.world.settings.P:
+        missing = [number for number in fragments if self.core.state.holdings[number].latest < 0]
+        if not missing:
             self.tell(ev.InitialUploaded())
             return
+        fragment, *others = missing
+        took_s = self.wire.send_up_s(self.sizes.news_bytes(fragment, -1, 0))
+        if self.island.weights:
+            self._measure(took_s, up_bytes_s=self.island.link.up_bytes_s)
 
         def sent() -> None:
-            self.world.syncer.initial(fragment, self.world.payload.initial(self.name, fragment))
-            self._upload_initial(fragment + 1)
+            digest = self.world.payload.initial(self.name, fragment)
+            own = self._own_digest(fragment)
+            self.world.syncer.initial(fragment, own if self.island.weights else digest)
+            self._upload_initial(tuple(others))
 
-        self._after(self.wire.send_up_s(self.sizes.news_bytes(fragment, -1, 0)), sent)
+        self._after(took_s, sent)
 
     def _after(self, delay_s: float, action: Callable[[], None]) -> None:
         """Run `action` after a delay, if this process still exists then."""

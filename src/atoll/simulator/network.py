@@ -48,3 +48,5 @@ class Island:
     link: Link = Link()
     joins_at_s: float = 0.0
     is_guest: bool = False
+    weights: str = ""
+    """A name for the weights that it loads. Without one, it always downloads version 0."""

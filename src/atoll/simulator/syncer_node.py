@@ -30,6 +30,8 @@ class SyncerNode:
         self.life = 0
         self.epoch = 1
         self.disk_full = False
+        self.first_digests: dict[int, str] = {}
+        """Those of version 0 that are on disk, by fragment."""
         self.core = SyncerCore(world.settings, world.run)
         self.kept = self.core.durable()
         self.log: list[ev.MergeRecovered | ev.RecordRecovered] = []
@@ -69,7 +71,8 @@ class SyncerNode:
 
     def initial(self, fragment: int, digest: str) -> None:
         """Version 0 of a fragment has arrived. Write it to disk."""
-        if self.alive:
+        if self.alive and fragment not in self.first_digests:
+            self.first_digests[fragment] = digest
             self._durable(ev.MergeRecovered(fx.Merge(fragment, 0), digest))
             self.tell(ev.InitialStored(fragment, digest))
 

@@ -110,9 +110,8 @@ class TransferDesk:
             cut, fragment = call.match.get("cut"), call.match["fragment"]
             num_tiles = len(self._tiles(self._fragment(fragment)))
             raw = await call.body(COMMIT_BYTES + DIGEST_BYTES * num_tiles)
-            return Result(
-                body=msgspec.json.encode(await self.commit(call.pass_, cut, fragment, raw))
-            )
+            committed = await self.commit(call.pass_, call.learner, cut, fragment, raw)
+            return Result(body=msgspec.json.encode(committed))
 
         paths = (f"{root}/{each}/{COMMIT}" for each in (CONTRIBUTION, INITIAL))
         commits = (Command("POST", path, commit) for path in paths)
@@ -120,13 +119,15 @@ class TransferDesk:
 
     # ------------------------------------------------------------ commits
 
-    async def commit(self, pass_: Pass, cut: str | None, fragment: str, raw: bytes) -> Committed:
+    async def commit(
+        self, pass_: Pass, learner: str, cut: str | None, fragment: str, raw: bytes
+    ) -> Committed:
         """All tiles were sent. `cut` is None for version 0."""
         try:
             body = msgspec.json.decode(raw, type=Commit)
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             raise Refusal(422, "malformed", f"not a commit: {error}") from error
-        target = self._target(pass_, cut, fragment)
+        target = self._target(pass_, learner, cut, fragment)
         if target.is_done:
             return Committed()
         if len(body.tiles) != (num_tiles := len(self._tiles(target.fragment))):
@@ -188,7 +189,10 @@ class TransferDesk:
                     text = "the initial weights have infinite or NaN values: check the model"
                     raise Refusal(422, "non_finite", text)
                 stored = found.saved.stored(upload.into, len(mergers.mergers))
-                await context.workers.work(self._log_initial, target.fragment, stored)
+                # If another learner was faster, these files are deleted with the upload.
+                reserved.sealed = await context.workers.work(
+                    self._log_initial, target.fragment, stored
+                )
             finally:
                 uploads.drop(reserved.key)
             return Committed()
@@ -201,29 +205,33 @@ class TransferDesk:
         finally:
             reserved.checking, reserved.touched_s = None, time.monotonic()
 
-    def _log_initial(self, fragment: int, stored: Stored) -> None:
-        """On a worker: commit version 0 of a fragment. The first complete one wins. If the sender
-        dies halfway, the next learner sends the remaining fragments.
-        """
+    def _log_initial(self, fragment: int, stored: Stored) -> bool:
+        """On a worker: commit version 0 of a fragment. Returns whether it was the first."""
         run_log = self._context.log
         with self._initial_lock:
             run_log.catch_up()
             chains = self._driver.open_run().parameters.chains
-            if fragment not in chains:
-                run_log.wait_for(
-                    self._driver.log_initial_now(chains | {fragment: Chain(stored)}, fragment)
-                )
+            if fragment in chains:
+                return False
+            chains = chains | {fragment: Chain(stored)}
+            run_log.wait_for(self._driver.log_initial_now(chains, fragment))
+            return True
 
-    def _target(self, pass_: Pass, cut_text: str | None, fragment_text: str) -> UploadTarget:
-        """The upload that a path names, unless it can never be merged."""
+    def _target(
+        self, pass_: Pass, claimed: str, cut_text: str | None, fragment_text: str
+    ) -> UploadTarget:
+        """The upload that a path names, unless it can never be merged. The path of version 0 has no
+        learner's name, so for that the `claimed` one is used.
+        """
         driver, fragment = self._driver, self._fragment(fragment_text)
         if cut_text is None:
             if fragment in driver.open_run().parameters.chains:
                 return UploadTarget(CutId("", 0, 0), fragment, "", is_done=True)
-            life, learner = driver.initialiser()
+            life, learner = driver.initialiser(claimed)
             _check_name(pass_, learner)
             driver.check_invite(learner, pass_)
-            return UploadTarget(CutId("(version 0)", life, 0), fragment, learner, is_done=False)
+            cut = CutId(f"(version 0 from {learner})", life, 0)
+            return UploadTarget(cut, fragment, learner, is_done=False)
         if (match := _CUT.match(cut_text)) is None:
             raise Refusal(404, "unknown_path", "a cut is named learner.incarnation.number")
         cut = CutId(match[1], int(match[2]), int(match[3]))
@@ -311,13 +319,15 @@ class TransferDesk:
             # Only now, or a guest whose requests are refused could make any number of handshakes.
             self._connections.admit_handed(request.connection)
             has_pass = True
-            action = self._action(request, pass_)
+            action = self._action(request, pass_, learner)
         except Refusal as error:
             context.counts.refuse(error.code)
             action = Denied(error.status, error.code, error.sentence, error.retry_s)
         return Permit(action, has_pass, guest, max_connections)
 
-    def _action(self, request: TileRequest, pass_: Pass) -> Receive | SendFile | SendFolded:
+    def _action(
+        self, request: TileRequest, pass_: Pass, learner: str
+    ) -> Receive | SendFile | SendFolded:
         try:
             check_protocol(request.headers.get(PROTOCOL_HEADER.lower()))
         except WireError as error:
@@ -327,9 +337,8 @@ class TransferDesk:
             if request.method == "PUT" and (match := _UPLOAD.match(path)):
                 if not pass_.allows(Role.LEARNER):
                     raise Refusal(403, "role", "this invite only allows watching")
-                return self._receive(
-                    request, pass_, self._target(pass_, *match.group(1, 2)), match[3]
-                )
+                target = self._target(pass_, learner, match[1], match[2])
+                return self._receive(request, pass_, target, match[3])
             if request.method == "GET" and (match := _FILE.match(path)):
                 return self._send(*match.groups())
         raise Refusal(

@@ -137,6 +137,12 @@ class Uploads:
             if not each.sealed and name in (each.owner, key[0].learner):
                 self.drop(key)
 
+    def drop_initial(self, fragment: int) -> None:
+        """Version 0 of a fragment is saved: drop what slower learners have sent of it."""
+        for key, upload in list(self._by_key.items()):
+            if upload.upload.into and upload.upload.fragment == fragment and not upload.checking:
+                self.drop(key)
+
     def fate(self, key: UploadKey) -> tuple[str, str]:
         """What became of a dropped upload; an empty code if that is unknown."""
         return self._fates.get(key, ("", ""))

@@ -14,8 +14,8 @@ the example round from `syncer/core.py` as learner a sees it, with the functions
              the loop installs it, and keeps what steps        `_installed`
              42 to 44 changed in this fragment
 
-`fragments.py` handles the fragments. `state.py` has everything that the
-core remembers.
+`start.py` decides when training begins, and `fragments.py` handles the fragments. `state.py` has
+everything that the core remembers.
 
 **The learner always reports everything** about itself (`_report`): after each step, when something
 that the syncer is waiting for changes, and every `beat_s`. So it doesn't need to know which
@@ -42,6 +42,7 @@ from atoll.core import messages as msg
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.learner.fragments import LearnerFragments
+from atoll.core.learner.start import LearnerStart
 from atoll.core.learner.state import (
     APART,
     JOINING,
@@ -49,7 +50,10 @@ from atoll.core.learner.state import (
     LEAVING,
     NON_FINITE,
     OVER,
+    READING,
     TRAINING,
+    UNREAD,
+    UNUSED,
     Holding,
     LearnerState,
 )
@@ -86,6 +90,7 @@ class LearnerCore:
         self.state = state or LearnerState(name, holdings=[Holding(p) for p in range(settings.P)])
         self._out = fx.Outbox()
         self._fragments = LearnerFragments(settings, self.state, self._out)
+        self._start = LearnerStart(settings, self.state, self._out)
         self._must_report = False
         """The syncer should hear about the current event."""
 
@@ -123,13 +128,12 @@ class LearnerCore:
             if state.ended_why:
                 self._end_with_run()
             return
-        if state.phase == JOINING and all(holding.base >= 0 for holding in state.holdings):
+        self._start.plan()
+        if state.phase == JOINING and self._start.may_train():
             state.enter(TRAINING)
             self._out.add(fx.Joined(Reason("joined", f"life {state.incarnation} begins")))
         self._fragments.plan()
-        if state.initialise and not state.initialising and state.now_s >= state.initialise_at_s:
-            state.initialising = True
-            self._out.add(fx.UploadInitial(Reason("initialise", "the syncer asked for them")))
+        self._plan_initial_upload()
         if state.non_finite_cuts >= MAX_NON_FINITE:
             text = (
                 "the parameters have been infinite, NaN or far too large since step "
@@ -143,11 +147,24 @@ class LearnerCore:
         elif state.ended_why:
             self._end_with_run()
 
+    def _plan_initial_upload(self) -> None:
+        state, P = self.state, self.settings.P
+        is_free = not state.initialising and state.own != READING
+        if state.initialise and is_free and state.now_s >= state.initialise_at_s:
+            state.initialising = True
+            # Others may be sending too, so spread out. The first lives are numbered 1 to M.
+            first = (state.incarnation - 1) * P // self.settings.M
+            fragments = tuple((first + turn) % P for turn in range(P))
+            reason = Reason("initialise", "the syncer asked for them")
+            self._out.add(fx.UploadInitial(reason, fragments))
+
     def _end_with_run(self) -> None:
         """The run is over. Leave with its final model, or fail: a script would save whatever model
         it has as the run's result. Only a learner that was leaving anyway doesn't need it.
         """
         state = self.state
+        if state.own == READING:
+            return  # what it has installed may not be the run's
         missing = [h for h in state.holdings if max(h.base, h.fetched) < max(0, h.latest)]
         if not missing:
             self._leave(state.ended_why, ENDED)
@@ -178,7 +195,7 @@ class LearnerCore:
         for at_s in (state.settle_at_s, state.end_at_s):
             if state.now_s < at_s:  # these are never cleared, and a past deadline would busy-loop
                 due_s = min(due_s, at_s)
-        return min(due_s, self._fragments.next_deadline_s())
+        return min(due_s, self._fragments.next_deadline_s(), self._start.next_deadline_s())
 
     def snapshot(self) -> LearnerState:
         """A copy of the core's state."""
@@ -221,6 +238,7 @@ class LearnerCore:
             case ev.JoinAsked():
                 state.enter(JOINING)
                 state.process, state.plan = event.process, event.plan
+                state.own = UNREAD if event.may_use_own else UNUSED
                 state.beat_at_s = state.now_s + self.settings.beat_s
                 self._out.add(CONNECT)
             case ev.LinkUp():
@@ -233,6 +251,11 @@ class LearnerCore:
                 self._out.add(CONNECT)
             case ev.LinkMeasured():
                 state.link = event
+            case ev.OwnFragmentRead():
+                self._start.fragment_read(event)
+            case ev.OwnRead():
+                self._start.all_read(event)
+                self._must_report = True
             case ev.InitialUploaded():
                 # Send them again as long as the syncer asks: we may be the only trusted learner.
                 pause_s = self.settings.beat_s if event.why_not else RESEND_INITIAL_S
@@ -289,7 +312,7 @@ class LearnerCore:
             troubles=tuple(state.troubles),
             sending=sending,
             sent=sent,
-            ahead=state.data_ahead if state.begun else 0,
+            ahead=state.data_ahead if state.begun or state.phase == TRAINING else 0,
             positions=self._positions_to_report(),
             leaving=leaving,
             is_done=is_done,
@@ -298,6 +321,7 @@ class LearnerCore:
             up_bytes_s=state.link.up_bytes_s,
             down_bytes_s=state.link.down_bytes_s,
             backlog=self._fragments.backlog(),
+            initial="" if state.begun else state.own_digest,
         )
         self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
 
@@ -363,7 +387,7 @@ class LearnerCore:
     def _apply_news(self, news: msg.News) -> None:
         state = self.state
         state.begun = state.begun or news.phase != INITIAL
-        state.paced_steps = news.period
+        state.paced_steps, state.initial = news.period, news.initial
         state.initialise = news.initialise and not state.begun
         if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
             state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
@@ -396,6 +420,7 @@ class LearnerCore:
         """
         state = self.state
         if state.incarnation:
+            state.own = UNUSED
             self._out.note(
                 "new_life", "joining again from the run's current model; unmerged work is dropped"
             )

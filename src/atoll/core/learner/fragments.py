@@ -55,10 +55,12 @@ from atoll.core.arithmetic import smooth, total
 from atoll.core.events import NEVER
 from atoll.core.ids import Cut, CutId
 from atoll.core.learner.state import (
+    HELD,
     JOINING,
     LAST_CUT,
     LEAVING,
     NON_FINITE,
+    READING,
     TRAINING,
     Holding,
     LearnerState,
@@ -156,14 +158,15 @@ class LearnerFragments:
         turns. Otherwise the first fragments would be out of date again before the last ones had
         been downloaded at all, and work on those would never be merged.
         """
-        if not self.state.begun or not self.state.linked:
+        if not self.state.begun or not self.state.linked or self.state.own == READING:
             return
+        first_download = 1 if self.state.own == HELD else 0
         for h in sorted(self.state.holdings, key=lambda h: h.fetch_began_s):
             if h.latest <= max(h.base, h.fetched) or h.fetching >= 0 or h.fetch_again_s < NEVER:
                 continue
             if self.state.phase == LEAVING and not self._awaits_fate(h):
                 continue  # nobody will train on it
-            if self.state.phase == JOINING and h.fetched >= 0:
+            if self.state.phase == JOINING and h.fetched >= first_download:
                 continue  # fetch missing fragments first, so that training can start
             if self._is_large(h) and any(
                 each.fetching >= 0 and self._is_large(each) for each in self.state.holdings
@@ -193,7 +196,8 @@ class LearnerFragments:
             text = f"fragment {event.fragment} was not asked for"
             self._out.refuse(self.state.name, "unasked", text)
             return
-        if h.base >= 0:  # joining fetches all fragments together, which skews the timing
+        # Joining fetches all fragments together, which skews the timing.
+        if h.base >= 0 and self.state.phase != JOINING:
             self.state.fetch_s = smooth(self.state.fetch_s, self._now - h.heard_s)
         h.fetching, h.full = -1, False
         h.fetched = max(h.fetched, event.version)
@@ -218,7 +222,10 @@ class LearnerFragments:
             limit = self.settings.P
         room = limit - len([h for h in self.state.holdings if h.install is not None])
         waiting = [
-            h for h in self.state.holdings if h.install is None and h.base < h.fetched <= h.latest
+            h
+            for h in self.state.holdings
+            # The own weights are installed as version 0 before that is announced.
+            if h.install is None and h.base < h.fetched <= max(0, h.latest)
         ]
         for h in sorted(waiting, key=lambda h: (h.base - h.fetched, h.heard_s, h.number)):
             if room <= 0:
@@ -235,7 +242,7 @@ class LearnerFragments:
         """How to install the new version: see the table at the top."""
         settings, ledger, scale = self.settings, h.ledger, 0.0
         mine = ledger.find(h.merged_cut) if h.base < h.merged_in <= h.fetched else None
-        if h.base < 0:
+        if h.base < 0 or self.state.phase == JOINING:
             rule, code = "set", "joined"
         elif mine is not None and settings.receipt == "overwrite":
             rule, code = "set", "overwritten"
@@ -323,7 +330,7 @@ class LearnerFragments:
     def _can_cut(self, h: Holding) -> bool:
         """Whether there is a call, and a cut at the next boundary could be merged."""
         base = h.install.version if h.install is not None else h.base
-        if not h.call or h.cut is not None or base < 0:
+        if not h.call or h.cut is not None or base < 0 or not self.state.begun:
             return False
         if h.merged_in > base and h.ledger.find(h.merged_cut) is not None:
             return False  # this work is merged already, in a version that isn't installed yet

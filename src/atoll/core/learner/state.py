@@ -37,6 +37,9 @@ NEXT_PHASES = {
     OVER: (),
 }
 
+UNREAD, READING, HELD, UNUSED = "unread", "reading", "held", "unused"
+"""What has become of the weights that the learner began with, see `start.py`."""
+
 NON_FINITE = "non_finite"
 """Code for parameters with infinite or NaN values."""
 
@@ -167,6 +170,12 @@ class LearnerState:
 
     begun: bool = False
     """The run has a version 0."""
+    initial: str = ""
+    """The digest of the run's initial weights, see `News`."""
+    own: str = UNUSED
+    """`HELD` if the own weights were installed as version 0. Then follow their digest, and when."""
+    own_digest: str = ""
+    own_read_s: float = 0.0
     initialise: bool = False
     """The syncer wants version 0 from this learner."""
     initialising: bool = False

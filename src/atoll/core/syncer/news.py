@@ -38,7 +38,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import TOO_SLOW, sentence, slow_links
 from atoll.core.syncer.roster import Member
-from atoll.core.syncer.state import INITIAL, Fragment, SyncerState
+from atoll.core.syncer.state import Fragment, SyncerState
 
 LONGEST_SENTENCE = 1000
 """Sentences are truncated to this length. A learner might refuse a message with a longer one, and
@@ -65,7 +65,7 @@ def news_for(
         merged=min(state.spent, state.length(run)),
         budget=state.length(run),
         in_steps=run.unit == "steps",
-        initialise=state.phase == INITIAL and life == state.initialiser_life,
+        initialise=state.is_asked_for_initial(member),
         fragments=tuple(
             [
                 _fragment_news(each, member, settings)
@@ -84,6 +84,7 @@ def news_for(
         ),
         warning=member.warning or _link_warning(state, member),
         period=state.paced_steps,
+        initial=state.initial,
     )
 
 

@@ -9,6 +9,10 @@ With P = 8 and rounds of 408 s, calls are 51 s apart. By then the last upload ha
 doesn't grow old while it waits for the link. The gap is a time, and not a number of steps: among
 many learners, there is always one that takes 2 more steps in just over one step's time.
 
+**A site that is yet to come** is assumed to have a thin link. Sites take unlike times to load a
+large model. With short rounds meanwhile, one that is three minutes late would first have to
+download for 40 minutes (8 billion parameters at 100 Mbit/s). This way it can start at once.
+
 **Limits follow the period**: how old a cut may be, how much it weighs, and how long a round may
 take. If a link recovers and the period falls from 204 to 24, cuts of 204 steps are still on their
 way. So limits use the longest period of a fragment's last few rounds (`Fragment.paced_steps`).
@@ -26,10 +30,14 @@ from atoll.core.syncer.causes import TOO_SLOW, UNSENT, sentence, shown_speed, sl
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.quorum import pacing_step_s
 from atoll.core.syncer.roster import AWAY, Member
-from atoll.core.syncer.state import TRAINING, SyncerState
+from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
 
 EVERY_S = 0.25
 """How often to work out the pace. With hundreds of learners, every report would be too often."""
+AWAITED_BYTES_S = 100e6 / 8
+"""The speed that is assumed for a site that is yet to come."""
+AWAITED_S = 600.0
+"""How long after the newest site the next one is still expected."""
 WORTH_TELLING = 1.5
 """The log mentions the period again when it has changed by this factor."""
 
@@ -38,7 +46,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     """Work out the pace again if it is time. Returns whether rounds have become shorter."""
     if not settings.follows_links or not run.up_bytes:
         return False
-    if state.phase != TRAINING or state.now_s < state.paced_s + EVERY_S:
+    if state.phase not in (INITIAL, TRAINING) or state.now_s < state.paced_s + EVERY_S:
         return False
     step_s = pacing_step_s(settings, guests.trusted_live(state))
     if not step_s:
@@ -51,6 +59,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
         run_steps=_run_steps(state, run, step_s),
         merging_s=settings.P * median(state.merges_s),
         num_needed=len(members) if shares.are_in_force(state, run) else settings.quorum,
+        awaited_s=run.down_bytes / AWAITED_BYTES_S if _awaits_a_site(state, settings) else 0.0,
     )
     state.pace = pace_of(_links_of(members, state, settings, run), timing, before)
     _tell(state, settings, before, out)
@@ -62,6 +71,15 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
 def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
     """When the links will be free for the next call."""
     return state.called_s + state.pace.period_s / settings.P
+
+
+def _awaits_a_site(state: SyncerState, settings: ProtocolSettings) -> bool:
+    """Whether a site hasn't joined yet, or its link hasn't been measured."""
+    if state.now_s >= state.new_site_s + AWAITED_S:
+        return False
+    reports = [member.said for member in guests.trusted_live(state)]
+    is_unknown = any(not (said.up_bytes_s or said.down_bytes_s) for said in reports)
+    return is_unknown or len(state.processes) < settings.M
 
 
 def _has_a_link(member: Member, state: SyncerState) -> bool:
@@ -155,13 +173,14 @@ def _run_steps(state: SyncerState, run: RunSettings, step_s: float) -> float:
 def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Journal) -> None:
     """Log a period that has changed much, and sites that have become too slow."""
     period, told = max(settings.H, state.pace.steps), max(settings.H, state.told_period)
-    is_passing = state.pace.link is not None and state.pace.link.is_catching_up
+    link = state.pace.link
+    is_passing = state.pace.is_awaiting or (link is not None and link.is_catching_up)
     if max(period, told) >= WORTH_TELLING * min(period, told) and not is_passing:
         state.told_period = period
         out.note("pace", explained(state, settings) or f"a round takes {period} steps again")
-    for name, link in slow_links(state).items():
+    for name, speeds in slow_links(state).items():
         if name not in before.too_slow:
-            out.note(TOO_SLOW, sentence(TOO_SLOW, {name: link}))
+            out.note(TOO_SLOW, sentence(TOO_SLOW, {name: speeds}))
             out.notify([name])
 
 
@@ -170,6 +189,8 @@ def explained(state: SyncerState, settings: ProtocolSettings) -> str:
     steps, link = state.pace.steps, state.pace.link
     if steps <= settings.H:
         return ""
+    if state.pace.is_awaiting:
+        return f"a round takes {steps:,} steps until every site has joined and its link is measured"
     if link is None:
         return f"a round takes {steps:,} steps, because the syncer can't merge faster"
     speed = shown_speed(link.mbit_s)

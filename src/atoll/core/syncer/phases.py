@@ -1,6 +1,6 @@
 """The phases of a run, from version 0 to its end.
 
-    initialising   nobody trains until version 0 of every fragment is on disk
+    initialising   nothing is merged until version 0 of every fragment is on disk
     training       until the budget is merged, or somebody stops the run
     finishing      one last round of each fragment, so that the last steps count
     ended
@@ -15,6 +15,10 @@ afterwards, so a restart can't take the run back to a phase before the one they 
 nothing for `RunSettings.fragment_s`, the syncer asks the next one. Say that a sends 5 of 8
 fragments, and its machine dies. Two minutes later the syncer asks b. The 5 fragments stay, and b
 sends the other 3.
+
+Trusted learners with the very same weights are *helpers*. Each begins with another fragment, and
+skips those that are saved. So a site beside the syncer sends nearly all of them, whoever came
+first, and sites with like links share the work. They all train meanwhile (`learner/start.py`).
 """
 
 from __future__ import annotations
@@ -59,8 +63,10 @@ class Phases:
         elif state.phase == INITIAL and all(fragment.version >= 0 for fragment in fragments):
             text = "the initial weights are saved"
             self._propose(TRAINING, text)
-        elif state.phase == INITIAL and state.initialise_at_s == NEVER:
-            self._name_initialiser()
+        elif state.phase == INITIAL:
+            if state.initialise_at_s == NEVER:
+                self._name_initialiser()
+            self._name_helpers()
 
     def _propose(self, phase: str, why: str, code: str = "", wait: bool = True) -> None:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
@@ -74,7 +80,9 @@ class Phases:
         state = self.state
         self.out.note(state.phase, "ending the run: " * (state.phase == FINISHING) + state.why)
         self.out.notify(state.roster.members)
-        state.initialise_at_s = NEVER
+        state.initialise_at_s, state.helpers = NEVER, []
+        if state.phase == TRAINING and any(member.step for member in state.roster.live()):
+            self._rounds.call_due()  # fragments have become due while version 0 was on its way
         if state.phase == FINISHING:
             self._rounds.finish()
 
@@ -107,12 +115,31 @@ class Phases:
         live = [name for name in state.roster.names(LIVE) if name not in state.guests]
         if not live or self.run.initial != "learner":
             return
+        # With other weights, all who have begun to train would lose their work.
+        live = [name for name in live if name in state.helpers] or live
         later = [name for name in live if name > state.initialiser]
         state.initialiser = later[0] if later else live[0]
         state.initialiser_life = state.roster.members[state.initialiser].incarnation
         state.initialise_at_s = state.now_s + self.run.fragment_s
         self.out.note("initialiser", f"asking {state.initialiser} for the initial weights")
         self.out.notify([state.initialiser])
+
+    def _name_helpers(self) -> None:
+        """Announce the digest of the initialiser's weights, and ask the learners that have them."""
+        state = self.state
+        initialiser = state.roster.current(state.initialiser, state.initialiser_life)
+        if initialiser is None or not initialiser.said.initial:
+            return
+        if state.initial != initialiser.said.initial:
+            state.initial = initialiser.said.initial
+            self.out.notify(state.roster.members)
+        alike = [
+            member for member in state.roster.everybody() if member.said.initial == state.initial
+        ]
+        others = [m.name for m in alike if m is not initialiser and m.name not in state.guests]
+        helpers = others[: len(state.fragments)]  # more would only send the same fragments
+        self.out.notify(set(helpers) ^ set(state.helpers))
+        state.helpers = helpers
 
     def no_initialiser(self) -> None:
         """Stop asking a learner for version 0."""

@@ -33,7 +33,7 @@ from atoll.core.arithmetic import median, smooth
 from atoll.core.events import NEVER
 from atoll.core.ids import Cut, Mark
 from atoll.core.messages import WANTED
-from atoll.core.reasons import ENDED, LIFE_OVER, Reason
+from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import guests, pacing, shares
 from atoll.core.syncer.admission import refusal
@@ -50,7 +50,7 @@ from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.news import fates_of
 from atoll.core.syncer.quorum import ABANDONED, THIN, Round, new_round, pacing_step_s
 from atoll.core.syncer.roster import LIVE, Member
-from atoll.core.syncer.state import FINISHING, Fragment, SyncerState
+from atoll.core.syncer.state import FINISHING, TRAINING, Fragment, SyncerState
 from atoll.core.syncer.status import awaited
 
 CALLS_REMEMBERED = 8
@@ -109,9 +109,9 @@ class Rounds:
     def call_due(self) -> None:
         """Call every fragment that may be called now."""
         self.state.call_at_s = NEVER
-        if self.state.phase in (FINISHING, ENDED):
+        if self.state.phase != TRAINING:
             return
-        blocked = [not f.at_rest or f.version < 0 for f in self.state.fragments]
+        blocked = [not fragment.at_rest for fragment in self.state.fragments]
         while (index := self.state.schedule.pick(self._needed(), blocked)) >= 0:
             call_at_s = pacing.next_call_s(self.state, self.settings)
             if self._now < call_at_s:

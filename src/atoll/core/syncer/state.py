@@ -32,7 +32,7 @@ from typing import TypeVar
 
 from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
-from atoll.core.ids import Cut, CutId, Mark
+from atoll.core.ids import Cut, CutId, Mark, initial_digest
 from atoll.core.pace import Pace
 from atoll.core.plans import SitePlan, difference, length_of
 from atoll.core.reasons import ENDED
@@ -219,6 +219,10 @@ class SyncerState:
     """The learner that was asked to send version 0. The next fields are its life and deadline."""
     initialiser_life: int = 0
     initialise_at_s: float = NEVER
+    helpers: list[str] = field(default_factory=list)
+    """The learners that have the same weights as the initialiser, and send them too."""
+    initial: str = ""
+    """See `News`."""
 
     record_number: int = 0
     pending: dict[int, Record] = field(default_factory=dict)
@@ -328,6 +332,11 @@ class SyncerState:
             return True
         return ours is not None and ours.data == theirs.data
 
+    def is_asked_for_initial(self, member: Member) -> bool:
+        """Whether this learner should send its weights as version 0."""
+        is_asked = member.incarnation == self.initialiser_life or member.name in self.helpers
+        return self.phase == INITIAL and is_asked
+
     def was_replaced(self, name: str, process: str) -> bool:
         """Whether a newer process has taken over this process's name."""
         return _key(name, process) in self.replaced
@@ -436,6 +445,8 @@ class SyncerState:
         goes_on = self.phase in (FINISHING, ENDED) and fields["phase"] == TRAINING
         if self.phase == INITIAL:
             self.new_site_s = self.now_s
+            # Nothing is merged before this record, so the digests are those of version 0.
+            self.initial = initial_digest(fragment.digest for fragment in self.fragments)
         self.phase, self.why = fields["phase"], fields["why"]
         self.budget = int(fields["budget"])
         if self.proposed == self.phase:

@@ -155,7 +155,10 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
             return f"reading the initial weights from a file: {ready}"
         if not state.initialiser_life:
             return f"waiting for a learner to send the initial weights: {ready}"
-        return f"{state.initialiser} is sending the initial weights: {ready}"
+        senders = enumerated([state.initialiser, *state.helpers])
+        text = f"{senders} {'are' if state.helpers else 'is'} sending the initial weights"
+        is_training = any(member.step for member in state.roster.everybody())
+        return f"{text}: {ready}" + ("; training has begun" if is_training else "")
     live = state.roster.count(LIVE)
     if not state.roster.everybody() and not state.missing and state.processes:
         share = state.spent / max(1, state.length(run))

@@ -61,6 +61,8 @@ class CutJob:
     fragment: int
     id: CutId | None = None
     codec: Codec | None = None
+    of_shard: bool = False
+    """Take the exact values from the installed version, which training hasn't changed."""
     files: Future[list[TileFile]] = field(default_factory=Future)
     """The encoded tiles, or NotFiniteError."""
     was_sent: bool = False
@@ -117,6 +119,7 @@ class JobHeader:
     files: Sequence[Sequence[Codec | None]] = ()
     """The codecs of each portion's `_Files`."""
     lease: NewLease | None = None
+    of_shard: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,7 +241,7 @@ class Jobs:
         if isinstance(job, NewLease):
             header = JobHeader(lease=job)
         elif isinstance(job, CutJob):
-            header = JobHeader(job.fragment, codec=job.codec)
+            header = JobHeader(job.fragment, codec=job.codec, of_shard=job.of_shard)
         else:
             about = (
                 job.update.version,
@@ -366,7 +369,9 @@ class Jobs:
         try:
             with self._timed("encode"):
                 copied = self.model.staging(task.room, fragment)
-                encoded = self.shard.encode(fragment, copied, task.header.codec)
+                encoded = self.shard.encode(
+                    fragment, copied, task.header.codec, task.header.of_shard
+                )
         except NotFiniteError as error:
             not_finite = str(error)
         self.model.give_back(task.room)

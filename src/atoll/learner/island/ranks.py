@@ -50,7 +50,7 @@ T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """What a process sends at a boundary. Only the first sets the fields `stop` to `period`."""
+    """What a process sends at a boundary. Only the first sets the fields `stop` to `text`."""
 
     ready: int = 0
     """How many jobs it has done or is ready to do, in total."""
@@ -71,6 +71,7 @@ class Row(NamedTuple):
     in_steps: bool = False
     is_over: bool = False
     period: int = 0
+    has_begun: bool = False
     end: int = 0
     """How the learner ended; 0 while it is running."""
     code: str = ""
@@ -83,7 +84,7 @@ class Row(NamedTuple):
         _ROW.pack_into(into, 0, *self[:-2], self.code.encode(), text)
 
 
-_ROW = struct.Struct(f"<qqqd???dqqqq??qq32s{TEXT_BYTES}s")
+_ROW = struct.Struct(f"<qqqd???dqqqq??q?q32s{TEXT_BYTES}s")
 
 
 class Alone:

@@ -89,9 +89,11 @@ class ModelShard:
         lists = self.portions[fragment], self._values[fragment], self._windows[fragment]
         return zip(*lists, strict=True)
 
-    def encode(self, fragment: int, copied: Staging, codec: Codec | None) -> list[Encoded]:
+    def encode(
+        self, fragment: int, copied: Staging, codec: Codec | None, of_shard: bool = False
+    ) -> list[Encoded]:
         """Turn a copy of the model's values into a cut. Without a codec, encode the values
-        themselves, without loss. Raises NotFiniteError.
+        themselves without loss, or with `of_shard` the installed version's. Raises NotFiniteError.
         """
         found = []
         for portion, values, windows in self._each(fragment):
@@ -107,7 +109,7 @@ class ModelShard:
                     now, old = copied[overlap.of][overlap.there].to(HOST), published[overlap.here]
                     with _writing(work, overlap.here) as out:
                         if codec is None:
-                            out.copy_(now)
+                            out.copy_(old if of_shard else now)
                         elif portion.tile.is_buffer:  # a bf16 model only has a rounded copy
                             out.copy_(torch.where(now == old.to(now.dtype), old, now))
                         else:

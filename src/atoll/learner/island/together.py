@@ -176,9 +176,7 @@ class Together:
         self.leaves_within_s = min(row.leaves_within_s for row in rows)
         self.now_s = first.now_s
         mailbox.joined, mailbox.incarnation = first.joined, first.incarnation
-        mailbox.progress = RunProgress(
-            first.merged, first.budget, first.settled, first.in_steps, first.is_over, first.period
-        )
+        mailbox.progress = RunProgress._make(getattr(first, name) for name in RunProgress._fields)
         for rank, row in enumerate(rows):
             if row.end == HAS_DIED:
                 mailbox.cause = mailbox.cause or LinkError(f"in process {rank}: {row.text}")

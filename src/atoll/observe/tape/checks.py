@@ -16,7 +16,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.ids import Cut, CutId
-from atoll.core.learner.state import OVER, LearnerState
+from atoll.core.learner.state import HELD, OVER, READING, LearnerState
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.state import Fragment, SyncerState
 
@@ -215,7 +215,8 @@ def check_learner(state: LearnerState) -> list[str]:
             wrong.append(f"the ledger of fragment {holding.number} is off by {off} tokens")
         if holding.ledger.origin > state.tokens:
             wrong.append(f"fragment {holding.number} counts more tokens than were trained")
-        if holding.base > holding.latest:
+        is_own = holding.base == 0 and state.own in (READING, HELD)
+        if holding.base > holding.latest and not is_own:
             wrong.append(f"fragment {holding.number} holds a version that was never announced")
         cuts += int(holding.cut is not None)
     if cuts > 2:

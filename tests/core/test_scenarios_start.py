@@ -1,0 +1,84 @@
+"""Sites that load the same large model train at once, while version 0 is still on its way."""
+
+from __future__ import annotations
+
+import pytest
+
+from atoll.core.learner.state import TRAINING
+from atoll.core.syncer.state import INITIAL
+from atoll.simulator.network import Island
+from core.test_scenarios_links import NEAR, STEP_S, finish, link, period, start
+from pair import Run
+
+THIN = link(100)
+ALL_OF_IT_S = 1280.0
+"""How long version 0 of 8 billion parameters takes on that link."""
+
+
+def training(run: Run) -> set[str]:
+    return {name for name, node in run.world.learners.items() if node.core.state.phase == TRAINING}
+
+
+def until_saved(run: Run) -> float:
+    run.until(lambda: run.syncer.state.phase != INITIAL, 3 * ALL_OF_IT_S)
+    return run.now_s
+
+
+def test_sites_train_at_once_and_share_the_upload_and_none_of_that_work_is_lost() -> None:
+    run = start(8e9, [THIN, THIN], 820).go(10.0)
+    assert training(run) == {"a", "b"}
+    assert "a, b are sending" in run.syncer.status()["waiting"]
+    assert until_saved(run) == pytest.approx(ALL_OF_IT_S / 2, rel=0.05)
+    first = run.go(700.0).syncer.state.roster.members["b"]
+    assert first.merged_tokens == sum(first.through) and min(first.through) > 300 * 100
+    assert min(finish(run).values()) > 0.9
+
+
+def test_near_site_sends_version_0_although_the_far_one_came_first() -> None:
+    near = Island("b", STEP_S, link=NEAR, joins_at_s=15.0)
+    run = start(8e9, [THIN, near], 820)
+    assert until_saved(run) < 20.0 and run.syncer.state.initialiser == "a"
+
+
+@pytest.mark.parametrize("late_s", [20.0, 180.0, 550.0])
+def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> None:
+    late = Island("b", STEP_S, link=THIN, joins_at_s=late_s)
+    run = start(8e9, [NEAR, late], 4000).go(late_s)
+    assert run.syncer.status()["pace"].startswith("a round takes 204 steps until every site")
+    assert max(fragment.version for fragment in run.syncer.state.fragments) > 0
+    assert training(run.go(30.0)) == {"a", "b"}
+    assert min(finish(run).values()) > 0.9
+
+
+def test_rounds_shorten_when_an_expected_site_does_not_come() -> None:
+    run = start(8e9, [NEAR, Island("b", STEP_S, joins_at_s=10**4)], 2000)
+    assert period(run.go(590.0)) == 204 and period(run.go(20.0)) <= 24
+
+
+def test_site_with_other_weights_waits_for_the_download() -> None:
+    other = Island("b", STEP_S, link=link(1000), joins_at_s=1.0, weights="other")
+    run = start(8e9, [THIN, other], 2000)
+    until_saved(run)
+    assert training(run) == {"a"}
+    assert training(run.go(400.0)) == {"a", "b"}
+
+
+def test_helper_takes_over_from_a_dead_initialiser_before_a_site_with_other_weights() -> None:
+    other = Island("b", STEP_S, link=THIN, joins_at_s=1.0, weights="other")
+    run = start(8e9, [THIN, other, Island("c", STEP_S, link=THIN, joins_at_s=2.0)], 2000).go(50.0)
+    run.world.learners["a"].kill()
+    until_saved(run)
+    assert run.syncer.state.initialiser == "c"
+    assert "other_weights" not in [code for _, code, _ in run.notes]
+
+
+def test_work_on_weights_that_never_became_version_0_is_dropped() -> None:
+    other = Island("b", STEP_S, link=NEAR, joins_at_s=1.0, weights="other")
+    guest = Island("c", STEP_S, link=NEAR, joins_at_s=2.0, is_guest=True)
+    run = start(8e9, [THIN, other, guest], 2000).go(50.0)
+    assert training(run) == {"a", "c"} and not run.syncer.state.helpers, "guests never send it"
+    run.world.learners["a"].kill()
+    until_saved(run)
+    run.go(200.0)  # the simulator checks what every cut builds on
+    assert "other_weights" in [code for _, code, _ in run.notes]
+    assert run.syncer.state.roster.members["c"].merged_tokens
