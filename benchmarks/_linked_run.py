@@ -40,7 +40,11 @@ class LinkedRun:
             port = free_port()
             where = ["--address", f"127.0.0.1:{port}"]
         _atoll("init", str(self._folder), "--learners", str(num_sites), *options, *where)
-        self._start("syncer", [*atoll, "syncer", str(self._folder)], {})
+        syncer = self._start("syncer", [*atoll, "syncer", str(self._folder)], {})
+        while not fetch_status(invite_at(self._folder)):
+            if syncer.poll() is not None:
+                raise RuntimeError(f"the syncer has failed: see {self.home}")
+            time.sleep(0.5)
         self._links = Links(port, num_sites)
         self._links.open()
         self._stack.callback(self._links.close)

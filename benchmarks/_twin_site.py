@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import sys
 import time
 from collections.abc import Mapping
+from itertools import count
 from pathlib import Path
 
 import torch
@@ -56,16 +58,16 @@ def main(number: int, step_s: float) -> None:
     with atoll.join(model) as learner:
         due_s = time.monotonic()
         wait_s = due_s - loaded_s
-        while True:
+        for num_steps in count(1):  # noqa: B007  # it is reported below
             for parameter in model.parameters():
                 parameter.detach().view(-1, NUM_COLUMNS).add_(move)
-            due_s += step_s  # by the clock, so that all sites take the same number of steps
+            due_s += step_s  # by the clock, so that all sites train equally fast
             time.sleep(max(0.0, due_s - time.monotonic()))
             if not learner.step(tokens=num_tokens):
                 break
     if os.environ.get("RANK", "0") == "0":
         save_file(model.state_dict(), f"{number}.safetensors")
-        Path(f"{number}.wait").write_text(str(wait_s))
+        Path(f"{number}.json").write_text(json.dumps({"wait_s": wait_s, "num_steps": num_steps}))
     if dist.is_initialized():
         dist.destroy_process_group()
 

@@ -75,7 +75,7 @@ def train(run: LinkedRun, texts: Texts, site_steps: int, round_steps: int) -> di
     for status in run.statuses(LIMIT_S):
         statuses.append(status)
         far = status["learners"].get("site1")
-        if far and far["step"]:
+        if far and far["pace_s"]:
             steps_s.append(far["pace_s"])
             shape(median(steps_s[-60:]))
     return {

@@ -64,7 +64,7 @@ class Cell:
     links: tuple[Speed, ...]
     """Those of all sites but the first."""
     steps: int
-    """For each site: at least ten rounds."""
+    """For each site: at least ten rounds after version 0."""
     speed_up: float
     dip_steps: tuple[int, int] = (0, 0)
     """Between these steps, the links have a tenth of their speed."""
@@ -76,14 +76,14 @@ class Cell:
 THIN = ((100.0, 100.0),)
 REGIONS = tuple((mbit_s, mbit_s) for mbit_s in (5e3, 4e3, 4e3, 3e3, 3e3, 2e3, 2e3))
 CELLS = {
-    "1b-100mbit": Cell(1e9, THIN, steps=400, speed_up=8),
-    "8b-1gbit": Cell(8e9, ((1e3, 1e3),), steps=300, speed_up=5),
-    "8b-100mbit": Cell(8e9, THIN, steps=2400, speed_up=20),
-    "12b-eight-sites": Cell(12e9, REGIONS, steps=200, speed_up=2),
-    "20-up-200-down": Cell(1e9, ((20.0, 200.0),), steps=1400, speed_up=15),
-    "falls-to-a-tenth": Cell(1e9, THIN, steps=1000, speed_up=10, dip_steps=(150, 750)),
-    "two-ranks": Cell(1e9, THIN, steps=300, speed_up=5, num_ranks=2),
-    "bucket": Cell(1e9, THIN, steps=400, speed_up=5, in_bucket=True),
+    "1b-100mbit": Cell(1e9, THIN, steps=480, speed_up=8),
+    "8b-1gbit": Cell(8e9, ((1e3, 1e3),), steps=360, speed_up=5),
+    "8b-100mbit": Cell(8e9, THIN, steps=2800, speed_up=20),
+    "12b-eight-sites": Cell(12e9, REGIONS, steps=240, speed_up=2),
+    "20-up-200-down": Cell(1e9, ((20.0, 200.0),), steps=1800, speed_up=15),
+    "falls-to-a-tenth": Cell(1e9, THIN, steps=1100, speed_up=10, dip_steps=(200, 800)),
+    "two-ranks": Cell(1e9, THIN, steps=400, speed_up=5, num_ranks=2),
+    "bucket": Cell(1e9, THIN, steps=480, speed_up=5, in_bucket=True),
 }
 
 
@@ -92,11 +92,14 @@ class Result:
     """What the export holds, and what the status said meanwhile."""
 
     shares: list[float]
-    """Each site's part of the export, 1 being an equal part."""
+    """Each site's part of the export, divided by its part of all steps that were trained."""
     have_final_model: bool
     num_rounds: int
     first_step_s: float
-    """From having the model to the first step, at the slowest site and at full size."""
+    """From having the model to the first step, at the slowest site. No transfer is part of that, so
+    it is in the twin's own seconds."""
+    early_steps: int
+    """The fewest steps that a site had taken when version 0 was saved."""
     healthy_share: float
     complaints: list[str]
     """The first few reasons why the run wasn't healthy."""
@@ -145,14 +148,17 @@ class Twin:
         export = load_file(self.run.export() / "model.safetensors")
         steps = steps_of_sites(export)[: len(numbers)]
         finals = [load_file(home / f"{number}.safetensors") for number in numbers]
-        waits_s = [float((home / f"{number}.wait").read_text()) for number in numbers]
+        reports = [json.loads((home / f"{number}.json").read_text()) for number in numbers]
+        trained = [report["num_steps"] for report in reports]
+        parts = zip(steps, trained, strict=True)
         healths = [status["health"] for status in statuses]
         unhealthy = [h["why"] for h in healths if h["state"] in ("degraded", "stopped")]
         return Result(
-            shares=[round(len(steps) * own / sum(steps), 3) for own in steps],
+            shares=[round(own / sum(steps) * sum(trained) / taken, 3) for own, taken in parts],
             have_final_model=all(own[key].equal(export[key]) for own in finals for key in export),
             num_rounds=min(fragment["version"] for fragment in statuses[-1]["fragments"]),
-            first_step_s=round(max(waits_s) * self.cell.speed_up),
+            first_step_s=round(max(report["wait_s"] for report in reports), 1),
+            early_steps=min(site["step"] for site in statuses[0]["learners"].values()),
             healthy_share=round(1 - len(unhealthy) / len(healths), 2),
             complaints=list(dict.fromkeys(unhealthy))[:3],
         )

@@ -129,7 +129,7 @@ def restarts() -> Table:
 
 
 def links() -> Table:
-    """Codecs and speeds of the links. On slow links, H is what `atoll plan` chooses."""
+    """Codecs and speeds of the links."""
     wide = surrounded(decoupled(8), model_transfer_s=3.0)
     thin = surrounded(decoupled(8, protocol={"H": 24}), model_transfer_s=48.0)
     rows = {

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import tomllib
 from pathlib import Path
 
 import pytest
 
-from atoll.run.run_file import parse
 from cli.served import command
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"
@@ -19,31 +17,25 @@ def plan(*options: object) -> int:
     return command("plan", *options)
 
 
-def test_printed_settings_are_a_valid_run_file(capsys):
+def test_plan_says_how_long_a_round_takes_and_why(capsys):
     assert plan(EXAMPLE) == 0
-    said = capsys.readouterr().out
-    lines = said.partition("run file:")[2].partition("One step up")[0]
-    run = parse(tomllib.loads(f"{lines}\n[run]\nrun = 'a'\nbudget_tokens = 1"))
-    assert plan(EXAMPLE, "--json") == 0
-    settings = json.loads(capsys.readouterr().out)["settings"]
-    protocol = run.protocol
-    assert protocol.M == 4 and settings["P"] == protocol.P and settings["H"] == protocol.H
-    assert settings["first_H"] == protocol.first_H > protocol.shortest_H
-    assert (run.uplink, run.merge.downlink_codec) == ("int4", "int4")
+    assert "24 steps" in capsys.readouterr().out
+    assert plan("--params", "8B", "--step-s", 2, "--sites", 2, "--up-mbit-s", 100) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert "a round 204 steps" in said and "'s link (100 Mbit/s)" in said
 
 
 def test_options_describe_equal_sites(capsys):
     assert plan(*SMALL, "--bucket", 0.09, "--pretrained", "--json") == 0
     document = json.loads(capsys.readouterr().out)
     assert document["rule"] == "mean"
-    assert document["settings"]["M"] == 2 and not document["trouble"]
+    assert document["period"] == 24 and not document["trouble"]
     assert document["cost"]["egress"] > 0 and document["cost"]["requests"] > 0
 
 
 def test_a_plan_that_cannot_work_says_so_and_exits_with_one(capsys):
-    assert plan("--params", "1B", "--step-s", 1, "--sites", 2, "--up-mbit-s", 5, "--json") == 1
-    document = json.loads(capsys.readouterr().out)
-    assert "site-1's link would be" in document["trouble"]
+    assert plan("--params", "400B", "--step-s", 10, "--sites", 4, "--json") == 1
+    assert "GB for the uploads" in json.loads(capsys.readouterr().out)["trouble"]
 
 
 @pytest.mark.parametrize(
@@ -61,13 +53,3 @@ def test_a_plan_that_cannot_work_says_so_and_exits_with_one(capsys):
 def test_a_mistake_names_the_fix(options, fix, capsys):
     assert plan(*options) == 2
     assert fix in capsys.readouterr().err
-
-
-def test_more_bits_than_the_default_are_explained(capsys):
-    assert plan(*SMALL) == 0
-    said = " ".join(capsys.readouterr().out.split())
-    assert 'uplink = "bf16"' in said and "Runs use int4 by default" in said
-    assert "With int4, traffic would be 27% of the figures below" in said
-    assert plan(*SMALL, "--up-mbit-s", 0.1) == 1
-    said = capsys.readouterr().out
-    assert 'downlink_codec = "int4"' in said and "by default" not in said

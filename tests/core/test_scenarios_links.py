@@ -14,7 +14,7 @@ import pytest
 from atoll.core import events as ev
 from atoll.core.effects import Merge
 from atoll.core.reasons import ENDED
-from atoll.core.syncer.causes import UNSENT, causes_of
+from atoll.core.syncer.causes import TOO_SLOW, UNSENT, causes_of
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
@@ -197,3 +197,10 @@ def test_rounds_wait_for_the_syncers_own_merging() -> None:
     run = start(1e9, [NEAR, NEAR], 1000, busy_s=20.0).go(1500.0)
     assert run.syncer.status()["pace"].startswith("a round takes 96 steps, because the syncer")
     assert run.syncer.state.merge_s < 30.0, "merges don't queue up"
+
+
+def test_site_that_never_counts_stops_after_half_an_hour_and_the_others_go_on() -> None:
+    run = start(8e9, [*[NEAR] * 3, link(10)], 2000)
+    thin = run.world.learners["d"]
+    run.until(lambda: bool(thin.over_code), 2400.0)
+    assert thin.over_code == TOO_SLOW and run.now_s > 1800.0 and period(run) <= 24

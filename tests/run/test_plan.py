@@ -1,4 +1,4 @@
-"""Plans: the chosen settings, and estimates that agree with the real code."""
+"""Plans: predictions that agree with the real code."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from atoll.run.plan import (
     Setup,
     Site,
     SyncerPlace,
-    choose,
+    predict,
     setup_from,
 )
 from atoll.run.sites import read_setup
 from atoll.syncer.snapshots import MIN_FOLDED
 from atoll.tensors.sizes import encoded_bytes
+from core.test_scenarios_links import STEP_S, link, start
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"
 RESULTS = Path(__file__).parents[2] / "benchmarks" / "results"
@@ -37,7 +38,7 @@ def regions(rate_mbit_s: float, num: int = 4, **changes: object) -> Setup:
 
 
 def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
-    plan = choose(regions(2000.0))
+    plan = predict(regions(2000.0))
     ring_s = 2 * 3 / 4 * 2 * 12e9 * 8 / 2e9 + 6 * 0.04
     assert plan.data_parallel_step_s == pytest.approx(3 + ring_s - 2)
     assert plan.times_data_parallel > 20
@@ -45,11 +46,23 @@ def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
 
 
 def test_first_rounds_are_as_short_as_the_links_allow() -> None:
-    plan = choose(regions(2000.0))
-    site = plan.setup.sites[0]
-    assert plan.at_first.fullness(site) <= 0.7 < replace(plan, H=plan.first_H - 1).fullness(site)
-    assert "link would be at 142% of capacity at first" in replace(plan, first_H=6).trouble
-    assert choose(regions(2000.0, params=10**9)).first_H == 6
+    assert predict(regions(2000.0)).first_H == 11
+    assert predict(regions(2000.0, params=10**9)).first_H == 6
+
+
+@pytest.mark.parametrize(
+    ("params", "speeds"),
+    [(1e9, [0, 100]), (8e9, [0, 100]), (8e9, [1000, 300]), (8e9, [0] * 7 + [100])],
+)
+def test_plan_predicts_what_a_simulated_run_does(params: float, speeds: list[float]) -> None:
+    run = start(params, [link(mbit_s) for mbit_s in speeds], steps=2000).go(700.0)
+    names = run.world.learners
+    sites = [Site(n, STEP_S, 100, mbit_s, mbit_s) for n, mbit_s in zip(names, speeds, strict=True)]
+    tokens = 2000 * 100 * len(sites)
+    plan = predict(Setup(int(params), tuple(sites), tokens=tokens, pretrained=True))
+    pace = run.syncer.state.pace
+    assert pytest.approx(max(run.world.settings.H, pace.steps), abs=1) == plan.H
+    assert plan.pace.too_slow.keys() == pace.too_slow.keys()
 
 
 def test_short_first_rounds_cost_traffic() -> None:
@@ -65,48 +78,28 @@ def test_short_first_rounds_cost_traffic() -> None:
     [(10**8, False, "isotropic"), (10**9, False, "rda"), (10**9, True, "mean")],
 )
 def test_plan_assumes_the_rule_that_auto_takes(params: int, pretrained: bool, rule: str) -> None:
-    assert choose(regions(2000.0, params=params, pretrained=pretrained)).rule == rule
+    assert predict(regions(2000.0, params=params, pretrained=pretrained)).rule == rule
 
 
 @pytest.mark.parametrize(
-    ("syncer", "trouble"),
-    [
-        (SyncerPlace(cores=1), "the syncer has 1 cores, and would need"),
-        (SyncerPlace(memory_gb=16), "uploads would take"),
-        (SyncerPlace(disk_mb_s=100), "the syncer's disk"),
-        (SyncerPlace(down_mbit_s=2000), "the syncer's link"),
-    ],
+    "syncer", [SyncerPlace(cores=1), SyncerPlace(disk_mb_s=100), SyncerPlace(down_mbit_s=2000)]
 )
-def test_a_syncer_that_is_too_small_is_named(syncer: SyncerPlace, trouble: str) -> None:
-    assert trouble in Plan(regions(5000.0, syncer=syncer), 8, 24, 24, "int4", "int4").trouble
+def test_small_syncer_lengthens_rounds(syncer: SyncerPlace) -> None:
+    assert predict(regions(5000.0)).H == 24 < predict(regions(5000.0, syncer=syncer)).H
 
 
-def test_slower_links_get_fewer_bits_then_longer_rounds() -> None:
-    found = [
-        choose(regions(rate / 4, params=3 * 10**9))
-        for rate in (100_000.0, 10_000.0, 2000.0, 1300.0, 300.0)
-    ]
-    bits = [encoded_bytes(each.uplink, 1024) + encoded_bytes(each.downlink, 1024) for each in found]
-    assert bits[:4] == sorted(bits[:4], reverse=True) and found[0].uplink == "bf16"
-    assert [each.H for each in found] == sorted(each.H for each in found)
-    assert found[-1].H > 24
-    assert all(each.fullness(each.setup.sites[0]) <= 0.7 for each in found)
+def test_syncer_without_memory_for_the_uploads_is_named() -> None:
+    assert "has 16 GB" in predict(regions(5000.0, syncer=SyncerPlace(memory_gb=16))).trouble
 
 
-def test_site_with_a_hopeless_link_is_left_out_by_name() -> None:
+def test_site_with_a_hopeless_link_is_left_out_with_the_speed_that_it_needs() -> None:
     setup = regions(2000.0)
-    thin = replace(setup.sites[0], name="hut", up_mbit_s=40.0)
-    found = choose(replace(setup, sites=(*setup.sites, thin)))
-    assert found.left_out == ("hut",) and not found.trouble
-    assert len(found.setup.sites) == 4
-    assert "hut's link would be" in choose(replace(setup, sites=(thin,))).trouble
-
-
-def test_expensive_egress_leads_to_fewer_bits() -> None:
-    free = regions(20_000.0, params=3 * 10**9)
-    dear = tuple(replace(s, price_per_hour=10.0, egress_per_gb=0.01) for s in free.sites)
-    assert choose(free).uplink == "bf16"
-    assert choose(replace(free, sites=dear)).uplink != "bf16"
+    thin = replace(setup.sites[0], name="hut", up_mbit_s=4.0)
+    found = predict(replace(setup, sites=(*setup.sites, thin)))
+    (has, needs), H = found.pace.too_slow["hut"], found.H
+    assert found.setup.sites == setup.sites and has == pytest.approx(4.0)
+    better = predict(replace(setup, sites=(*setup.sites, replace(thin, up_mbit_s=needs))))
+    assert not better.pace.too_slow and pytest.approx(H, abs=1) == better.H
 
 
 def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:
@@ -121,7 +114,9 @@ def test_version_0_travels_in_its_dtype_and_a_late_learner_gets_fp32() -> None:
     plan = Plan(regions(2000.0), 24, 24, 24, "int4", "int4")
     site, bf16_s = plan.setup.sites[0], 24e9 * 8 / 2e9
     assert plan.start_s == pytest.approx(2 * bf16_s)
-    assert replace(plan, setup=regions(2000.0, pretrained=True)).start_s == pytest.approx(bf16_s)
+    assert replace(plan, setup=regions(2000.0, pretrained=True)).start_s == pytest.approx(
+        bf16_s / 4
+    )
     assert replace(plan, setup=regions(2000.0, dtype="fp32")).start_s == pytest.approx(4 * bf16_s)
     assert plan.join_s(site) == pytest.approx(2 * bf16_s + 0.08)
     in_bucket = replace(plan, setup=regions(2000.0, bucket=Bucket(latency_ms=0)))
@@ -162,8 +157,8 @@ def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
 
 def test_money_budget_limits_the_hours() -> None:
     setup = Setup(10**8, (Site("a", 1.0, price_per_hour=10.0),), budget_money=240.0)
-    assert choose(setup).hours == pytest.approx(24)
-    plan = choose(replace(setup, syncer=SyncerPlace(egress_per_gb=0.02)))
+    assert predict(setup).hours == pytest.approx(24)
+    plan = predict(replace(setup, syncer=SyncerPlace(egress_per_gb=0.02)))
     assert plan.hours < 24 and sum(plan.cost.values()) == pytest.approx(240, rel=0.001)
 
 
@@ -224,7 +219,7 @@ def test_the_example_is_read() -> None:
     setup = read_setup(EXAMPLE)
     assert setup.params == 12_000_000_000 and len(setup.sites) == 4
     assert setup.sites[3].interruptions_per_hour == 0.25
-    assert not choose(setup).trouble
+    assert not predict(setup).trouble
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,7 @@
-"""`atoll plan`: find settings for a run at several sites, and estimate its speed and cost."""
+"""`atoll plan`: predict the rounds, the speed and the cost of a run at several sites."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,7 +11,9 @@ from rich.table import Table
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.settings import SettingsError
-from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, choose, setup_from
+from atoll.core.syncer.causes import slow_links
+from atoll.core.syncer.pacing import reason
+from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
 from atoll.run.sites import read_setup
 
 
@@ -55,10 +56,10 @@ def plan(
     budget: Annotated[float, typer.Option(help="Money to spend, instead of --tokens.")] = 0.0,
     as_json: AsJson = False,
 ) -> None:
-    """Suggest settings for a run on several machines, and estimate its cost."""
+    """Predict what a run will do on your links, and what it will cost."""
     if description is not None:
         _refuse_options(description, context)
-        best = choose(read_setup(description))
+        found = predict(read_setup(description))
     else:
         for option, value in (("--params 12B", params), ("--step-s 3", step_s)):
             if not value:
@@ -87,12 +88,12 @@ def plan(
             "tokens": count_of(tokens, "--tokens") if tokens else 0,
             "budget_money": budget,
         }
-        best = choose(setup_from(request))
+        found = predict(setup_from(request))
     if as_json:
-        print_json(document(best))
+        print_json(document(found))
     else:
-        _show(best)
-    if best.trouble:
+        _show(found)
+    if found.trouble:
         raise typer.Exit(1)
 
 
@@ -109,7 +110,6 @@ def _refuse_options(description: Path, context: typer.Context) -> None:
 FIGURES = (
     "cost",
     "trouble",
-    "left_out",
     "goodput",
     "tokens_s",
     "hours",
@@ -134,31 +134,23 @@ FIGURES = (
 
 def document(plan: Plan) -> dict[str, Any]:
     """What `--json` prints."""
-    settings = {"M": len(plan.setup.sites), "K": 1, "P": plan.P, "H": plan.H}
-    settings["first_H"] = plan.first_H
     return {
         "command": "plan",
-        "settings": settings | {"uplink": plan.uplink, "downlink_codec": plan.downlink},
+        "period": plan.H,
+        "first_period": plan.first_H,
+        "too_slow": {name: needs for name, (_, needs) in plan.pace.too_slow.items()},
         **{name: getattr(plan, name) for name in FIGURES},
     }
 
 
 def _show(plan: Plan) -> None:
-    """Print the settings for the run file, and what to expect from them."""
+    """Print what to expect."""
     setup = plan.setup
-    if plan.left_out:
-        print(f"Sites left out because their links are too slow: {', '.join(plan.left_out)}")
     if plan.trouble:
-        print(f"No settings work: {plan.trouble}. You need faster links, longer steps,")
-        print("a larger machine for the syncer, or a smaller model. The closest settings are:")
-    print(RUN_FILE.format(plan=plan, M=len(setup.sites)))
-    if plan.instead_of:
-        print(f"One step up would be {plan.instead_of}.\n")
-    if (plan.uplink, plan.downlink) != ("int4", "int4"):
-        with_int4 = replace(plan, uplink="int4", downlink="int4")
-        share = 2 * with_int4.up_bytes_s / (plan.up_bytes_s + plan.down_bytes_s)
-        print("Runs use int4 by default. This plan has room for higher precision, which reduces")
-        print(f"rounding error. With int4, traffic would be {share:.0%} of the figures below.\n")
+        print(f"This run won't work: {plan.trouble}.\n")
+    if plan.pace.too_slow:
+        sites = ", ".join(slow_links(plan.pace).values())
+        print(f"Too slow to wait for, so left out below: {sites}.\n")
     fullest = max(setup.sites, key=plan.fullness)
     usual, at_first = plan.fullness(fullest), plan.at_first.fullness(fullest)
     worst = min(setup.sites, key=plan.goodput_of)
@@ -167,6 +159,7 @@ def _show(plan: Plan) -> None:
     on_disk = plan.state_on_disk_bytes
     tokens = HOUR_S * plan.hours * plan.tokens_s
     rows = {
+        "a round": (f"{plan.H:,} steps", _why_that_long(plan)),
         "time": (
             short_duration(HOUR_S * plan.hours),
             f"{tokens:.3g} tokens at {plan.tokens_s:,.0f} per second",
@@ -217,7 +210,12 @@ def _show(plan: Plan) -> None:
             f"{plan.learner_cores:.1f}",
             f"at first; each process codes for {plan.learner_s:.1f} s per round",
         ),
-        "start": (short_duration(plan.start_s), "until every site has the initial weights"),
+        "start": (
+            short_duration(plan.start_s),
+            "until merging begins; the sites train meanwhile"
+            if setup.pretrained
+            else "until every site has the initial weights",
+        ),
         "joining later": (
             short_duration(plan.join_s(slowest)),
             f"at {slowest.name}, which has to download the whole model in fp32",
@@ -234,21 +232,11 @@ def _show(plan: Plan) -> None:
     page().print(table)
 
 
-RUN_FILE = """
-Settings for your run file:
-
-  uplink = "{plan.uplink}"
-
-  [protocol]
-  M = {M}
-  K = 1
-  P = {plan.P}
-  H = {plan.H}
-  first_H = {plan.first_H}
-
-  [merge]
-  downlink_codec = "{plan.downlink}"
-"""
+def _why_that_long(plan: Plan) -> str:
+    took = short_duration(plan.round_s)
+    if plan.pace.steps < plan.H:
+        return f"{took}, which is the usual; {plan.first_H} steps at first"
+    return f"{took}, because {reason(plan.pace)}"
 
 
 def _rates(up_bytes_s: float, down_bytes_s: float) -> str:

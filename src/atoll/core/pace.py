@@ -23,7 +23,8 @@ need. If each site has data that the others lack, the run waits for every one of
 `HEADROOM` alone, that would take five rounds for each missed one. So its backlog lengthens the
 period until it has caught up. The same goes for uploads that have piled up.
 
-This is a pure function of what was measured. `syncer/pacing.py` applies it to a run.
+This is a pure function of what was measured. `syncer/pacing.py` applies it to a run, and `atoll
+plan` to the links that a user describes.
 """
 
 from __future__ import annotations

@@ -1,34 +1,32 @@
-"""`atoll plan`: estimates the settings, the traffic and the cost of a run before it starts.
+"""`atoll plan`: predicts the rounds, the traffic and the cost of a run with default settings.
 
 In this module, a round means one merge of every fragment, so each learner sends and receives all
-parameters once per round. A round lasts H steps at the fastest site, because that site doesn't wait
-for the others (K = 1). The size of the encoded model and the length of a round determine the load
-on each link, how much the syncer has to merge and write, and what the traffic costs. For example,
-12 billion parameters take 12 GB in int8. Sending that in 24 steps of 3 s (72 s) needs 1.3 Gbit/s.
-A real run lengthens its rounds if a link has less (`core/pace.py`). The plan suggests a larger H.
+parameters once per round. The size of the encoded model and the length of a round determine the
+load on each link, how much the syncer has to merge and write, and what the traffic costs. For
+example, 12 billion parameters take 6.4 GB. In 24 steps of 3 s, that is 710 Mbit/s.
 
-A run's first rounds are shorter (`first_H`), so they decide what the links and the syncer must be
-able to carry. `choose` starts with the settings that train best. If they overload a link or the
-syncer, or the traffic costs too much, it tries fewer bits, then a longer `first_H`, then smaller
-fragments, then longer rounds. What each part costs was measured, and is in `costs.py`.
+`predict` gets the length of a round from the function that a real run uses (`core/pace.py`). Where
+the run passes in what it has measured, the plan passes in what the user has described. What each
+part costs was measured, and is in `costs.py`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
 from atoll.control.wire.protocol import KEPT_INCREMENTS
-from atoll.core.settings import ProtocolSettings, SettingsError, usual_H
+from atoll.core.pace import Pace, SiteLink, Timing, pace_of
+from atoll.core.settings import ProtocolSettings, SettingsError
 from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
 from atoll.merger.pool import num_processes
 from atoll.observe.tape.record import KEPT_BYTES
 from atoll.run import costs
-from atoll.syncer.settings import ServiceSettings, from_table
+from atoll.syncer.settings import ServiceSettings, from_table, settings_from
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import FINE_TUNING, Codec, Rule, rule_for_new
 from atoll.tensors.sizes import encoded_bytes
@@ -143,8 +141,7 @@ def setup_from(plain: Mapping[str, Any]) -> Setup:
 # ---------------------------------------------------------------- the estimates
 
 BUSY: Final = 0.7
-"""The maximum utilization of links, cores and disks. The rest is headroom for catching up, new
-learners and other traffic."""
+"""The maximum utilization of cores. The rest is headroom for catching up and for new learners."""
 STATE_BYTES = 2
 """Bytes per parameter of the mergers' state."""
 FULL_BYTES = 4
@@ -153,15 +150,15 @@ MIN_SNAPSHOT_ROUNDS = 4
 """A snapshot only writes a full copy of a fragment that has had this many merges since the last."""
 SNAPSHOTS = 3
 """Snapshots on disk at once, each with the log after it: two are kept, one is being written."""
-EGRESS_SHARE: Final = 0.2
-"""The most that traffic may cost, as a share of what the machines cost."""
 LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
 """In a bucket: the minimum time between a learner's messages, and between polls for new ones."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Settings for a run, and everything that follows from them."""
+    """A run's rounds, and everything that follows from them. `H` and `first_H` are the steps that
+    rounds will really take, later and at first.
+    """
 
     setup: Setup
     P: int
@@ -169,10 +166,8 @@ class Plan:
     first_H: int  # noqa: N815  # the method's own letter
     uplink: Codec
     downlink: Codec
-    instead_of: str = ""
-    """The settings one step up from these, and why they were rejected."""
-    left_out: tuple[str, ...] = ()
-    """Sites whose link is too slow for any settings."""
+    pace: Pace = field(default_factory=Pace)
+    """Why rounds take that long. The sites that are too slow aren't in `setup`."""
 
     @property
     def rule(self) -> Rule:
@@ -222,6 +217,15 @@ class Plan:
             _share(self.up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s)
         )
 
+    def link_of(self, site: Site) -> SiteLink:
+        """A site's link as a run would measure it. All sites share the syncer's own link."""
+        sent, received = self.syncer_bytes_s
+        syncer = self.setup.syncer
+        shared = max(_share(sent, syncer.up_mbit_s), _share(received, syncer.down_mbit_s))
+        fullness = max(self.fullness(site), shared)
+        mbit_s = self.up_bytes_s / MEGABIT_BYTES / fullness if fullness else 0.0
+        return SiteLink(site.name, fullness * self.round_s, mbit_s, site.tokens_s)
+
     def round_trip_s(self, site: Site) -> float:
         """A message's round-trip time to the syncer."""
         bucket_ms = 0.0 if self.setup.bucket is None else self.setup.bucket.latency_ms
@@ -238,15 +242,19 @@ class Plan:
 
     @property
     def start_s(self) -> float:
-        """How long version 0 takes: the slowest site may be the one that uploads it. Then the
-        others download it, unless they have loaded the same pretrained model.
+        """How long version 0 takes. Sites with the same pretrained model share the upload, and
+        train meanwhile. Otherwise the slowest site may upload it, and the others then download it.
         """
         sites, num_bytes = self.setup.sites, encoded_bytes(self.setup.dtype, self.setup.params)
+        syncer, speeds = self.setup.syncer, [site.up_mbit_s for site in sites]
         storing_s = costs.START_S * num_bytes / 2 / self._carrying_cores
-        up_s = max(storing_s, *(_share(num_bytes, each.up_mbit_s) for each in sites))
         if self.setup.pretrained or len(sites) == 1:
-            return up_s
-        shared_s = _share((len(sites) - 1) * num_bytes, self.setup.syncer.up_mbit_s)
+            together = sum(speeds[: 1 + self.P]) if all(speeds) else 0.0
+            return max(
+                storing_s, _share(num_bytes, together), _share(num_bytes, syncer.down_mbit_s)
+            )
+        up_s = max(storing_s, *(_share(num_bytes, mbit_s) for mbit_s in speeds))
+        shared_s = _share((len(sites) - 1) * num_bytes, syncer.up_mbit_s)
         down_s = max(_share(num_bytes, each.down_mbit_s) for each in sites)
         return up_s + (down_s if self.setup.bucket else max(shared_s, down_s))
 
@@ -331,10 +339,19 @@ class Plan:
         return max(disk_s, self.cpu_s["merge"] / self._merging_cores) / self.P
 
     @property
+    def merging_s(self) -> float:
+        """The least time that the syncer's machine needs for a round."""
+        cpu_s, cores = self.cpu_s, self.setup.syncer.cores
+        carrying_s = (cpu_s["receive"] + cpu_s["serve"]) / max(1, self.num_mergers)
+        disk_s = self.disk_bytes_s * self.round_s / (1e6 * self.setup.syncer.disk_mb_s)
+        return max(self.P * self.merge_s, sum(cpu_s.values()) / cores, carrying_s, disk_s)
+
+    @property
     def cores(self) -> int:
-        """How many cores the syncer needs, in the first rounds too."""
+        """How many cores the syncer uses, in the first rounds too."""
         first = self.at_first
-        return math.ceil(sum(first.cpu_s.values()) / (BUSY * first.round_s))
+        wanted = math.ceil(sum(first.cpu_s.values()) / (BUSY * first.round_s))
+        return min(wanted, self.setup.syncer.cores)  # with fewer, the rounds are longer
 
     @property
     def waiting_bytes(self) -> int:
@@ -517,38 +534,14 @@ class Plan:
 
     @property
     def trouble(self) -> str:
-        """The reason these settings won't work, or empty if they will."""
-        if overload := self.at_first.overload:
-            return overload + " at first" * (self.first_H < self.H)
-        if self.tau > (limit := max(2, min(self.H // 4, self.first_H // 2))):
-            return f"a merge would take {self.tau} steps (the limit is {limit})"
-        hour = self.hourly()
-        if hour["computing"] and hour["egress"] > EGRESS_SHARE * hour["computing"]:
-            share = hour["egress"] / hour["computing"]
-            return f"traffic would cost {share:.0%} of what the machines cost"
-        return ""
-
-    @property
-    def overload(self) -> str:
-        """Which link or part of the syncer can't keep up with rounds of H steps; empty if none."""
-        syncer = self.setup.syncer
-        for site in self.setup.sites:
-            if (share := self.fullness(site)) > BUSY:
-                return f"{site.name}'s link would be at {share:.0%} of capacity"
-        sent, received = self.syncer_bytes_s
-        share = max(_share(sent, syncer.up_mbit_s), _share(received, syncer.down_mbit_s))
-        if share > BUSY:
-            return f"the syncer's link would be at {share:.0%} of capacity"
-        if self.cores > syncer.cores:
-            return f"the syncer has {syncer.cores} cores, and would need {self.cores}"
-        carrying_s = self.cpu_s["receive"] + self.cpu_s["serve"]
-        if (share := carrying_s / max(1, self.num_mergers) / self.round_s) > BUSY:
-            return f"each merger would spend {share:.0%} of a core on its connections"
-        if (share := self.waiting_bytes / 1e9 / syncer.memory_gb) > UPLOAD_SHARE:
-            return f"uploads would take {share:.0%} of the syncer's memory"
-        if (share := self.disk_bytes_s / 1e6 / syncer.disk_mb_s) > BUSY:
-            return f"the syncer's disk would be {share:.0%} busy"
-        return ""
+        """Why the run won't work; empty if it will. Longer rounds cure everything but this."""
+        memory_gb = self.setup.syncer.memory_gb
+        if self.waiting_bytes / 1e9 <= UPLOAD_SHARE * memory_gb:
+            return ""
+        needed_gb = math.ceil(self.waiting_bytes / 1e9 / UPLOAD_SHARE)
+        return (
+            f"the syncer has {memory_gb:g} GB of memory, but needs {needed_gb} GB for the uploads"
+        )
 
 
 def _share(num_bytes: float, mbit_s: float) -> float:
@@ -558,45 +551,23 @@ def _share(num_bytes: float, mbit_s: float) -> float:
     return num_bytes / (mbit_s * MEGABIT_BYTES) if mbit_s else 0.0
 
 
-PRECISIONS: Final[tuple[tuple[Codec, Codec], ...]] = (
-    ("bf16", "bf16"),
-    ("int8", "int8"),
-    ("int4", "int8"),
-    ("int4", "int4"),
-)
-ROUNDS: Final = (12, 24, 48, 96, 192)
-USUAL_P: Final = ProtocolSettings().P
-"""The default number of fragments. If merging one takes too long, `choose` tries P = H."""
-MAX_FRAGMENTS: Final = 96
-SMALLEST_FRAGMENT: Final = 5_000
-"""In parameters. Below this, control messages would make up most of the traffic."""
-
-
-def choose(setup: Setup) -> Plan:
-    """Find the best settings that work. A site whose link is too slow for all of them is left out.
-    If nothing works even then, the plan's `trouble` says why.
-    """
-    instead_of = ""
-    for plan in _candidates(setup):
-        if not (trouble := plan.trouble):
-            return replace(plan, instead_of=instead_of)
-        instead_of = (
-            f"{plan.uplink} up, {plan.downlink} down, P = {plan.P}, H = {plan.H} and "
-            f"first_H = {plan.first_H}, but {trouble}"
-        )
-    too_slow = tuple(each.name for each in setup.sites if plan.fullness(each) > BUSY)
-    if not 0 < len(too_slow) < len(setup.sites):
-        return plan
-    rest = choose(replace(setup, sites=tuple(s for s in setup.sites if s.name not in too_slow)))
-    return replace(rest, left_out=(*too_slow, *rest.left_out))
-
-
-def _candidates(setup: Setup) -> Iterator[Plan]:
-    """Settings, from best to worst. Short first rounds help a model more than extra bits do."""
-    most = max(1, min(MAX_FRAGMENTS, setup.params // SMALLEST_FRAGMENT))
-    for H in (each for each in ROUNDS if usual_H(len(setup.sites)) <= each):
-        for P in (min(USUAL_P, most), min(H, most)):
-            shortest = ProtocolSettings(P=P, H=H).shortest_H
-            yield from (Plan(setup, P, H, shortest, up, down) for up, down in PRECISIONS)
-            longer = range(shortest + 1, H + 1)
-            yield from (Plan(setup, P, H, first, *PRECISIONS[-1]) for first in longer)
+def predict(setup: Setup) -> Plan:
+    """What a run with default settings will do on these links."""
+    settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
+    protocol, codecs = settings.protocol, (settings.uplink, settings.merge.downlink_codec)
+    shortest = Plan(setup, protocol.P, protocol.H, protocol.period_steps(0), *codecs)
+    timing = Timing(
+        step_s=shortest.step_s,
+        shortest_steps=protocol.H,
+        run_steps=max(1.0, shortest.hours * HOUR_S / shortest.step_s),
+        merging_s=shortest.merging_s,
+    )
+    pace = pace_of([shortest.link_of(site) for site in setup.sites], timing, Pace())
+    counting = tuple(site for site in setup.sites if site.name not in pace.too_slow)
+    return replace(
+        shortest,
+        setup=replace(setup, sites=counting),
+        H=max(shortest.H, pace.steps),
+        first_H=max(shortest.first_H, pace.steps),
+        pace=pace,
+    )

@@ -59,7 +59,7 @@ from atoll.core.learner.state import (
 )
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.causes import TOLD, sentence
+from atoll.core.syncer.causes import TOLD, TOO_SLOW, sentence
 from atoll.core.syncer.contributions import BEYOND_TIME_S
 from atoll.core.syncer.state import FINISHING, INITIAL
 
@@ -67,6 +67,8 @@ RESEND_INITIAL_S = 120.0
 """If the syncer still asks for the initial weights this long after they were sent, it lost some."""
 MAX_NON_FINITE = 3
 """After this many cuts in a row with infinite or NaN values, the learner gives up."""
+UNCOUNTED_S = 1800.0
+"""A learner whose link is too slow gives up after this long without a merge of its work."""
 FEW_MERGES = 4
 """A run with fewer merges per fragment gets a warning."""
 LAST_VERSIONS_S = 300.0
@@ -142,6 +144,11 @@ class LearnerCore:
                 "lower the learning rate, and use bf16 instead of fp16 parameters"
             )
             self._leave(text, NON_FINITE, failed=True)
+        elif state.now_s >= state.uncounted_since_s + UNCOUNTED_S:
+            text = (
+                f"none of its work was merged for {UNCOUNTED_S / 60:.0f} minutes: {state.warning}"
+            )
+            self._leave(text, TOO_SLOW, failed=True)
         elif state.phase == LEAVING and self._fragments.has_sent_everything:
             self._leave(state.leave_why)
         elif state.ended_why:
@@ -246,7 +253,7 @@ class LearnerCore:
                     state.linked = self._must_report = True
             case ev.LinkDown():
                 if state.linked:
-                    state.linked = False
+                    state.linked, state.uncounted_since_s = False, NEVER
                     self._out.note("link_down", f"no connection to the syncer: {event.why}")
                 self._out.add(CONNECT)
             case ev.LinkMeasured():
@@ -400,6 +407,7 @@ class LearnerCore:
         if news.warning and news.warning != state.warning:
             self._out.note("warning", news.warning)
         state.warning = news.warning
+        self._watch_counting(news)
         self._fragments.heard(news)
         state.versions = max(state.versions, total(max(0, h.latest) for h in state.holdings))
         # If the syncer sends a lease again, it doesn't know that the lease has been started, so it
@@ -411,6 +419,15 @@ class LearnerCore:
                 self._out.add(fx.UseLease(each, Reason("granted", f"lease {each.lease}")))
         if any(each.call for each in news.fragments):
             self._warn_of_few_merges()
+
+    def _watch_counting(self, news: msg.News) -> None:
+        """Call this before the news about fragments is applied."""
+        state = self.state
+        was_merged = any(n.merged_in > state.holdings[n.fragment].merged_in for n in news.fragments)
+        if was_merged or not news.is_too_slow or state.phase != TRAINING or state.busy:
+            state.uncounted_since_s = NEVER
+        else:
+            state.uncounted_since_s = min(state.uncounted_since_s, state.now_s)
 
     def _begin_life(self, incarnation: int) -> None:
         """Forget the earlier life, and get all fragments from the syncer again.

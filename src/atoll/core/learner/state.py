@@ -163,6 +163,8 @@ class LearnerState:
     plan: SitePlan | None = None
     warning: str = ""
     """What the syncer last found wrong with this learner's work."""
+    uncounted_since_s: float = NEVER
+    """Since when it has trained with a link that is too slow, and had nothing merged."""
     non_finite_cuts: int = 0
     """How many of the latest cuts in a row had infinite or NaN values."""
     non_finite_step: int = 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from atoll.core.pace import Pace
 from atoll.core.reasons import OLD_COPY, Reason
 from atoll.core.syncer.contributions import MISCOUNTED
 from atoll.core.syncer.guests import has_trusted
@@ -80,11 +81,11 @@ def enumerated(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMED]) + more
 
 
-def slow_links(state: SyncerState) -> dict[str, str]:
+def slow_links(pace: Pace) -> dict[str, str]:
     """Each site whose link is too slow, with the speed that it has and that it would need."""
     return {
         name: f"{name} ({shown_speed(has)}, but it needs {shown_speed(needs)})"
-        for name, (has, needs) in state.pace.too_slow.items()
+        for name, (has, needs) in pace.too_slow.items()
     }
 
 
@@ -153,7 +154,7 @@ def causes_of(
             for code in (MISCOUNTED, ANOTHER_MODEL)
         },
         **{code: [each.name for each in members if code in each.said.troubles] for code in TOLD},
-        TOO_SLOW: {name: link for name, link in slow_links(state).items() if name in here},
+        TOO_SLOW: {name: link for name, link in slow_links(state.pace).items() if name in here},
         UNMERGED: unmerged,
         MISSING: missing,
     }

@@ -85,13 +85,14 @@ def news_for(
         warning=member.warning or _link_warning(state, member),
         period=state.paced_steps,
         initial=state.initial,
+        is_too_slow=member.name in state.pace.too_slow,
     )
 
 
 def _link_warning(state: SyncerState, member: Member) -> str:
     if member.name not in state.pace.too_slow:
         return ""
-    return sentence(TOO_SLOW, {member.name: slow_links(state)[member.name]})
+    return sentence(TOO_SLOW, {member.name: slow_links(state.pace)[member.name]})
 
 
 def _fragment_news(

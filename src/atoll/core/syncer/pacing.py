@@ -69,7 +69,9 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
 
 
 def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
-    """When the links will be free for the next call."""
+    """When the links will be free for the next call. The first one also gets them measured."""
+    if not state.schedule.num_calls:
+        return 0.0
     return state.called_s + state.pace.period_s / settings.P
 
 
@@ -177,22 +179,23 @@ def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Jou
     is_passing = state.pace.is_awaiting or (link is not None and link.is_catching_up)
     if max(period, told) >= WORTH_TELLING * min(period, told) and not is_passing:
         state.told_period = period
-        out.note("pace", explained(state, settings) or f"a round takes {period} steps again")
-    for name, speeds in slow_links(state).items():
+        out.note("pace", explained(state.pace, settings.H) or f"a round takes {period} steps again")
+    for name, speeds in slow_links(state.pace).items():
         if name not in before.too_slow:
             out.note(TOO_SLOW, sentence(TOO_SLOW, {name: speeds}))
             out.notify([name])
 
 
-def explained(state: SyncerState, settings: ProtocolSettings) -> str:
+def explained(pace: Pace, H: int) -> str:
     """Why rounds are longer than H; empty if they aren't."""
-    steps, link = state.pace.steps, state.pace.link
-    if steps <= settings.H:
-        return ""
-    if state.pace.is_awaiting:
-        return f"a round takes {steps:,} steps until every site has joined and its link is measured"
-    if link is None:
-        return f"a round takes {steps:,} steps, because the syncer can't merge faster"
-    speed = shown_speed(link.mbit_s)
-    for_now = ", until it has caught up" if link.is_catching_up else ""
-    return f"a round takes {steps:,} steps, because of {link.name}'s link ({speed}){for_now}"
+    return f"a round takes {pace.steps:,} steps, because {reason(pace)}" if pace.steps > H else ""
+
+
+def reason(pace: Pace) -> str:
+    """What sets the pace, in the words that follow "because"."""
+    if pace.is_awaiting:
+        return "a site is yet to join, or to measure its link"
+    if pace.link is None:
+        return "the syncer can't merge faster"
+    for_now = ", until it has caught up" if pace.link.is_catching_up else ""
+    return f"of {pace.link.name}'s link ({shown_speed(pace.link.mbit_s)}){for_now}"

@@ -54,7 +54,7 @@ class CoreStatus(TypedDict, total=False):
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """What a person or a status page wants to know, as plain values."""
     roster, book = state.roster, state.leases
-    pause, pace = _pause(state, settings), pacing.explained(state, settings)
+    pause, pace = _pause(state, settings), pacing.explained(state.pace, settings.H)
     # If fewer than M sites have joined, that may be intended, so it is only mentioned.
     joined, too_few = len(state.processes), ""
     if joined < settings.M:
