@@ -204,3 +204,13 @@ def test_site_that_never_counts_stops_after_half_an_hour_and_the_others_go_on() 
     thin = run.world.learners["d"]
     run.until(lambda: bool(thin.over_code), 2400.0)
     assert thin.over_code == TOO_SLOW and run.now_s > 1800.0 and period(run) <= 24
+
+
+def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As with distilgpt2, whose fragments have two tiles: the first measurement takes as long."""
+    monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 60.0)
+    run = start(8e7, [NEAR, Island("b", STEP_S, link=link(1.4), joins_at_s=2.0)], 600).go(120.0)
+    assert sum(fragment.version for fragment in run.syncer.state.fragments) < P
+    assert min(finish(run).values()) > 0.9

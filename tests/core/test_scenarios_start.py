@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from atoll.core.learner.state import TRAINING
@@ -82,3 +84,24 @@ def test_work_on_weights_that_never_became_version_0_is_dropped() -> None:
     run.go(200.0)  # the simulator checks what every cut builds on
     assert "other_weights" in [code for _, code, _ in run.notes]
     assert run.syncer.state.roster.members["c"].merged_tokens
+
+
+def test_restarted_syncer_asks_a_site_that_trains_although_another_is_back_first() -> None:
+    other = Island("b", STEP_S, link=NEAR, joins_at_s=1.0, weights="other")
+    run = start(8e9, [THIN, other], 2000).go(400.0)
+    run.world.syncer.kill()
+    run.world.learners["a"].cut_link()
+    run.world.syncer.start()
+    run.go(4.0).world.learners["a"].mend_link()
+    until_saved(run)
+    assert "other_weights" not in [code for _, code, _ in run.notes]
+
+
+def test_guest_does_not_inherit_the_task_of_a_helper_with_its_name() -> None:
+    run = start(8e9, [THIN, THIN], 2000).go(50.0)
+    a, b = run.world.learners.values()
+    a.kill()
+    b.kill()
+    b.island = replace(b.island, is_guest=True)
+    b.start()
+    assert not run.go(20.0).world.learners["b"].core.state.initialise

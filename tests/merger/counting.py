@@ -39,12 +39,12 @@ def settings(**service: Any) -> SyncerSettings:
 class Counter:
     """The run's only learner."""
 
-    def __init__(self, invite: Invite) -> None:
+    def __init__(self, invite: Invite, name: str = "a") -> None:
         self.invite, self.num_steps = invite, 0
         self.model = nn.Sequential(*(nn.Linear(64, 32, bias=False) for _ in range(8)))
         for each in self.model.parameters():
             nn.init.constant_(each, FIRST)
-        self.learner = atoll.join(self.model, invite=invite, name="a")
+        self.learner = atoll.join(self.model, invite=invite, name=name)
 
     def train_until(self, done: Callable[[], object], what: str) -> None:
         until(lambda: done() or self._step(), what, LIMIT_S)

@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
+from http.client import HTTPResponse
 from pathlib import Path
 from threading import Event, Thread
 from typing import Any
@@ -403,6 +404,26 @@ def test_upload_of_several_tiles_continues_where_it_was(tmp_path: Path) -> None:
         assert http.put_tile(place(cut), 1, files[1]).status == 204
         assert http.commit(place(cut), files, cut).is_committed
         assert client.expect(words.Published, version=1).fragment == 0
+        client.leave()
+
+
+def test_sender_hears_that_its_tile_is_still_arriving(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Behind a proxy, that is all that keeps it from timing out."""
+    monkeypatch.setattr("atoll.merger.server.PROGRESS_S", 0.0)
+    with serving(tmp_path, settings_of(P=1), new=True) as service:
+        client = begun(service.address.port, layout=layout_of(P=1, rows=1024))
+        client.train(2)
+        cut = client.cut(client.expect(words.Call), 0, 0, 0)
+        (file,) = client.files(cut, torch.full((1024 * 16,), 0.5))
+        with announce(client.port, f"PUT {LANE}{place(cut)}/0", len(file)) as slow:
+            slow.sendall(file[:-1])
+            assert slow.recv(12, socket.MSG_PEEK | socket.MSG_WAITALL) == b"HTTP/1.1 100"
+            slow.sendall(file[-1:])
+            answer = HTTPResponse(slow)  # as a learner reads it
+            answer.begin()
+            assert answer.status == 204
         client.leave()
 
 

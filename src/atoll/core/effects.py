@@ -208,10 +208,14 @@ class ForgetOwn:
 
 @dataclass(frozen=True, slots=True)
 class UploadInitial:
-    """Upload these fragments of the own weights as version 0. Skip any that is saved meanwhile."""
+    """Upload these fragments of the own weights as version 0. Skip any that is saved meanwhile.
+
+    If they `are_installed`, read them from that version: the loop may have changed the model.
+    """
 
     reason: Reason
     fragments: tuple[int, ...] = ()
+    are_installed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

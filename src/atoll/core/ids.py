@@ -62,6 +62,6 @@ class Mark:
     version: int
 
 
-def initial_digest(fragments: Iterable[str]) -> str:
+def digest_of_weights(fragments: Iterable[str]) -> str:
     """The digest of a model's initial weights, from those of its fragments' version 0."""
     return hashlib.sha256(" ".join(fragments).encode()).hexdigest()[:32]

@@ -117,6 +117,9 @@ def join(
 ) -> Learner:
     """Join a run. When this returns, the model has the run's current parameters.
 
+    Early in a run on slow links, a site that has loaded the run's initial weights keeps those, and
+    catches up while it trains.
+
     `optimizer` is the model's optimizer, or a list of them. `invite` is the invite file, or the
     address of a run in a bucket. `name` must stay the same across restarts. Both default to the
     variables `ATOLL_INVITE` and `ATOLL_NAME`, and the name then to the hostname. `params` lists the

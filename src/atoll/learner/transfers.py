@@ -16,7 +16,7 @@ from itertools import count
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut, initial_digest
+from atoll.core.ids import Cut, digest_of_weights
 from atoll.core.learner.state import NON_FINITE
 from atoll.core.settings import SettingsError
 from atoll.learner.island.jobs import CutJob, Jobs
@@ -191,7 +191,7 @@ class Transfers:
             digests.append(version_digest("", [tile_digest(file.body) for file in files]))
             update = Update(0, digests[-1], [TileUpdate(file) for file in files])
             self._tell(OwnFragment(fragment, update))
-        return initial_digest(digests)
+        return digest_of_weights(digests)
 
     def upload_initial(self, fragments: Sequence[int], of_shard: bool) -> None:
         """Send the own weights as the run's version 0. For `of_shard`, see `CutJob`."""

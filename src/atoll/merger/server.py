@@ -38,6 +38,9 @@ from atoll.threads import new_thread
 
 HEAD_S = 10.0
 STALL_S = 30.0
+PROGRESS_S = 10.0
+"""How often a sender hears that its tile is still arriving. A tunnel or proxy may swallow a whole
+tile at once and pass it on slowly, and the sender would then give up waiting for the answer."""
 """A connection on which nothing moves for this long is closed. Clients open another."""
 HEAD_BYTES = 4096
 SLICE_BYTES = 1 << 18
@@ -65,6 +68,8 @@ class _Client:
     sent: int = 0
     """The bytes of this request's bodies. A transfer that breaks off costs money too."""
 
+    progress_at_s: float = 0.0
+
     def stop(self) -> None:
         """End the connection from another thread."""
         with suppress(OSError):
@@ -80,6 +85,9 @@ class _Client:
                 raise ConnectionError("the request broke off")
             filled += count
             self.received += count
+            if time.monotonic() >= self.progress_at_s:
+                self.progress_at_s = time.monotonic() + PROGRESS_S
+                self.sock.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     def read_head(self) -> list[str]:
         while b"\r\n\r\n" not in self.unread:
@@ -192,6 +200,7 @@ class TileServer:
         learner, action = headers.get(LEARNER_HEADER.lower(), ""), permit.action
         denied = action if isinstance(action, Denied) else None
         client.received = client.sent = upload = 0
+        client.progress_at_s = time.monotonic() + PROGRESS_S
         try:
             if isinstance(action, Receive):
                 upload = action.upload.number if action.upload else 0

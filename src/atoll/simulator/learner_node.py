@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut, initial_digest
+from atoll.core.ids import Cut, digest_of_weights
 from atoll.core.learner.core import LearnerCore
 from atoll.core.learner.lease_reader import LeaseReader
 from atoll.core.learner.state import JOINING, LEAVING, OVER, READING, TRAINING
@@ -358,7 +358,7 @@ class LearnerNode:
             self.own_bases = set(fragments)
         for fragment in fragments:
             self.tell(ev.OwnFragmentRead(fragment))
-        self.tell(ev.OwnRead(initial_digest(map(self._own_digest, fragments))))
+        self.tell(ev.OwnRead(digest_of_weights(map(self._own_digest, fragments))))
 
     def _upload_initial(self, fragments: tuple[int, ...]) -> None:
         """Send one fragment after another. If this process dies, another one sends the rest."""

@@ -57,7 +57,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("pace_s", "step_age_s", "fetch_s"), _from(0, 1e18)),
     **dict.fromkeys(("epochs", "learning_rate", "clipping"), _from(0, 1e18)),
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
-    **dict.fromkeys(("process", "layout", "digest", "initial", "busy"), _text(200)),
+    **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
     "position": _text(4096),
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "data", "hint"), _CODE.fullmatch),

@@ -163,7 +163,7 @@ class LearnerCore:
             first = (state.incarnation - 1) * P // self.settings.M
             fragments = tuple((first + turn) % P for turn in range(P))
             reason = Reason("initialise", "the syncer asked for them")
-            self._out.add(fx.UploadInitial(reason, fragments))
+            self._out.add(fx.UploadInitial(reason, fragments, are_installed=bool(state.own_digest)))
 
     def _end_with_run(self) -> None:
         """The run is over. Leave with its final model, or fail: a script would save whatever model
@@ -172,6 +172,10 @@ class LearnerCore:
         state = self.state
         if state.own == READING:
             return  # what it has installed may not be the run's
+        if state.incarnation and any(h.latest < 0 for h in state.holdings):
+            text = f"{state.ended_why}. It has no model, because its initial weights weren't saved"
+            self._leave(text, NO_FINAL_MODEL, failed=True)
+            return
         missing = [h for h in state.holdings if max(h.base, h.fetched) < max(0, h.latest)]
         if not missing:
             self._leave(state.ended_why, ENDED)
@@ -328,7 +332,7 @@ class LearnerCore:
             up_bytes_s=state.link.up_bytes_s,
             down_bytes_s=state.link.down_bytes_s,
             backlog=self._fragments.backlog(),
-            initial="" if state.begun else state.own_digest,
+            initial_digest="" if state.begun else state.own_digest,
         )
         self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
 
@@ -394,7 +398,7 @@ class LearnerCore:
     def _apply_news(self, news: msg.News) -> None:
         state = self.state
         state.begun = state.begun or news.phase != INITIAL
-        state.paced_steps, state.initial = news.period, news.initial
+        state.paced_steps, state.initial_digest = news.period, news.initial_digest
         state.initialise = news.initialise and not state.begun
         if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
             state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
@@ -424,7 +428,9 @@ class LearnerCore:
         """Call this before the news about fragments is applied."""
         state = self.state
         was_merged = any(n.merged_in > state.holdings[n.fragment].merged_in for n in news.fragments)
-        if was_merged or not news.is_too_slow or state.phase != TRAINING or state.busy:
+        has_rounds = news.phase not in (INITIAL, FINISHING, ENDED)
+        could_count = has_rounds and state.phase == TRAINING and not state.busy
+        if was_merged or not news.is_too_slow or not could_count:
             state.uncounted_since_s = NEVER
         else:
             state.uncounted_since_s = min(state.uncounted_since_s, state.now_s)

@@ -160,13 +160,13 @@ class LearnerFragments:
         """
         if not self.state.begun or not self.state.linked or self.state.own == READING:
             return
-        first_download = 1 if self.state.own == HELD else 0
         for h in sorted(self.state.holdings, key=lambda h: h.fetch_began_s):
             if h.latest <= max(h.base, h.fetched) or h.fetching >= 0 or h.fetch_again_s < NEVER:
                 continue
             if self.state.phase == LEAVING and not self._awaits_fate(h):
                 continue  # nobody will train on it
-            if self.state.phase == JOINING and h.fetched >= first_download:
+            was_downloaded = h.fetched > 0 or (h.fetched == 0 and self.state.own != HELD)
+            if self.state.phase == JOINING and was_downloaded:
                 continue  # fetch missing fragments first, so that training can start
             if self._is_large(h) and any(
                 each.fetching >= 0 and self._is_large(each) for each in self.state.holdings
@@ -471,6 +471,8 @@ class LearnerFragments:
     @property
     def has_sent_everything(self) -> bool:
         """Whether a leaving learner has nothing left to send."""
+        if not self.state.begun:
+            return False  # its cuts have to wait for version 0, which it may be sending itself
         for h in self.state.holdings:
             if self._can_cut(h) or self._awaits_fate(h) or self._is_racing(h):
                 return False

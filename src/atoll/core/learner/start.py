@@ -48,7 +48,9 @@ class LearnerStart:
             self._out.add(fx.ReadOwn(Reason("own", "they may be the run's initial weights")))
         elif state.own == UNREAD:
             state.own = UNUSED
-        elif state.own == HELD and state.begun and not self._are_the_same():
+        elif (
+            state.own == HELD and state.begun and state.initial_digest and not self._are_the_same()
+        ):
             self._forget(Reason("other_weights", "the run began with other weights than this site"))
 
     def _is_early(self) -> bool:
@@ -57,10 +59,14 @@ class LearnerStart:
         if not state.begun:
             return True
         newest = max(holding.latest for holding in state.holdings)
-        return bool(state.initial) and newest <= self.settings.max_staleness and not state.ended_why
+        return (
+            bool(state.initial_digest)
+            and newest <= self.settings.max_staleness
+            and not state.ended_why
+        )
 
     def _are_the_same(self) -> bool:
-        return self.state.own_digest == self.state.initial
+        return self.state.own_digest == self.state.initial_digest
 
     def fragment_read(self, event: ev.OwnFragmentRead) -> None:
         """A fragment's own values can be installed, as if version 0 had been downloaded."""
@@ -102,16 +108,18 @@ class LearnerStart:
         # An install that was ordered while joining would overwrite the first step.
         if not self._are_the_same() or any(holding.install for holding in state.holdings):
             return False
-        is_up_to_date = state.begun and self._num_settled() == self.settings.P
+        is_up_to_date = state.begun and self._num_ready() == self.settings.P
         return is_up_to_date or state.now_s >= self._patient_until_s()
 
-    def _num_settled(self) -> int:
-        """The fragments whose version 0 is saved, and that need no first download."""
+    def _num_ready(self) -> int:
+        """The fragments whose version 0 is saved and the newest, or that have been downloaded."""
         return len([h for h in self.state.holdings if h.latest == 0 or h.base > 0])
 
     def _patient_until_s(self) -> float:
-        """When it is clear that the whole wait would be longer than `WAIT_S`."""
-        return self.state.own_read_s + WAIT_S * (self._num_settled() + 1) / self.settings.P
+        """When it is clear that the whole wait would be longer than `WAIT_S`. With eight fragments,
+        the first has to be ready after 2.5 s, and the second after 5 s.
+        """
+        return self.state.own_read_s + WAIT_S * (self._num_ready() + 1) / self.settings.P
 
     def next_deadline_s(self) -> float:
         """When `may_train` could change without any other event."""

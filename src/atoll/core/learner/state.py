@@ -172,7 +172,7 @@ class LearnerState:
 
     begun: bool = False
     """The run has a version 0."""
-    initial: str = ""
+    initial_digest: str = ""
     """The digest of the run's initial weights, see `News`."""
     own: str = UNUSED
     """`HELD` if the own weights were installed as version 0. Then follow their digest, and when."""

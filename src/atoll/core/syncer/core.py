@@ -217,10 +217,10 @@ class SyncerCore:
         if changed:
             self._rounds.presence_changed(member)
         is_due = stepped and state.schedule.report(member.name, said.step)
-        is_sooner = pacing.update(state, self.settings, self.run, self._out)
+        may_be_free = pacing.update(state, self.settings, self.run, self._out)
         if changed:
             self._rounds.close_and_call()
-        elif is_due or is_sooner:
+        elif is_due or may_be_free:
             self._rounds.call_due()
         if is_newer:
             self._take_positions(member)

@@ -84,7 +84,7 @@ def news_for(
         ),
         warning=member.warning or _link_warning(state, member),
         period=state.paced_steps,
-        initial=state.initial,
+        initial_digest=state.initial_digest,
         is_too_slow=member.name in state.pace.too_slow,
     )
 

@@ -13,6 +13,10 @@ many learners, there is always one that takes 2 more steps in just over one step
 large model. With short rounds meanwhile, one that is three minutes late would first have to
 download for 40 minutes (8 billion parameters at 100 Mbit/s). This way it can start at once.
 
+**Calls pause while a link is first measured.** At 2 Mbit/s the first tiles take most of a minute.
+In that time a site beside the syncer would make five versions, and the thin link would need twenty
+minutes to download them.
+
 **Limits follow the period**: how old a cut may be, how much it weighs, and how long a round may
 take. If a link recovers and the period falls from 204 to 24, cuts of 204 steps are still on their
 way. So limits use the longest period of a fragment's last few rounds (`Fragment.paced_steps`).
@@ -23,6 +27,7 @@ from __future__ import annotations
 import math
 
 from atoll.core.arithmetic import median
+from atoll.core.events import NEVER
 from atoll.core.pace import Pace, SiteLink, Timing, pace_of
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import guests, shares
@@ -43,7 +48,7 @@ WORTH_TELLING = 1.5
 
 
 def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> bool:
-    """Work out the pace again if it is time. Returns whether rounds have become shorter."""
+    """Work out the pace again if it is time. Returns whether a waiting call may be due."""
     if not settings.follows_links or not run.up_bytes:
         return False
     if state.phase not in (INITIAL, TRAINING) or state.now_s < state.paced_s + EVERY_S:
@@ -65,14 +70,23 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     _tell(state, settings, before, out)
     for fragment in state.fragments:
         fragment.paces[-1] = max(fragment.paces[-1], state.pace.steps)
-    return state.pace.period_s < before.period_s
+    state.is_measuring = any(_is_being_measured(member, state) for member in members)
+    return state.call_at_s < NEVER
 
 
 def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
     """When the links will be free for the next call. The first one also gets them measured."""
     if not state.schedule.num_calls:
         return 0.0
-    return state.called_s + state.pace.period_s / settings.P
+    free_s = state.called_s + state.pace.period_s / settings.P
+    return max(free_s, state.new_site_s + AWAITED_S) if state.is_measuring else free_s
+
+
+def _is_being_measured(member: Member, state: SyncerState) -> bool:
+    """Whether a trusted learner is waiting for a direction of its link whose speed isn't known."""
+    said = member.said
+    is_unknown = (said.sending and not said.up_bytes_s) or (said.backlog and not said.down_bytes_s)
+    return bool(is_unknown) and member.state != AWAY and member.name not in state.guests
 
 
 def _awaits_a_site(state: SyncerState, settings: ProtocolSettings) -> bool:

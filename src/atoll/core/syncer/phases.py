@@ -25,9 +25,12 @@ from __future__ import annotations
 
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED, Reason
-from atoll.core.syncer.roster import LIVE
+from atoll.core.syncer.roster import AWAY, LIVE
 from atoll.core.syncer.rounds import Rounds
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
+
+RETURN_S = 10.0
+"""How long a restarted syncer waits for all learners before it asks one for version 0."""
 
 NEXT_PHASES = {
     INITIAL: (TRAINING, ENDED),
@@ -96,6 +99,7 @@ class Phases:
         state = self.state
         state.proposed = ""
         self.no_initialiser()
+        state.initialiser, state.restarted_s = "", state.now_s
         if state.phase in (FINISHING, ENDED) and self.run.budget > state.budget - state.extra:
             # This takes effect immediately, before it is on disk. Otherwise the first learners to
             # come back would hear that the run has ended. After a crash, the next start makes the
@@ -112,34 +116,49 @@ class Phases:
     def _name_initialiser(self) -> None:
         """Ask the next trusted learner for version 0, round robin by name."""
         state = self.state
-        live = [name for name in state.roster.names(LIVE) if name not in state.guests]
-        if not live or self.run.initial != "learner":
+        names = self._candidates()
+        if not names or self.run.initial != "learner":
             return
-        # With other weights, all who have begun to train would lose their work.
-        live = [name for name in live if name in state.helpers] or live
-        later = [name for name in live if name > state.initialiser]
-        state.initialiser = later[0] if later else live[0]
+        later = [name for name in names if name > state.initialiser]
+        state.initialiser = later[0] if later else names[0]
         state.initialiser_life = state.roster.members[state.initialiser].incarnation
         state.initialise_at_s = state.now_s + self.run.fragment_s
         self.out.note("initialiser", f"asking {state.initialiser} for the initial weights")
         self.out.notify([state.initialiser])
 
+    def _candidates(self) -> list[str]:
+        """The learners that are best to ask, sorted by name."""
+        state = self.state
+        trusted = [member for member in state.roster.everybody() if member.name not in state.guests]
+        here = [member for member in trusted if member.state != AWAY]
+        if state.now_s < state.restarted_s + RETURN_S and len(here) < len(trusted):
+            return []  # the first to come back may have other weights than the saved fragments
+        # With other weights than theirs, all who have begun to train would lose their work.
+        alike = [m for m in here if m.step or m.incarnation in state.helpers]
+        alike = [member for member in alike if member.name != state.initialiser]  # it has failed
+        live = [member for member in here if member.state == LIVE]
+        return sorted(member.name for member in alike or live or here)
+
     def _name_helpers(self) -> None:
         """Announce the digest of the initialiser's weights, and ask the learners that have them."""
         state = self.state
         initialiser = state.roster.current(state.initialiser, state.initialiser_life)
-        if initialiser is None or not initialiser.said.initial:
+        if initialiser is None or not initialiser.said.initial_digest:
             return
-        if state.initial != initialiser.said.initial:
-            state.initial = initialiser.said.initial
+        if state.initial_digest != initialiser.said.initial_digest:
+            state.initial_digest = initialiser.said.initial_digest
             self.out.notify(state.roster.members)
+        others = [m for m in state.roster.everybody() if m is not initialiser]
         alike = [
-            member for member in state.roster.everybody() if member.said.initial == state.initial
+            m
+            for m in others
+            if m.said.initial_digest == state.initial_digest and m.name not in state.guests
         ]
-        others = [m.name for m in alike if m is not initialiser and m.name not in state.guests]
-        helpers = others[: len(state.fragments)]  # more would only send the same fragments
-        self.out.notify(set(helpers) ^ set(state.helpers))
-        state.helpers = helpers
+        # More helpers than fragments would only send the same ones.
+        helpers = [member.incarnation for member in alike[: len(state.fragments)]]
+        if helpers != state.helpers:
+            state.helpers = helpers
+            self.out.notify(member.name for member in others)
 
     def no_initialiser(self) -> None:
         """Stop asking a learner for version 0."""

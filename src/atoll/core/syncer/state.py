@@ -32,7 +32,7 @@ from typing import TypeVar
 
 from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
-from atoll.core.ids import Cut, CutId, Mark, initial_digest
+from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
 from atoll.core.pace import Pace
 from atoll.core.plans import SitePlan, difference, length_of
 from atoll.core.reasons import ENDED
@@ -219,9 +219,10 @@ class SyncerState:
     """The learner that was asked to send version 0. The next fields are its life and deadline."""
     initialiser_life: int = 0
     initialise_at_s: float = NEVER
-    helpers: list[str] = field(default_factory=list)
-    """The learners that have the same weights as the initialiser, and send them too."""
-    initial: str = ""
+    restarted_s: float = -NEVER
+    helpers: list[int] = field(default_factory=list)
+    """The lives that have the same weights as the initialiser, and send them too."""
+    initial_digest: str = ""
     """See `News`."""
 
     record_number: int = 0
@@ -264,6 +265,8 @@ class SyncerState:
     """See `pacing.py`. `paced_s` is when it was worked out, `told_period` the last one logged."""
     paced_s: float = 0.0
     told_period: int = 0
+    is_measuring: bool = False
+    """Whether calls pause until a link has been measured."""
     called_s: float = 0.0
     """When any fragment was last called. A call that is due may wait until `call_at_s`."""
     call_at_s: float = NEVER
@@ -334,8 +337,10 @@ class SyncerState:
 
     def is_asked_for_initial(self, member: Member) -> bool:
         """Whether this learner should send its weights as version 0."""
-        is_asked = member.incarnation == self.initialiser_life or member.name in self.helpers
-        return self.phase == INITIAL and is_asked
+        return self.phase == INITIAL and member.incarnation in (
+            self.initialiser_life,
+            *self.helpers,
+        )
 
     def was_replaced(self, name: str, process: str) -> bool:
         """Whether a newer process has taken over this process's name."""
@@ -446,7 +451,8 @@ class SyncerState:
         if self.phase == INITIAL:
             self.new_site_s = self.now_s
             # Nothing is merged before this record, so the digests are those of version 0.
-            self.initial = initial_digest(fragment.digest for fragment in self.fragments)
+            digest = digest_of_weights(fragment.digest for fragment in self.fragments)
+            self.initial_digest = digest if fields["phase"] == TRAINING else ""
         self.phase, self.why = fields["phase"], fields["why"]
         self.budget = int(fields["budget"])
         if self.proposed == self.phase:

@@ -155,8 +155,9 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
             return f"reading the initial weights from a file: {ready}"
         if not state.initialiser_life:
             return f"waiting for a learner to send the initial weights: {ready}"
-        senders = enumerated([state.initialiser, *state.helpers])
-        text = f"{senders} {'are' if state.helpers else 'is'} sending the initial weights"
+        names = [m.name for m in state.roster.everybody() if state.is_asked_for_initial(m)]
+        verb = "are" if len(names) > 1 else "is"
+        text = f"{enumerated(names)} {verb} sending the initial weights"
         is_training = any(member.step for member in state.roster.everybody())
         return f"{text}: {ready}" + ("; training has begun" if is_training else "")
     live = state.roster.count(LIVE)
