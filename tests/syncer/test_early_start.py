@@ -79,8 +79,7 @@ def test_site_that_trains_fails_if_the_run_is_stopped_before_version_0_is_saved(
     service: SyncerService,
 ) -> None:
     counter = Counter(operators_invite(service.address.port))
-    with counter.learner:
-        counter.train_until(lambda: counter.num_steps == 2, "steps")
-        ask_to_stop(counter.invite)
-        with pytest.raises(LearnerOverError, match="has no model"):
-            counter.train_until(lambda: False, "the end")
+    counter.train_until(lambda: counter.num_steps == 2, "steps")
+    ask_to_stop(counter.invite)
+    with pytest.raises(LearnerOverError, match="has no model"), counter.learner:
+        counter.train_until(lambda: False, "the end")
