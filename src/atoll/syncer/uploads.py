@@ -139,8 +139,9 @@ class Uploads:
 
     def drop_initial(self, fragment: int) -> None:
         """Version 0 of a fragment is saved: drop what slower learners have sent of it."""
-        for key, upload in list(self._by_key.items()):
-            if upload.upload.into and upload.upload.fragment == fragment and not upload.checking:
+        for key, reserved in list(self._by_key.items()):
+            is_obsolete = reserved.upload.into and reserved.upload.fragment == fragment
+            if is_obsolete and not reserved.checking:  # a check drops its upload itself
                 self.drop(key)
 
     def fate(self, key: UploadKey) -> tuple[str, str]:

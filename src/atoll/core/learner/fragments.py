@@ -221,10 +221,10 @@ class LearnerFragments:
         if self.state.phase == JOINING:
             limit = self.settings.P
         room = limit - len([h for h in self.state.holdings if h.install is not None])
+        # The own weights are installed as version 0 before that is announced.
         waiting = [
             h
             for h in self.state.holdings
-            # The own weights are installed as version 0 before that is announced.
             if h.install is None and h.base < h.fetched <= max(0, h.latest)
         ]
         for h in sorted(waiting, key=lambda h: (h.base - h.fetched, h.heard_s, h.number)):

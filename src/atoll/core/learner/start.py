@@ -48,9 +48,7 @@ class LearnerStart:
             self._out.add(fx.ReadOwn(Reason("own", "they may be the run's initial weights")))
         elif state.own == UNREAD:
             state.own = UNUSED
-        elif (
-            state.own == HELD and state.begun and state.initial_digest and not self._are_the_same()
-        ):
+        elif state.own == HELD and self._is_saved() and not self._are_the_same():
             self._forget(Reason("other_weights", "the run began with other weights than this site"))
 
     def _is_early(self) -> bool:
@@ -58,12 +56,13 @@ class LearnerStart:
         state = self.state
         if not state.begun:
             return True
-        newest = max(holding.latest for holding in state.holdings)
-        return (
-            bool(state.initial_digest)
-            and newest <= self.settings.max_staleness
-            and not state.ended_why
-        )
+        if state.ended_why or not state.initial_digest:
+            return False
+        return max(holding.latest for holding in state.holdings) <= self.settings.max_staleness
+
+    def _is_saved(self) -> bool:
+        """Whether the run has a version 0. It may also have ended without one."""
+        return self.state.begun and all(holding.latest >= 0 for holding in self.state.holdings)
 
     def _are_the_same(self) -> bool:
         return self.state.own_digest == self.state.initial_digest
@@ -108,7 +107,7 @@ class LearnerStart:
         # An install that was ordered while joining would overwrite the first step.
         if not self._are_the_same() or any(holding.install for holding in state.holdings):
             return False
-        is_up_to_date = state.begun and self._num_ready() == self.settings.P
+        is_up_to_date = self._is_saved() and self._num_ready() == self.settings.P
         return is_up_to_date or state.now_s >= self._patient_until_s()
 
     def _num_ready(self) -> int:
