@@ -53,7 +53,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "export": "Save the merged model in a folder that from_pretrained can load.",
     },
     "Before a run": {
-        "plan": "Suggest settings for a run on several machines, and estimate its cost.",
+        "plan": "Predict what a run will do on your links, and what it will cost.",
         "doctor": "Check whether this machine is ready.",
     },
     "When something goes wrong": {

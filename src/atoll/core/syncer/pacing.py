@@ -31,6 +31,7 @@ from atoll.core.events import NEVER
 from atoll.core.pace import Pace, SiteLink, Timing, pace_of
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import guests, shares
+from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import TOO_SLOW, UNSENT, sentence, shown_speed, slow_links
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.quorum import pacing_step_s
@@ -70,7 +71,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     _tell(state, settings, before, out)
     for fragment in state.fragments:
         fragment.paces[-1] = max(fragment.paces[-1], state.pace.steps)
-    state.is_measuring = any(_is_being_measured(member, state) for member in members)
+    state.is_measuring = any(_is_being_measured(member, state, settings) for member in members)
     return state.call_at_s < NEVER
 
 
@@ -82,11 +83,21 @@ def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
     return max(free_s, state.new_site_s + AWAITED_S) if state.is_measuring else free_s
 
 
-def _is_being_measured(member: Member, state: SyncerState) -> bool:
+def _is_being_measured(member: Member, state: SyncerState, settings: ProtocolSettings) -> bool:
     """Whether a trusted learner is waiting for a direction of its link whose speed isn't known."""
     said = member.said
-    is_unknown = (said.sending and not said.up_bytes_s) or (said.backlog and not said.down_bytes_s)
-    return bool(is_unknown) and member.state != AWAY and member.name not in state.guests
+    if member.state == AWAY or member.name in state.guests:
+        return False
+    if said.backlog and not said.down_bytes_s:
+        return True
+    if said.up_bytes_s:
+        return False
+    for cut in said.sending:
+        # The report may be older than the cut's arrival.
+        fragment = state.fragments[cut.fragment]
+        if not fragment.has(cut.id) and not refusal(cut, fragment, member, settings).code:
+            return True
+    return False
 
 
 def _awaits_a_site(state: SyncerState, settings: ProtocolSettings) -> bool:
