@@ -305,7 +305,7 @@ def test_export_before_the_first_join_fails_at_once(tmp_path, capsys):
     with client.serving(tmp_path / "state", client.settings_of(), new=True) as service:
         address = Address("127.0.0.1", service.address.port)
         for secret, why in (
-            (client.SECRET, "a learner has to send the initial weights first"),
+            (client.SECRET, "has no model yet"),
             (new_secret(), "for another run"),
         ):
             invite = tmp_path / f"{why[:3]}.invite"

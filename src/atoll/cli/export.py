@@ -44,7 +44,7 @@ def export(
 ) -> None:
     """Save the merged model in a folder that from_pretrained can load.
 
-    You can do this at any time, even during the run. The model is complete, including its frozen
+    You can do this during the run, once the initial weights are saved. The model has its frozen
     tensors, and an adapter stays an adapter. Models that aren't from transformers, PEFT or
     sentence-transformers are saved as safetensors, under their original tensor names. Their frozen
     tensors are only included with --base.

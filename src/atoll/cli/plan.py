@@ -158,11 +158,12 @@ def _show(plan: Plan) -> None:
     memory, num_gpus = plan.learner_bytes, plan.smallest_site.num_processes
     on_disk = plan.state_on_disk_bytes
     tokens = HOUR_S * plan.hours * plan.tokens_s
+    assumed = "" if setup.tokens or setup.budget_money else " (assumed: set `tokens`)"
     rows = {
         "a round": (f"{plan.H:,} steps", _why_that_long(plan)),
         "time": (
             short_duration(HOUR_S * plan.hours),
-            f"{tokens:.3g} tokens at {plan.tokens_s:,.0f} per second",
+            f"{tokens:.3g} tokens{assumed} at {plan.tokens_s:,.0f} per second",
         ),
         "cost": (
             f"{sum(plan.cost.values()):,.0f}",

@@ -92,9 +92,8 @@ def parameters_at(run: Path, snapshot: int | None = None) -> Parameters:
     if phase in (None, FINISHING, ENDED) and (blobs := store_of(run)) is not None:
         return from_store(invite, run, blobs)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
-        raise NotPublishedError(
-            f"run {invite.run!r} has no model yet: a learner has to send the initial weights first"
-        )
+        why = status.get("waiting") or "a learner has to join first"
+        raise NotPublishedError(f"run {invite.run!r} has no model yet: {why}. Try again later")
     return from_syncer(invite)
 
 
