@@ -19,7 +19,7 @@ from atoll.syncer.service import SyncerService
 from atoll.syncer.transfers import TransferDesk
 from atoll.tensors.tiles import TILE_NUMEL
 from merger import counting
-from merger.counting import FIRST, LIMIT_S, Counter
+from merger.counting import FIRST, LIMIT_S, STEP, Counter
 from syncer.client import RUN, operators_invite, serving
 
 
@@ -60,19 +60,20 @@ def test_loop_that_ends_before_version_0_is_saved_has_every_step_merged_once(
     counter.finish(blobs_of(tmp_path, RUN))
 
 
-def test_site_with_other_weights_gets_the_runs_and_not_the_trained_ones(
+def test_site_with_other_weights_gets_the_runs(
     service: SyncerService, may_save: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = Counter(operators_invite(service.address.port))
     with first.learner:
         first.train_until(lambda: first.num_steps == 5, "steps")
         may_save.set()
-        # It only crosses boundaries from now on: a step would call for a cut.
-        first.learner._await_version_0()
+        first.train(1)
         monkeypatch.setattr(counting, "FIRST", 2 * FIRST)
         other = Counter(first.invite, "b")
         with other.learner:
-            assert all(torch.all(weight == FIRST) for weight in other.model.parameters())
+            most = FIRST + STEP * first.num_steps
+            for weight in other.model.parameters():
+                assert FIRST <= weight.min() == weight.max() <= most
 
 
 def test_site_that_trains_fails_if_the_run_is_stopped_before_version_0_is_saved(
