@@ -24,6 +24,32 @@ BRAKED_STEP_S, BRAKED_SHARE = 0.5, 0.05
 """A braked step takes at least this long, and this share of the time that it has been braked."""
 
 
+class Installs:
+    """Writes down what this process installs. A joining site may install its own weights as version
+    0, and then find that the run has others. So version 0 only counts once a step has used it.
+    """
+
+    def __init__(self) -> None:
+        self.has_stepped = False
+        self._unused: dict[int, dict[str, Any]] = {}
+
+    def add(self, install: dict[str, Any]) -> None:
+        self._unused.pop(install["fragment"], None)
+        if install["version"] == 0 and not self.has_stepped:
+            self._unused[install["fragment"]] = install
+            return
+        with Path(os.environ["SCENARIO_HOME"], "installs", str(os.getpid())).open("a") as file:
+            file.write(json.dumps(install) + "\n")
+
+    def first_step(self) -> None:
+        self.has_stepped = True
+        for install in list(self._unused.values()):
+            self.add(install)
+
+
+INSTALLS = Installs()
+
+
 def record_installs(module: Any) -> None:
     finish_install = module.Jobs._finish_install
 
@@ -38,8 +64,7 @@ def record_installs(module: Any) -> None:
             "version": task.header.version,
             "bit_sum": sum(int(values.view("<u4").sum(dtype="<u8")) for values in owned),
         }
-        with Path(os.environ["SCENARIO_HOME"], "installs", str(os.getpid())).open("a") as file:
-            file.write(json.dumps(install) + "\n")
+        INSTALLS.add(install)
 
     module.Jobs._finish_install = recording
 
@@ -50,6 +75,9 @@ def pace_steps(module: Any) -> None:
 
     def paced(learner: Any, **report: Any) -> bool:
         nonlocal braked_since_s
+        if not INSTALLS.has_stepped:
+            learner._processes.jobs.settle()  # the last installs of joining may not be recorded yet
+            INSTALLS.first_step()
         if brake.exists():
             braked_since_s = min(braked_since_s, time.monotonic())
             time.sleep(max(BRAKED_STEP_S, BRAKED_SHARE * (time.monotonic() - braked_since_s)))
