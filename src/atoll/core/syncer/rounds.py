@@ -111,7 +111,7 @@ class Rounds:
         self.state.call_at_s = NEVER
         if self.state.phase != TRAINING:
             return
-        blocked = [not fragment.at_rest for fragment in self.state.fragments]
+        blocked = [not f.at_rest or f.version < 0 for f in self.state.fragments]
         while (index := self.state.schedule.pick(self._needed(), blocked)) >= 0:
             call_at_s = pacing.next_call_s(self.state, self.settings)
             if self._now < call_at_s:
