@@ -38,10 +38,10 @@ from atoll.threads import new_thread
 
 HEAD_S = 10.0
 STALL_S = 30.0
+"""A connection on which nothing moves for this long is closed. Clients open another."""
 PROGRESS_S = 10.0
 """How often a sender hears that its tile is still arriving. A tunnel or proxy may swallow a whole
 tile at once and pass it on slowly, and the sender would then give up waiting for the answer."""
-"""A connection on which nothing moves for this long is closed. Clients open another."""
 HEAD_BYTES = 4096
 SLICE_BYTES = 1 << 18
 """The most to send in one call, which has to finish within `STALL_S`. Slow readers get less."""
@@ -67,8 +67,8 @@ class _Client:
     received: int = 0
     sent: int = 0
     """The bytes of this request's bodies. A transfer that breaks off costs money too."""
-
     progress_at_s: float = 0.0
+    """When to tell the sender that its tile is still arriving (`PROGRESS_S`)."""
 
     def stop(self) -> None:
         """End the connection from another thread."""

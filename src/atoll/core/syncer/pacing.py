@@ -13,9 +13,9 @@ many learners, there is always one that takes 2 more steps in just over one step
 large model. With short rounds meanwhile, one that is three minutes late would first have to
 download for 40 minutes (8 billion parameters at 100 Mbit/s). This way it can start at once.
 
-**Calls pause while a link is first measured.** At 2 Mbit/s the first tiles take most of a minute.
-In that time a site beside the syncer would make five versions, and the thin link would need twenty
-minutes to download them.
+**Calls pause while a link is first measured.** At 2 Mbit/s the first tiles take half a minute. In
+that time a site beside the syncer would make several versions, and the thin link would need minutes
+to download each of them.
 
 **Limits follow the period**: how old a cut may be, how much it weighs, and how long a round may
 take. If a link recovers and the period falls from 204 to 24, cuts of 204 steps are still on their
