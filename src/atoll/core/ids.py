@@ -34,7 +34,8 @@ class Cut:
 
     The work is the difference from version `base`: `steps` steps, from `first_token` to `end_token`
     in the learner's own count. `call` is the round that asked for the cut (0 if the learner took it
-    because it is leaving). `at_step` is the step at which it was taken.
+    because it is leaving). `at_step` is the step at which it was taken, and `period` is how many
+    steps the links needed for a round at that time.
     """
 
     id: CutId
@@ -45,6 +46,7 @@ class Cut:
     steps: int
     call: int
     at_step: int
+    period: int = 0
 
     @property
     def tokens(self) -> int:

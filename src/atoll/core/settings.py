@@ -117,6 +117,14 @@ class ProtocolSettings:
         """`max_age_steps` as a number, if the links need `paced_steps` for a round."""
         return 2 * max(self.H, paced_steps) if self.max_age_steps == "auto" else self.max_age_steps
 
+    def is_too_old(self, staleness: int, num_steps: int, paced_steps: int) -> bool:
+        """Whether to refuse these steps, on top of a version that is `staleness` merges old.
+
+        Being one version behind is normal: the learner missed a single round. But a long cut on an
+        even older base would pull the model back to where it was long ago.
+        """
+        return staleness > 1 and num_steps > self.age_limit_steps(paced_steps)
+
     def tau_limit_steps(self, paced_steps: int) -> int:
         """The most steps that `tau = "auto"` may take."""
         return max(1, max(self.H, paced_steps) // 2)

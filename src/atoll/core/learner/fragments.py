@@ -334,7 +334,10 @@ class LearnerFragments:
             return False
         if h.merged_in > base and h.ledger.find(h.merged_cut) is not None:
             return False  # this work is merged already, in a version that isn't installed yet
-        return not self._is_left_behind(h, self._base_of_cut(h))
+        # The call is repeated after each refusal, so hopeless cuts would fill the uplink.
+        base, num_steps = self._base_of_cut(h), self.state.steps - h.ledger.origin_step
+        is_too_old = self.settings.is_too_old(h.latest - base, num_steps, self.state.paced_steps)
+        return not is_too_old and not self._is_left_behind(h, base)
 
     def _base_of_cut(self, h: Holding) -> int:
         """The version that a cut builds on: case 2 at the top."""
@@ -351,7 +354,7 @@ class LearnerFragments:
             h.call = h.call if self.state.phase == TRAINING else 0
             return
         h.tried = h.ledger.origin
-        cut = h.ledger.cut(id, h.number, self._base_of_cut(h), max(0, h.call), at)
+        cut = h.ledger.cut(id, h.number, self._base_of_cut(h), max(0, h.call), at, self.state.paced_steps)
         h.call = 0
         self.state.transfers.append(Transfer(h.number, cut.id.number))
 

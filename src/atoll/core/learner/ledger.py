@@ -40,13 +40,12 @@ class FragmentLedger:
     dropped: dict[str, int] = field(default_factory=dict)
     outstanding: list[Cut] = field(default_factory=list)
 
-    def cut(self, id: CutId, fragment: int, base: int, call: int, at: tuple[int, int]) -> Cut:
+    def cut(self, id: CutId, fragment: int, base: int, call: int, at: tuple[int, int], period: int = 0) -> Cut:
         """Put all work since the origin into a cut. `at` is the current (step, tokens)."""
         step, trained = at
         assert trained >= self.origin, "a cut cannot end before its work begins"
-        cut = Cut(
-            id, fragment, base, self.origin, trained, step - self.origin_step, call, at_step=step
-        )
+        num_steps = step - self.origin_step
+        cut = Cut(id, fragment, base, self.origin, trained, num_steps, call, step, period)
         self.outstanding.append(cut)
         return cut
 

@@ -39,9 +39,8 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
     if staleness > s.max_staleness:
         text = f"it came too late, after {staleness} more merges of this fragment"
         return Reason("stale", text)
-    # Being one version behind is normal: the learner missed a single round. But a long cut on an
-    # even older base would pull the model back to where it was long ago.
-    if staleness > 1 and cut.steps > s.age_limit_steps(fragment.paced_steps):
+    # Not the current period: if that grew, we would merge a cut that its learner was told to drop.
+    if s.is_too_old(staleness, cut.steps, cut.period):
         text = (
             f"its {cut.steps} steps came too late, after {staleness} more merges of this fragment"
         )
