@@ -15,7 +15,7 @@ from typing import Any
 from atoll.chaos.network import Links
 from atoll.control.access.addresses import Address
 from atoll.control.access.invite import read_invite, write_invite
-from atoll.run.run_folder import free_port, invite_at
+from atoll.run.run_folder import RunFolder, free_port, invite_at
 from atoll.run.watcher import fetch_status
 
 ATOLL = [sys.executable, "-m", "atoll"]
@@ -30,9 +30,15 @@ class LinkedRun:
         self._sites: list[subprocess.Popen[bytes]] = []
 
     def open(
-        self, num_sites: int, options: Sequence[str] = (), atoll: Sequence[str] = ATOLL
+        self,
+        num_sites: int,
+        options: Sequence[str] = (),
+        atoll: Sequence[str] = ATOLL,
+        tables: str = "",
     ) -> Links:
-        """Create the run with these options of `atoll init`, and start its syncer with `atoll`."""
+        """Create the run with these options of `atoll init`, and start its syncer with `atoll`.
+        `tables` are added to its run file.
+        """
         if self._in_bucket:
             port = int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2])
             where = ["--at", f"s3://runs/{self.home.name}"]
@@ -40,6 +46,8 @@ class LinkedRun:
             port = free_port()
             where = ["--address", f"127.0.0.1:{port}"]
         _atoll("init", str(self._folder), "--learners", str(num_sites), *options, *where)
+        with RunFolder(self._folder).written_file.open("a", encoding="utf-8") as run_file:
+            run_file.write(tables)
         syncer = self._start("syncer", [*atoll, "syncer", str(self._folder)], {})
         while not fetch_status(invite_at(self._folder)):
             if syncer.poll() is not None:

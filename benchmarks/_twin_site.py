@@ -1,4 +1,4 @@
-"""A site of `twin.py`: `python _twin_site.py NUMBER STEP_S`, alone or under torchrun."""
+"""A site of `twin.py`: `python _twin_site.py NUMBER STEP_S PARAMS`, alone or under torchrun."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 import atoll
+from atoll.core import settings
 
 WIDTH, NUM_BLOCKS = 256, 16
 NUMEL = NUM_BLOCKS * 8 * WIDTH**2
@@ -47,7 +48,8 @@ def steps_of_sites(weights: Mapping[str, Tensor]) -> list[float]:
     return [float(column) * NUM_COLUMNS / NUMEL / MOVE for column in moved]
 
 
-def main(number: int, step_s: float) -> None:
+def main(number: int, step_s: float, params: float) -> None:
+    settings.FRAGMENT_NUMEL = int(settings.FRAGMENT_NUMEL * NUMEL / params)  # as many as at size
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     if "RANK" in os.environ:
         dist.init_process_group("gloo")
@@ -73,4 +75,4 @@ def main(number: int, step_s: float) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), float(sys.argv[2]))
+    main(int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3]))

@@ -71,19 +71,22 @@ class Cell:
     num_ranks: int = 1
     """The last site's processes."""
     in_bucket: bool = False
+    is_new: bool = False
+    """Whether it merges like a large new model, and so uses fewer bits."""
 
 
 THIN = ((100.0, 100.0),)
 REGIONS = tuple((mbit_s, mbit_s) for mbit_s in (5e3, 4e3, 4e3, 3e3, 3e3, 2e3, 2e3))
 CELLS = {
-    "1b-100mbit": Cell(1e9, THIN, steps=480, speed_up=8),
+    "1b-100mbit": Cell(1e9, THIN, steps=560, speed_up=8),
     "8b-1gbit": Cell(8e9, ((1e3, 1e3),), steps=360, speed_up=5),
     "8b-100mbit": Cell(8e9, THIN, steps=2800, speed_up=20),
     "12b-eight-sites": Cell(12e9, REGIONS, steps=240, speed_up=2),
     "20-up-200-down": Cell(1e9, ((20.0, 200.0),), steps=1800, speed_up=15),
-    "falls-to-a-tenth": Cell(1e9, THIN, steps=1100, speed_up=10, dip_steps=(200, 800)),
-    "two-ranks": Cell(1e9, THIN, steps=400, speed_up=5, num_ranks=2),
+    "falls-to-a-tenth": Cell(1e9, THIN, steps=1300, speed_up=10, dip_steps=(200, 800)),
+    "two-ranks": Cell(1e9, THIN, steps=520, speed_up=5, num_ranks=2),
     "bucket": Cell(1e9, THIN, steps=480, speed_up=5, in_bucket=True),
+    "new-model": Cell(1e9, ((10.0, 20.0),), steps=1300, speed_up=12, num_ranks=2, is_new=True),
 }
 
 
@@ -95,6 +98,8 @@ class Result:
     """Each site's part of the export, divided by its part of all steps that were trained."""
     have_final_model: bool
     num_rounds: int
+    pace: str
+    """What the status said about the rounds, half-way through."""
     first_step_s: float
     """From having the model to the first step, at the slowest site. No transfer is part of that, so
     it is in the twin's own seconds."""
@@ -119,7 +124,8 @@ class Twin:
     def play(self) -> Result:
         cell, num_sites = self.cell, len(self.speeds)
         length = ["--steps", str(cell.steps * num_sites)]
-        links = self.run.open(num_sites, length, [sys.executable, "-c", SYNCER])
+        tables = '[merge]\nrule = "rda"\n' if cell.is_new else ""
+        links = self.run.open(num_sites, length, [sys.executable, "-c", SYNCER], tables)
         self._shape(links, 1.0)
         for number in range(num_sites):
             self.run.start_site(number, self._command(number))
@@ -141,7 +147,7 @@ class Twin:
         if self.cell.num_ranks > 1 and number == len(self.speeds) - 1:
             ranks = [f"--nproc-per-node={self.cell.num_ranks}", f"--master-port={free_port()}"]
             python += ["-m", "torch.distributed.run", *ranks]
-        return [*python, SITE, str(number), str(STEP_S / self.cell.speed_up)]
+        return [*python, SITE, str(number), str(STEP_S / self.cell.speed_up), str(self.cell.params)]
 
     def _result(self, statuses: list[dict[str, Any]]) -> Result:
         home, numbers = self.run.home, range(len(self.speeds))
@@ -157,6 +163,7 @@ class Twin:
             shares=[round(own / sum(steps) * sum(trained) / taken, 3) for own, taken in parts],
             have_final_model=all(own[key].equal(export[key]) for own in finals for key in export),
             num_rounds=min(fragment["version"] for fragment in statuses[-1]["fragments"]),
+            pace=statuses[len(statuses) // 2]["pace"],
             first_step_s=round(max(report["wait_s"] for report in reports), 1),
             early_steps=min(site["step"] for site in statuses[0]["learners"].values()),
             healthy_share=round(1 - len(unhealthy) / len(healths), 2),

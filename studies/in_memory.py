@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 
 from atoll.control.wire.protocol import KEPT_INCREMENTS
+from atoll.core.effects import Merge
+from atoll.core.ids import USUAL, Coding
 from atoll.store.log.chain import tile_digest, version_digest
 from atoll.tensors.codecs import Payload, decode
 from atoll.tensors.kernels import kernels
@@ -29,7 +31,7 @@ from atoll.tensors.merge import (
 )
 from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.published import Published
-from atoll.tensors.settings import Codec, MergeSettings, Rule
+from atoll.tensors.settings import Codec, MergeSettings, Rule, codec_of
 from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import tiles_of
 from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, judge
@@ -52,7 +54,10 @@ class Displacement:
 
     @property
     def claim(self) -> Claim:
-        return Claim(self.name, self.weight, self.scale, self.rounds, self.is_guest, self.has_share)
+        coding: Coding = self.codec if self.codec in ("int2", "int1") else USUAL
+        return Claim(
+            self.name, self.weight, self.scale, self.rounds, self.is_guest, self.has_share, coding
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +94,8 @@ class FragmentMerger:
     ) -> None:
         self.fragment, self.settings, self.tiles = fragment, settings, tiles_of(fragment)
         self._history, self._number = history or WorkHistory(), number
+        self._coding: Coding = USUAL
+        self._skipped_rounds = 0.0
 
     def initial(self, theta: Tensor) -> FragmentState:
         """Version 0, from flat fp32 values."""
@@ -106,6 +113,10 @@ class FragmentMerger:
         )
         return replace(state, owed=tuple(owed))
 
+    def follow(self, order: Merge) -> None:
+        """Take the next merge's bits and its place in the outer schedule from the core."""
+        self._coding, self._skipped_rounds = order.coding, order.skipped_rounds
+
     def merge(self, state: FragmentState, contributions: Sequence[Displacement]) -> MergeResult:
         """The next version. Raises MergeError if it isn't finite."""
         ordered = sorted(contributions, key=lambda each: each.name)
@@ -114,7 +125,7 @@ class FragmentMerger:
         agreement = torch.zeros(len(sent), len(sent), dtype=torch.float64)
         for tile in judged:
             agreement += products(USE, [each[tile].file for each in sent], None)
-        outer = self.settings.outer.at(state.version + 1)
+        outer = self.settings.outer.at(state.version + 1 + self._skipped_rounds)
         last = fsum(fsum(each.squares) for step in state.steps[-1:] for each in step)
         sums = Sums(
             tuple(fsum(fsum(each[tile].squares) for tile in judged) for each in sent),
@@ -149,7 +160,8 @@ class FragmentMerger:
         guests: Sequence[bool],
         rule: Rule,
     ) -> FragmentState:
-        outer, codec = self.settings.outer.at(state.version + 1), self.settings.downlink_codec
+        outer = self.settings.outer.at(state.version + 1 + self._skipped_rounds)
+        codec = codec_of(self._coding, self.settings.downlink_codec)
         values, owed = state.published.values.clone(), tuple(each.clone() for each in state.owed)
         step: list[Measured] = []
         for _, grouped in groupby(self.tiles, lambda tile: tile.group):

@@ -36,6 +36,7 @@ from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import BodySizes
 from atoll.simulator.world import Conditions, World
+from atoll.tensors.sizes import coding_sizes, encoded_bytes
 
 TOKENS_PER_STEP = 100
 FIRST_WITH_GUESTS = 1_000_000
@@ -48,6 +49,8 @@ FIRST_WITH_THIN_LINKS = 100_000_000
 """The same for links that are thin, lopsided and changing. From here on, odd seeds have them."""
 FIRST_WITH_OWN_WEIGHTS = 200_000_000
 """The same for sites that load weights: mostly the same, but not always."""
+FIRST_WITH_FEWER_BITS = 300_000_000
+"""The same for runs that may use fewer bits. Half of them train a new model."""
 WEIGHTS = ("base", "base", "base", "other", "")
 FRAGMENT_BYTES = 10**6
 LEASE_COMES_S = 10.0
@@ -125,6 +128,9 @@ def _draw_world(dice: random.Random, seed: int) -> World:
         if run.up_bytes:  # version 0 takes long enough for faults to hit it
             slow = (weights.choice([1, 4]) * FRAGMENT_BYTES,) * settings.P
             conditions = replace(conditions, sizes=replace(conditions.sizes, initial=slow))
+    if seed >= FIRST_WITH_FEWER_BITS and run.up_bytes:
+        run = replace(run, coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, 1 << 20)))
+        conditions = replace(conditions, is_new_model=seed % 4 == 1)
     payload = None
     if seed >= FIRST_WITH_SHARES and not run.dataset_items:
         trusted = [each.name for each in islands if not each.is_guest]
@@ -463,7 +469,7 @@ def main() -> int:
     """Simulate the runs, and print a summary."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="number of runs")
-    parser.add_argument("--first", type=int, default=FIRST_WITH_OWN_WEIGHTS, help="the first seed")
+    parser.add_argument("--first", type=int, default=FIRST_WITH_FEWER_BITS, help="the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="number of processes")
     parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
     arguments = parser.parse_args()

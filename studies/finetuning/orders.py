@@ -9,7 +9,7 @@ was saved.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from atoll.core import events as ev
@@ -91,9 +91,10 @@ def orders_of_sites(
     seed: int,
     steps_s: Sequence[float] = (),
     model_transfer_s: float = MODEL_TRANSFER_S,
+    sets_pace: bool = False,
 ) -> list[Order]:
     """The orders for M sites that train together, with `num_steps` steps each, or as many in total
-    if their steps take differently long (`steps_s`).
+    if their steps take differently long (`steps_s`). With `sets_pace`, rounds follow the links.
     """
     num_sites = settings.protocol.M
     steps_s = steps_s or (STEP_S,) * num_sites
@@ -112,10 +113,12 @@ def orders_of_sites(
         fragment_sizes=numels,
     )
     sizes = body_sizes(numels, settings.uplink, settings.merge.downlink_codec)
+    if sets_pace:
+        run = replace(run, up_bytes=sum(sizes.up), down_bytes=sum(sizes.down))
     conditions = Conditions(seed=seed, sizes=sizes, check=False)
     world = World(settings.protocol, run, islands, conditions, recorder)
     syncer = world.syncer
-    limit_s = 1_000.0 + 10 * num_steps * max(steps_s)
+    limit_s = 1_000.0 + 10 * (num_steps * max(steps_s) + model_transfer_s)
     is_trained = world.run_until(
         lambda: syncer.core.state.trained >= num_sites * num_steps, limit_s
     )

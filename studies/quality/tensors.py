@@ -31,7 +31,7 @@ from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge import MergeError
 from atoll.tensors.raw_bytes import byte_view
-from atoll.tensors.settings import Codec, MergeSettings
+from atoll.tensors.settings import Codec, MergeSettings, codec_of
 from atoll.train.data import Batch, Sources, load_batch
 from atoll.train.model import Decoder, build_model
 from atoll.train.settings import TrainSettings
@@ -199,8 +199,9 @@ class TensorPayload(Payload):
     def upload(self, cut: Cut) -> bytes:
         """Encode a cut. The learner keeps what the syncer will decode, for the install."""
         me, key = self.learners[cut.id.learner], (cut.fragment, cut.id.number)
-        payload = encoded(self.settings.uplink_codec, me.cuts[key])
-        me.cuts[key] = decode(self.settings.uplink_codec, payload, me.cuts[key].numel())
+        codec = codec_of(cut.coding, self.settings.uplink_codec)
+        payload = encoded(codec, me.cuts[key])
+        me.cuts[key] = decode(codec, payload, me.cuts[key].numel())
         self.trained_in[name_of(cut)] = max(0, cut.tokens - me.idle_at[key])
         return bytes(byte_view(payload))
 
@@ -240,7 +241,7 @@ class TensorPayload(Payload):
         parts = [
             Displacement(
                 str(part.cut.id),
-                self.settings.uplink_codec,
+                codec_of(part.cut.coding, self.settings.uplink_codec),
                 contributions[name_of(part.cut)],
                 part.weight,
                 part.scale,
@@ -250,6 +251,7 @@ class TensorPayload(Payload):
         ]
         for part in order.contributions:
             self.merged[order.fragment] += self.trained_in.pop(name_of(part.cut))
+        self.mergers[order.fragment].follow(order)
         merged = self.mergers[order.fragment].merge(self.states[order.fragment], parts)
         self._keep(order.fragment, merged.state)
         self.outliers = tuple(name.partition(".")[0] for name in merged.outliers)

@@ -25,6 +25,7 @@ from atoll.simulator.network import Island, Link
 from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
 from atoll.tensors.settings import Codec, MergeSettings
+from atoll.tensors.sizes import coding_sizes, encoded_bytes
 from atoll.train.data import Sources
 from atoll.train.settings import TrainSettings
 from judging import HeldOut, glance, judge, part_of
@@ -127,6 +128,10 @@ class Context:
     restart: Restart = field(default_factory=Restart)
     apart_s: float = 0.0
     """In the middle of the run, no learner can reach the syncer for this long."""
+    sets_pace: bool = False
+    """Whether rounds grow until the links keep up. Most stored results have fixed rounds."""
+    sets_bits: bool = False
+    """Whether the run may also use fewer bits than int4."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.slow_share <= 1 or self.slow_factor < 1:
@@ -359,5 +364,11 @@ def _world(settings: TrainingSettings, payload: TensorPayload) -> World:
         fragment_sizes=numels,
     )
     sizes = body_sizes(payload.layout.fragments, settings.uplink, settings.merge.downlink_codec)
-    conditions = Conditions(seed=settings.train.seed, sizes=sizes, check=False)
+    if context.sets_pace:
+        run = replace(run, up_bytes=sum(sizes.up), down_bytes=sum(sizes.down))
+    if context.sets_bits:
+        run = replace(
+            run, coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, sum(numels)))
+        )
+    conditions = Conditions(seed=settings.train.seed, sizes=sizes, check=False, is_new_model=True)
     return World(protocol, run, islands, conditions, payload)

@@ -43,6 +43,8 @@ ADDED: Mapping[str, Any] = {
     "protocol.growing_rounds": 40,
     "train.model.num_experts": 0,
     "context.apart_s": 0.0,
+    "context.sets_pace": False,
+    "context.sets_bits": False,
     "context.restart": {"has_peer_state": False, "rewarm_steps": 0},
 }
 """Settings that are newer than the first results, by path, with the value that changes nothing.

@@ -137,9 +137,7 @@ def test_syncer_starts_and_continues_a_prepared_run(tmp_path):
     assert (folder / "run.invite").read_bytes() == invite
     assert "forward" not in (tmp_path / "syncer.log").read_text()
     written = (folder / "reef.toml").read_text()
-    changed = written.replace('# uplink = "int4"', 'uplink = "bf16"')
-    assert changed != written
-    (folder / "reef.toml").write_text(changed)
+    (folder / "reef.toml").write_text(f'uplink = "bf16"\n{written}')
     refused = atoll("syncer", folder / "reef.toml")
     assert refused.returncode == 2
     assert "uplink: 'int4' in the run, 'bf16' in the file" in refused.stderr

@@ -20,7 +20,9 @@ def plan(*options: object) -> int:
 def test_plan_says_how_long_a_round_takes_and_why(capsys):
     assert plan(EXAMPLE) == 0
     assert "24 steps" in capsys.readouterr().out
-    assert plan("--params", "8B", "--step-s", 2, "--sites", 2, "--up-mbit-s", 100) == 0
+    assert (
+        plan("--params", "8B", "--step-s", 2, "--sites", 2, "--up-mbit-s", 100, "--pretrained") == 0
+    )
     said = " ".join(capsys.readouterr().out.split())
     assert "a round 204 steps" in said and "'s link (100 Mbit/s)" in said
 

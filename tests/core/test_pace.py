@@ -2,18 +2,63 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from atoll.core.ids import USUAL
 from atoll.core.meter import Meter
 from atoll.core.pace import HEADROOM, LONGEST_PERIOD, Pace, SiteLink, Timing, pace_of
 
 TIMING = Timing(step_s=2.0, shortest_steps=24, run_steps=2000)
 
 
-def site(name: str, round_s: float, backlog_s: float = 0.0) -> SiteLink:
-    return SiteLink(name, round_s, mbit_s=100.0, tokens_per_s=1.0, backlog_s=backlog_s)
+TUNING = replace(TIMING, coding_sizes={"int2": 0.5, "int1": 0.25}, num_fragments=8)
+NEW = replace(TUNING, is_new_model=True)
+
+
+def site(name: str, round_s: float, missed_rounds: float = 0.0) -> SiteLink:
+    return SiteLink(name, round_s, round_s, 100.0, 100.0, 1.0, missed_rounds)
+
+
+@pytest.mark.parametrize(
+    ("timing", "up_s", "down_s", "steps", "up", "down"),
+    [
+        (NEW, 30, 30, 18, USUAL, USUAL),
+        (NEW, 60, 60, 18, "int2", "int2"),
+        (NEW, 400, 400, 60, "int1", "int1"),
+        (NEW, 400, 40, 60, "int1", USUAL),
+        (NEW, 150, 400, 60, "int2", "int1"),
+        (TUNING, 400, 400, 240, USUAL, USUAL),
+        (replace(NEW, merging_s=400), 300, 300, 240, USUAL, USUAL),
+        (replace(NEW, shortest_steps=100), 150, 150, 90, USUAL, USUAL),
+        (replace(NEW, step_s=0.01), 2, 2, 240, USUAL, USUAL),
+    ],
+    ids=["fits", "half", "quarter", "thin up", "thin down", "fine-tune", "merging", "H", "latency"],
+)
+def test_each_direction_has_the_most_bits_that_pay(
+    timing: Timing, up_s: float, down_s: float, steps: int, up: str, down: str
+) -> None:
+    pace = pace_of([site("a", 0), replace(site("b", up_s), down_s=down_s)], timing, Pace())
+    assert (pace.steps, pace.up_codings, pace.down_coding) == (steps, {"a": USUAL, "b": up}, down)
+
+
+def test_bits_do_not_flap_near_a_limit() -> None:
+    pace, found = Pace(), []
+    for round_s in (39, 41, 39, 35, 30, 39):
+        pace = pace_of([site("a", round_s)], NEW, pace)
+        found.append(pace.coding)
+    assert found == [USUAL, "int2", "int2", "int2", USUAL, USUAL]
+
+
+def test_guest_with_a_thin_link_changes_only_its_own_bits() -> None:
+    guest = replace(site("x", 150), is_guest=True)
+    pace = pace_of([site("a", 1), replace(guest, down_s=10)], NEW, Pace())
+    assert pace.up_codings == {"a": USUAL, "x": "int1"} and not pace.too_slow
+    pace = pace_of([site("a", 1), guest], NEW, Pace())
+    assert (pace.steps, pace.down_coding, [*pace.too_slow]) == (1, USUAL, ["x"])
 
 
 def test_close_case_stays_as_it_is() -> None:
@@ -28,21 +73,23 @@ def test_close_case_stays_as_it_is() -> None:
     assert close and close[-1] > 1.1 * close[0]
 
 
-@pytest.mark.parametrize(("backlog_s", "steps"), [(0.0, 60), (150.0, 90), (10**6, 180)])
-def test_backlog_lengthens_rounds_up_to_a_limit(backlog_s: float, steps: int) -> None:
-    assert pace_of([site("a", 0), site("b", 100.0, backlog_s)], TIMING, Pace()).steps == steps
+@pytest.mark.parametrize(("missed", "steps"), [(0.0, 60), (0.5, 90), (10**6, 180)])
+def test_backlog_lengthens_rounds_up_to_a_limit(missed: float, steps: int) -> None:
+    assert pace_of([site("a", 0), site("b", 100.0, missed)], TIMING, Pace()).steps == steps
 
 
+@pytest.mark.parametrize("timing", [TIMING, TUNING, NEW])
 @given(st.lists(st.floats(0, 1e16), min_size=1, max_size=6), st.floats(1e-9, 1e6))
 def test_every_site_fits_or_is_told_and_the_fastest_fits(
-    rounds_s: list[float], step_s: float
+    timing: Timing, rounds_s: list[float], step_s: float
 ) -> None:
     sites = [site(str(number), round_s) for number, round_s in enumerate(sorted(rounds_s))]
-    pace = pace_of(sites, Timing(step_s, 24, 2000), Pace())
+    pace = pace_of(sites, replace(timing, step_s=step_s), Pace())
     assert "0" not in pace.too_slow and 0 <= pace.steps <= LONGEST_PERIOD
     has_s = max(24, pace.steps) * step_s
     for link in sites if pace.steps < LONGEST_PERIOD else ():
-        assert link.name in pace.too_slow or link.round_s <= HEADROOM * has_s
+        size = max(timing.sizes[pace.up_codings[link.name]], timing.sizes[pace.down_coding])
+        assert link.name in pace.too_slow or size * link.round_s <= HEADROOM * has_s
 
 
 def test_speed_is_known_before_parallel_transfers_have_ended() -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from atoll.core import events as ev
 from atoll.core.effects import Merge
+from atoll.core.ids import USUAL
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.causes import TOO_SLOW, UNSENT, causes_of
 from atoll.simulator.network import Island, Link
@@ -20,9 +21,11 @@ from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
 from atoll.syncer.settings import settings_from
+from atoll.tensors.sizes import coding_sizes, encoded_bytes
+from atoll.tensors.tiles import ALIGN
 from pair import Run
 
-STEP_S, P = 2.0, 8
+STEP_S = 2.0
 NEAR = Link(delay_s=0.001)
 
 
@@ -37,8 +40,10 @@ class Work(Payload):
     def __init__(self) -> None:
         super().__init__()
         self.steps: Counter[str] = Counter()
+        self.merges: list[Merge] = []
 
     def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
+        self.merges.append(order)
         weight = sum(part.weight for part in order.contributions)
         for part in order.contributions:
             self.steps[part.cut.id.learner] += part.cut.steps * part.scale * part.weight / weight
@@ -46,7 +51,12 @@ class Work(Payload):
 
 
 def start(
-    params: float, sites: list[Link | Island], steps: int, busy_s: float = 0.0, **run: Any
+    params: float,
+    sites: list[Link | Island],
+    steps: int,
+    busy_s: float = 0.0,
+    is_new: bool = False,
+    **run: Any,
 ) -> Run:
     """Sites "a", "b", ... fine-tune the same model, for `steps` each."""
     islands = [
@@ -55,13 +65,20 @@ def start(
     ]
     islands = [replace(island, weights=island.weights or "base") for island in islands]
     num_trusted = len([island for island in islands if not island.is_guest])
-    sizes = body_sizes([int(params) // P] * P, "int4", "int4", initial="bf16")
-    run |= {"up_bytes": sum(sizes.up), "down_bytes": sum(sizes.down)}
     run |= {"run": "reef", "budget_steps": steps * num_trusted}
     settings = settings_from({"run": run, "protocol": {"M": num_trusted}})
-    conditions = Conditions(sizes=sizes, busy_s=busy_s)
-    run_settings = replace(settings.run, fragment_sizes=(int(params) // P,) * P)
-    return Run(World(settings.protocol, run_settings, islands, conditions, Work()))
+    protocol = settings.protocol.for_model(int(params))
+    numels = (int(params) // protocol.P // ALIGN * ALIGN,) * protocol.P
+    sizes = body_sizes(numels, "int4", "int4", initial="bf16")
+    run_settings = replace(
+        settings.run,
+        fragment_sizes=numels,
+        up_bytes=sum(sizes.up),
+        down_bytes=sum(sizes.down),
+        coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, sum(numels))),
+    )
+    conditions = Conditions(sizes=sizes, busy_s=busy_s, is_new_model=is_new)
+    return Run(World(protocol, run_settings, islands, conditions, Work()))
 
 
 def finish(run: Run) -> dict[str, float]:
@@ -156,7 +173,7 @@ def test_rounds_shorten_when_the_thin_site_dies() -> None:
     run = start(8e9, [NEAR, link(100)], 2000).go(100.0)
     run["b"].kill()
     since_s = run.go(run.world.run.max_away_s).now_s
-    assert len(run.go(60.0).merges_since(since_s)) > 2 * P
+    assert len(run.go(90.0).merges_since(since_s)) > run.world.settings.P
 
 
 def test_brief_outage_of_the_thin_site_costs_none_of_its_work() -> None:
@@ -194,13 +211,13 @@ def test_guest_that_plays_slow_sets_neither_the_pace_nor_the_end() -> None:
 
 
 def test_rounds_wait_for_the_syncers_own_merging() -> None:
-    run = start(1e9, [NEAR, NEAR], 1000, busy_s=20.0).go(1500.0)
+    run = start(5e8, [NEAR, NEAR], 1000, busy_s=20.0).go(1500.0)
     assert run.syncer.status()["pace"].startswith("a round takes 96 steps, because the syncer")
     assert run.syncer.state.merge_s < 30.0, "merges don't queue up"
 
 
 def test_site_that_never_counts_stops_after_half_an_hour_and_the_others_go_on() -> None:
-    run = start(8e9, [*[NEAR] * 3, link(10)], 2000)
+    run = start(5e8, [*[NEAR] * 3, link(0.6)], 2000)
     thin = run.world.learners["d"]
     run.until(lambda: bool(thin.over_code), 2400.0)
     assert thin.over_code == TOO_SLOW and run.now_s > 1800.0 and period(run) <= 24
@@ -212,5 +229,51 @@ def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
     """As with distilgpt2, whose fragments have two tiles: the first measurement takes as long."""
     monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 60.0)
     run = start(8e7, [NEAR, Island("b", STEP_S, link=link(1.4), joins_at_s=2.0)], 600).go(120.0)
-    assert sum(fragment.version for fragment in run.syncer.state.fragments) < P
+    assert sum(fragment.version for fragment in run.syncer.state.fragments) < run.world.settings.P
     assert min(finish(run).values()) > 0.9
+
+
+def last_merge(run: Run) -> Merge:
+    assert isinstance(run.world.payload, Work)
+    return run.world.payload.merges[-1]
+
+
+def codings(run: Run) -> list[str]:
+    """Those of the last merge: its version's, and then each site's."""
+    merge = last_merge(run)
+    return [merge.coding, *(part.cut.coding for part in merge.contributions)]
+
+
+def test_bits_of_a_new_model_follow_its_link() -> None:
+    run = start(1e9, [NEAR, link(200)], 900, is_new=True)
+    for mbit_s, coding in ((200, USUAL), (12, "int1"), (200, USUAL), (70, "int2")):
+        run["b"].island = replace(run["b"].island, link=link(mbit_s))
+        assert codings(run.go(400.0)) == [coding, USUAL, coding]
+    assert "with 2 bits per value" in run.syncer.status()["pace"]
+    assert min(finish(run).values()) > 0.9
+
+
+def test_fine_tune_gets_fewer_bits_if_that_keeps_a_site() -> None:
+    run = start(1e9, [*[NEAR] * 7, link(14)], 20_000).go(200.0)
+    assert codings(run) == ["int2", *[USUAL] * 7, "int2"] and not degraded(run)
+
+
+def test_run_keeps_all_bits_for_a_learner_of_version_0_3(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = start(1e9, [NEAR, link(20)], 2000, is_new=True)
+    send_up = run.world.send_up
+
+    def as_old(node: Any, said: Any) -> None:
+        send_up(node, replace(said, knows_codings=node.name != "a"))
+
+    monkeypatch.setattr(run.world, "send_up", as_old)
+    assert codings(run.go(200.0)) == [USUAL] * 3
+
+
+def test_outer_schedule_follows_the_steps_through_a_restart() -> None:
+    run = start(1e8, [NEAR, link(5)], 2000).go(500.0)
+    run.world.syncer.kill()
+    run.world.syncer.start()
+    merge = last_merge(run.go(200.0))
+    on_fast_links = run.world.settings.rounds_within(run["a"].step)
+    assert merge.version < on_fast_links / 3
+    assert merge.version + merge.skipped_rounds == pytest.approx(on_fast_links, rel=0.2)

@@ -18,7 +18,13 @@ from atoll.core.reasons import Reason
 from atoll.core.syncer import rounds, schedule, shares
 from atoll.core.syncer.contributions import ADMISSIBLE
 from atoll.simulator import syncer_node
-from swarm import FIRST_WITH_GUESTS, FIRST_WITH_SHARES, FIRST_WITH_THIN_LINKS, run_seed
+from swarm import (
+    FIRST_WITH_FEWER_BITS,
+    FIRST_WITH_GUESTS,
+    FIRST_WITH_SHARES,
+    FIRST_WITH_THIN_LINKS,
+    run_seed,
+)
 
 FAILED_ONCE = (
     *(5, 9, 20, 57, 61, 62, 64, 80, 88, 94, 103, 140, 142, 144, 146, 152, 157, 158, 164, 210),
@@ -28,7 +34,8 @@ FAILED_ONCE = (
 WITH_SHARES = range(FIRST_WITH_SHARES, FIRST_WITH_SHARES + 12)
 WITH_THIN_LINKS = range(FIRST_WITH_THIN_LINKS + 1, FIRST_WITH_THIN_LINKS + 24, 2)
 WITH_GUESTS = range(FIRST_WITH_GUESTS, FIRST_WITH_GUESTS + 15)
-OTHERS = (*range(2000, 2010), *WITH_GUESTS, *WITH_SHARES, *WITH_THIN_LINKS)
+WITH_FEWER_BITS = range(FIRST_WITH_FEWER_BITS + 1, FIRST_WITH_FEWER_BITS + 12, 2)
+OTHERS = (*range(2000, 2010), *WITH_GUESTS, *WITH_SHARES, *WITH_THIN_LINKS, *WITH_FEWER_BITS)
 
 
 @pytest.mark.parametrize("seed", FAILED_ONCE)

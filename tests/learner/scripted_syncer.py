@@ -304,6 +304,8 @@ def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:
                 self._json(200, syncer.settings())
             elif path == "layout":
                 self._layout(method, body)
+            elif path == "model-files":
+                self._json(201, None)
             elif method == "PUT":
                 with syncer.lock:
                     syncer.tiles.setdefault(place, {})[int(last)] = body

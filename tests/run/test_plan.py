@@ -42,12 +42,12 @@ def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
     ring_s = 2 * 3 / 4 * 2 * 12e9 * 8 / 2e9 + 6 * 0.04
     assert plan.data_parallel_step_s == pytest.approx(3 + ring_s - 2)
     assert plan.times_data_parallel > 20
-    assert (plan.P, plan.H, plan.uplink, plan.rule) == (8, 24, "int4", "rda") and not plan.trouble
+    assert (plan.P, plan.H, plan.uplink, plan.rule) == (24, 24, "int4", "rda") and not plan.trouble
 
 
 def test_first_rounds_are_as_short_as_the_links_allow() -> None:
-    assert predict(regions(2000.0)).first_H == 11
-    assert predict(regions(2000.0, params=10**9)).first_H == 6
+    assert predict(regions(1000.0)).first_H == 21
+    assert predict(regions(2000.0, params=10**8)).first_H == 6
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_first_rounds_are_as_short_as_the_links_allow() -> None:
     [(1e9, [0, 100]), (8e9, [0, 100]), (8e9, [1000, 300]), (8e9, [0] * 7 + [100])],
 )
 def test_plan_predicts_what_a_simulated_run_does(params: float, speeds: list[float]) -> None:
-    run = start(params, [link(mbit_s) for mbit_s in speeds], steps=2000).go(700.0)
+    run = start(params, [link(mbit_s) for mbit_s in speeds], steps=2000).go(100.0)
     names = run.world.learners
     sites = [Site(n, STEP_S, 100, mbit_s, mbit_s) for n, mbit_s in zip(names, speeds, strict=True)]
     tokens = 2000 * 100 * len(sites)
@@ -63,6 +63,13 @@ def test_plan_predicts_what_a_simulated_run_does(params: float, speeds: list[flo
     pace = run.syncer.state.pace
     assert pytest.approx(max(run.world.settings.H, pace.steps), abs=1) == plan.H
     assert plan.pace.too_slow.keys() == pace.too_slow.keys()
+
+
+def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
+    near, far = Site("near", 2.0), Site("far", 2.0, up_mbit_s=20.0)
+    plan = predict(Setup(10**9, (near, far)))
+    assert (plan.uplink_of(near), plan.uplink_of(far), plan.downlink) == ("int4", "int2", "int4")
+    assert plan.H == 64 and plan.fullness(far) == pytest.approx(1 / 1.2, rel=0.01)
 
 
 def test_short_first_rounds_cost_traffic() -> None:
@@ -82,14 +89,14 @@ def test_plan_assumes_the_rule_that_auto_takes(params: int, pretrained: bool, ru
 
 
 @pytest.mark.parametrize(
-    "syncer", [SyncerPlace(cores=1), SyncerPlace(disk_mb_s=100), SyncerPlace(down_mbit_s=2000)]
+    "syncer", [SyncerPlace(cores=1), SyncerPlace(disk_mb_s=100), SyncerPlace(down_mbit_s=1000)]
 )
 def test_small_syncer_lengthens_rounds(syncer: SyncerPlace) -> None:
     assert predict(regions(5000.0)).H == 24 < predict(regions(5000.0, syncer=syncer)).H
 
 
 def test_syncer_without_memory_for_the_uploads_is_named() -> None:
-    assert "has 16 GB" in predict(regions(5000.0, syncer=SyncerPlace(memory_gb=16))).trouble
+    assert "has 4 GB" in predict(regions(5000.0, syncer=SyncerPlace(memory_gb=4))).trouble
 
 
 def test_site_with_a_hopeless_link_is_left_out_with_the_speed_that_it_needs() -> None:
@@ -99,7 +106,7 @@ def test_site_with_a_hopeless_link_is_left_out_with_the_speed_that_it_needs() ->
     (has, needs), H = found.pace.too_slow["hut"], found.H
     assert found.setup.sites == setup.sites and has == pytest.approx(4.0)
     better = predict(replace(setup, sites=(*setup.sites, replace(thin, up_mbit_s=needs))))
-    assert not better.pace.too_slow and pytest.approx(H, abs=1) == better.H
+    assert not better.pace.too_slow and better.H <= 2 * H, "it may trade steps for more bits"
 
 
 def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:

@@ -54,7 +54,10 @@ def assert_within_bound(codec: Codec, flat: Tensor) -> None:
     assert payload.numel() == encoded_bytes(codec, flat.numel())
     decoded = decode(codec, payload, flat.numel())
     error = (decoded.double() - flat.double()).abs()
-    assert bool((error <= error_bound(codec, flat)).all())
+    if codec in ("int2", "int1"):  # they clip, so only a block as a whole is sure to get closer
+        assert error.norm() <= flat.double().norm()
+    else:
+        assert bool((error <= error_bound(codec, flat)).all())
     assert is_finite(codec, payload, flat.numel())
 
 
@@ -88,7 +91,7 @@ def test_part_decodes_to_the_same_values(codec: Codec, numel: int, data: st.Data
     assert torch.equal(part, decode(codec, payload, numel)[start:stop])
 
 
-@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("codec", ["fp32", "bf16", "int8", "int4"])
 def test_encoding_decoded_values_again_changes_nothing(codec: Codec) -> None:
     once = decode(codec, encode(codec, flat_values(1000, seed=1)), 1000)
     again = decode(codec, encode(codec, once), 1000)
@@ -106,6 +109,8 @@ def test_encoding_decoded_values_again_changes_nothing(codec: Codec) -> None:
         ("int4", 128, 68),
         ("int4", 1, 68),
         ("int4", 0, 0),
+        ("int2", 256, 68),
+        ("int1", 257, 72),
     ],
 )
 def test_encoded_sizes(codec: Codec, numel: int, num_bytes: int) -> None:
@@ -119,6 +124,32 @@ def test_int4_bytes_are_as_documented() -> None:
     assert payload[:4].view(torch.float32).item() == 1.0
     assert payload[4].item() == 7 | 2 << 4
     assert payload[5].item() == (-7 & 15)
+
+
+def test_int2_bytes_are_as_documented_and_zeros_stay() -> None:
+    flat = torch.zeros(256)
+    flat[0], flat[64:128] = 6.0, -3.0
+    payload = encode("int2", flat)
+    assert payload[:4].view(torch.float32).item() == pytest.approx(-3.0, rel=0.01)
+    assert payload[4:6].tolist() == [0b0110, 0b0100]
+    assert torch.equal(decode("int2", payload, 256) == 0, flat == 0)
+
+
+def test_int1_bytes_are_as_documented() -> None:
+    flat = torch.full((256,), 127.0)
+    flat[[0, 33, 225]] = -127.0
+    payload = encode("int1", flat)
+    assert payload[4:7].tolist() == [0b1, 0b10000010, 0]
+    assert torch.equal(decode("int1", payload, 256), flat)
+
+
+@pytest.mark.parametrize(("codec", "most_lost"), [("int2", 0.15), ("int1", 0.37)])
+def test_what_few_bits_round_away_arrives_in_later_rounds(codec: Codec, most_lost: float) -> None:
+    unsent, lost = torch.randn(1 << 15, generator=torch.Generator().manual_seed(0)), []
+    for _ in range(12):
+        unsent -= decode(codec, encode(codec, unsent), len(unsent))
+        lost.append(float(unsent.square().mean()))
+    assert lost[0] < most_lost and lost[-1] < 0.01
 
 
 def test_int8_bytes_are_as_documented() -> None:

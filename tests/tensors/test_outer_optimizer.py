@@ -8,7 +8,7 @@ from torch import Tensor
 
 from atoll.tensors.kernels import Rates, kernels
 from atoll.tensors.merge import owed_after
-from atoll.tensors.settings import CODECS, Codec, OuterSettings
+from atoll.tensors.settings import Codec, OuterSettings
 from atoll.tensors.tile_files import TileFile
 
 USE = kernels(fast=False)
@@ -46,7 +46,7 @@ def test_without_rounding_it_is_nesterov() -> None:
     assert max(errors(torch.zeros((1 << 18) + 256), "fp32", 5)) < 1e-6
 
 
-@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("codec", ["fp32", "bf16", "int8", "int4"])
 def test_rounding_errors_do_not_add_up(codec: Codec) -> None:
     """The codec's errors are paid later. Those of the state add up, but only like a random walk:
     after 400 steps the model is less than half a step away.
@@ -54,6 +54,16 @@ def test_rounding_errors_do_not_add_up(codec: Codec) -> None:
     found = errors(torch.zeros(SIZE, dtype=torch.bfloat16), codec, 400)
     assert max(found) < 0.5
     assert max(errors(torch.zeros(SIZE), codec, 400)) < (0.35 if codec == "int4" else 0.02)
+
+
+@pytest.mark.parametrize("codec", ["int2", "int1"])
+def test_what_few_bits_clip_stays_owed_until_the_work_stops(codec: Codec) -> None:
+    """While a weight keeps moving faster than the rest of its block, it falls behind."""
+    owed, published, works = torch.zeros(SIZE), torch.zeros(SIZE), deltas(10)
+    for work in [*works, *[torch.zeros(SIZE)] * 100]:
+        published += step_(owed, work, OuterSettings(1.0, 0.5), codec).values()
+    exact = 2 * torch.stack(works).sum(0)
+    assert torch.allclose(published + owed, exact, atol=1e-3) and owed.norm() < 0.1 * exact.norm()
 
 
 @pytest.mark.parametrize(

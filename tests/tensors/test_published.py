@@ -164,6 +164,19 @@ def test_site_with_the_same_model_only_downloads_the_tiles_that_differ(
 
 
 @pytest.mark.parametrize("is_served", [False, True])
+@pytest.mark.parametrize(("codec", "num_steps"), [("int4", 4), ("int1", 8)])
+def test_late_site_with_the_base_reads_only_steps_even_after_a_snapshot(
+    codec: Codec, num_steps: int, is_served: bool
+) -> None:
+    history = History(codec, num_steps)
+    history.fold()
+    base = history.copies[0].values
+    assert_same_bytes(history.read(None, is_served, base), history.published)
+    assert all(".step.0" in name for name in history.asked)
+    assert_same_bytes(history.read(None, is_served, base + 1), history.published)
+
+
+@pytest.mark.parametrize("is_served", [False, True])
 def test_flipped_bit_in_a_copy_is_noticed_at_the_next_snapshot(is_served: bool) -> None:
     history = History("int8", 2)
     mine = history.read(None)

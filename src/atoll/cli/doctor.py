@@ -165,7 +165,7 @@ def _speed(timed: Timed, params: int) -> Finding:
 
 
 def _memory(params: int, size: int, free_device_bytes: int | None) -> Finding:
-    needed = site_memory(params, ProtocolSettings().P, size, 4, "int4")
+    needed = site_memory(params, ProtocolSettings().for_model(params).P, size, 4, "int4")
     here = int(os.environ.get("LOCAL_WORLD_SIZE", size)) / size
     free_bytes = free_memory_bytes()
     value = (

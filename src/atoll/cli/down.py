@@ -13,7 +13,7 @@ import typer
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
 from atoll.cli.up import RUNS, file_of_run, read_sites
 from atoll.core.settings import SettingsError
-from atoll.launch.down import FETCH_ERRORS, Teardown, found_run
+from atoll.launch.down import FETCH_ERRORS, Teardown, WantedExport, found_run
 from atoll.launch.engines import engine_at
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.sites import HERE
@@ -28,6 +28,7 @@ def down(
     ] = None,
     base: Annotated[str, typer.Option(help="As in `atoll export`.")] = "",
     partial: Annotated[bool, typer.Option("--partial", help="As in `atoll export`.")] = False,
+    fp32: Annotated[bool, typer.Option("--fp32", help="As in `atoll export`.")] = False,
     discard: Annotated[
         bool, typer.Option("--discard", help="Don't fetch the model. It is lost for good.")
     ] = False,
@@ -46,7 +47,7 @@ def down(
         if out is not None:
             found.check_out(out)
         try:
-            found.end(out, base, partial, discard)
+            found.end(WantedExport(out, base, partial, fp32), discard)
         except FETCH_ERRORS as error:
             why = str(error)
     left = {on: {"parts": found.names_at(on), "why": each} for on, each in found.left.items()}

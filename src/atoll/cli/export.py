@@ -39,6 +39,14 @@ def export(
     partial: Annotated[
         bool, typer.Option("--partial", help="Leave out the frozen tensors.")
     ] = False,
+    fp32: Annotated[
+        bool,
+        typer.Option(
+            "--fp32",
+            help="Save the run's exact weights, to train on from them. Default: the first site's "
+            "dtype.",
+        ),
+    ] = False,
     only_list: Annotated[bool, typer.Option("--list", help="Only list the snapshots.")] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -65,10 +73,10 @@ def export(
     if bucket:
         with TemporaryDirectory() as temporary:
             folder = Path(temporary) / "model"
-            parameters, exported = export_run(run, snapshot, folder, base, partial)
+            parameters, exported = export_run(run, snapshot, folder, base, partial, fp32)
             copy_folder(folder, bucket)
     else:
-        parameters, exported = export_run(run, snapshot, out, base, partial)
+        parameters, exported = export_run(run, snapshot, out, base, partial, fp32)
     count, loader = parameters.layout.numel, exported.loader
     if as_json:
         document = {"command": "export", "run": parameters.run, "out": bucket or str(out)}

@@ -10,9 +10,10 @@ from rich.table import Table
 
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
+from atoll.core.ids import USUAL
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.causes import slow_links
-from atoll.core.syncer.pacing import reason
+from atoll.core.syncer.pacing import WITH_BITS, reason
 from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
 from atoll.run.sites import read_setup
 
@@ -138,6 +139,9 @@ def document(plan: Plan) -> dict[str, Any]:
         "command": "plan",
         "period": plan.H,
         "first_period": plan.first_H,
+        "fragments": plan.P,
+        "uplinks": {site.name: plan.uplink_of(site) for site in plan.setup.sites},
+        "downlink": plan.downlink,
         "too_slow": {name: needs for name, (_, needs) in plan.pace.too_slow.items()},
         **{name: getattr(plan, name) for name in FIGURES},
     }
@@ -235,9 +239,9 @@ def _show(plan: Plan) -> None:
 
 def _why_that_long(plan: Plan) -> str:
     took = short_duration(plan.round_s)
-    if plan.pace.steps < plan.H:
+    if plan.pace.steps < plan.H and plan.pace.coding == USUAL:
         return f"{took}, which is the usual; {plan.first_H} steps at first"
-    return f"{took}, because {reason(plan.pace)}"
+    return f"{took}{WITH_BITS[plan.pace.coding]}, because {reason(plan.pace)}"
 
 
 def _rates(up_bytes_s: float, down_bytes_s: float) -> str:

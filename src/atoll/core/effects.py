@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from atoll.core import messages as msg
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import USUAL, Coding, Cut, CutId
 from atoll.core.reasons import Reason
 
 VERSION_0 = Reason("initial", "version 0")
@@ -64,7 +64,8 @@ class Merge:
     The record on disk contains these fields. A restart needs only the record and the bytes of the
     new version. `contributions` are sorted by learner; version 0 has none. `merged_tokens` and
     `spent` (budget used, in the budget's unit) are running totals over all merges of this fragment.
-    There are `leads` if work counts by shares (see `shares.counted`).
+    There are `leads` if work counts by shares (see `shares.counted`). `coding` is for the new
+    version. For `skipped_rounds`, see `pacing.skipped_rounds`.
     """
 
     fragment: int
@@ -76,6 +77,8 @@ class Merge:
     reason: Reason = VERSION_0
     spent: int = 0
     leads: tuple[tuple[str, float], ...] = ()
+    coding: Coding = USUAL
+    skipped_rounds: float = 0.0
 
     @property
     def is_rollback(self) -> bool:
@@ -132,6 +135,7 @@ class CutOrder:
     fragment: int
     id: CutId
     reason: Reason
+    coding: Coding = USUAL
 
 
 @dataclass(frozen=True, slots=True)

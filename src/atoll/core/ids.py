@@ -10,10 +10,14 @@ import hashlib
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Final, Literal
 
 LONGEST_NAME = 64
 is_name = re.compile(rf"[A-Za-z0-9_-]{{1,{LONGEST_NAME}}}").fullmatch
 """Whether a string is a valid learner name. Names appear in paths and in cut IDs."""
+Coding = Literal["usual", "int2", "int1"]
+"""How a cut or a version travels: in the run's own codec, or with fewer bits (`pace.py`)."""
+USUAL: Final = "usual"
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -47,6 +51,7 @@ class Cut:
     call: int
     at_step: int
     period: int = 0
+    coding: Coding = USUAL
 
     @property
     def tokens(self) -> int:

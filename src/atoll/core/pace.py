@@ -23,6 +23,11 @@ need. If each site has data that the others lack, the run waits for every one of
 `HEADROOM` alone, that would take five rounds for each missed one. So its backlog lengthens the
 period until it has caught up. The same goes for uploads that have piled up.
 
+**Fewer bits** make rounds shorter: 102 steps in int2, and 54 in int1. A new model gains from that,
+so it gets fewer bits once its rounds would be longer than `LONGEST_STEPS`. A fine-tune doesn't, so
+it gets them only if that makes another site worth waiting for. Either way, each uplink and the
+common downlink then take the most bits that fit into the round: site a still sends int4.
+
 This is a pure function of what was measured. `syncer/pacing.py` applies it to a run, and `atoll
 plan` to the links that a user describes.
 """
@@ -30,8 +35,10 @@ plan` to the links that a user describes.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from atoll.core.ids import USUAL, Coding
 
 HEADROOM = 1.2
 """A link gets this much more time than it needs, because speeds vary."""
@@ -44,20 +51,46 @@ MAX_BACKLOG_ROUNDS = 2.0
 """A backlog makes a round at most three times as long."""
 LONGEST_PERIOD = 10**9
 """Even with absurd measurements, the period has to fit into a message."""
+LONGEST_STEPS: Mapping[Coding, float] = {USUAL: 24, "int2": 96, "int1": math.inf}
+"""Beyond these periods, a new model is better off with the next coding (docs/decisions/0060)."""
+RETURN_SHARE = 0.8
+"""A run only returns to more bits below this share of those periods, or it would flap."""
+LEAST_TRANSFER_S = 0.25
+"""A fragment's transfer that is shorter than this is mostly latency, which fewer bits don't cut."""
 
 
 @dataclass(frozen=True, slots=True)
 class SiteLink:
-    """A site, and the link that limits it: the direction that needs longer for a round."""
+    """A site and its link."""
 
     name: str
-    round_s: float
-    """How long the link needs for the bytes of a round; 0 if it hasn't been measured."""
-    mbit_s: float
-    tokens_per_s: float
-    backlog_s: float = 0.0
-    """How long it needs for a round, if transfers that have piled up come on top."""
+    up_s: float = 0.0
+    """How long each direction needs for the bytes of a round; 0 if it hasn't been measured."""
+    down_s: float = 0.0
+    up_mbit_s: float = 0.0
+    down_mbit_s: float = 0.0
+    tokens_per_s: float = 0.0
+    missed_rounds: float = 0.0
+    """How many rounds' worth of older versions it has yet to download."""
+    has_piled_up: bool = False
+    """Whether its uploads are queueing."""
     is_guest: bool = False
+
+    @property
+    def round_s(self) -> float:
+        """How long the link needs for a round."""
+        return max(self.up_s, self.down_s)
+
+    @property
+    def mbit_s(self) -> float:
+        """The speed of the direction that needs longer."""
+        return self.up_mbit_s if self.up_s >= self.down_s else self.down_mbit_s
+
+    @property
+    def backlog_s(self) -> float:
+        """How long it needs for a round, with the transfers that have piled up."""
+        sending_s = 2 * self.up_s if self.has_piled_up else self.up_s
+        return max(sending_s, self.down_s * (1 + self.missed_rounds))
 
     @property
     def is_catching_up(self) -> bool:
@@ -79,6 +112,14 @@ class Pace:
     """The sites that aren't waited for, with the Mbit/s that each has and that it would need."""
     is_awaiting: bool = False
     """Whether the steps are for a site that is yet to come."""
+    coding: Coding = USUAL
+    """The fewest bits that the sites which are waited for need, in either direction."""
+    down_coding: Coding = USUAL
+    up_codings: dict[str, Coding] = field(default_factory=dict, hash=False)
+
+    def up_coding(self, name: str) -> Coding:
+        """How this site should encode its cuts."""
+        return self.up_codings.get(name, USUAL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +137,15 @@ class Timing:
     """The run can't do without this many trusted sites, however slow their links are."""
     awaited_s: float = 0.0
     """How long a round may take at a site that is yet to come; 0 if none is expected."""
+    coding_sizes: Mapping[Coding, float] = field(default_factory=dict, hash=False)
+    """See `RunSettings`. The links' times are for the usual coding."""
+    num_fragments: int = 1
+    is_new_model: bool = False
+
+    @property
+    def sizes(self) -> dict[Coding, float]:
+        """All codings, most bits first, each with its share of the usual bytes."""
+        return {USUAL: 1.0, **dict(sorted(self.coding_sizes.items(), key=lambda item: -item[1]))}
 
     @property
     def least_s(self) -> float:
@@ -106,8 +156,14 @@ class Timing:
 def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
     """The pace for these sites. Guests never set it. `before` is the run's pace so far."""
     trusted = [site for site in sites if not site.is_guest]
-    round_s = _best_round_s(trusted, timing, before)
-    waited_for = [site for site in trusted if site.round_s <= round_s]
+    coding, round_s = _coding_and_round_s(trusted, timing, before)
+    down, up = _codings(sites, coding, round_s, timing)
+    sizes = timing.sizes
+    sites = [
+        replace(site, up_s=site.up_s * sizes[up[site.name]], down_s=site.down_s * sizes[down])
+        for site in sites
+    ]
+    waited_for = _waited_for(sites, round_s)
     slowest = max(waited_for, key=_needed_s, default=None)
     if slowest is None or _needed_s(slowest) <= timing.least_s:
         slowest, needed_s = None, timing.least_s
@@ -123,28 +179,87 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
     # Keep the first figures. Otherwise each new measurement would be a new warning.
     too_slow |= {name: speeds for name, speeds in before.too_slow.items() if name in too_slow}
     is_awaiting = slowest is None and timing.awaited_s > timing.merging_s
-    return Pace(steps, HEADROOM * needed_s, slowest, too_slow, is_awaiting)
+    return Pace(steps, HEADROOM * needed_s, slowest, too_slow, is_awaiting, coding, down, up)
+
+
+def _waited_for(sites: Sequence[SiteLink], round_s: float, size: float = 1.0) -> list[SiteLink]:
+    """The trusted sites that can move this share of a round's bytes in `round_s`."""
+    return [site for site in sites if not site.is_guest and size * site.round_s <= round_s]
+
+
+def _useful_sizes(usual_s: float, timing: Timing) -> dict[Coding, float]:
+    """The codings that would speed up a link which needs `usual_s` for a round."""
+    least_s = LEAST_TRANSFER_S * timing.num_fragments
+    return {
+        coding: size
+        for coding, size in timing.sizes.items()
+        if coding == USUAL or size * usual_s >= least_s
+    }
+
+
+def _most_bits(usual_s: float, limit_s: float, sizes: Mapping[Coding, float]) -> Coding:
+    """The first of these codings that fits into `limit_s`, or else the last."""
+    *others, fewest = sizes
+    return next((coding for coding in others if sizes[coding] * usual_s <= limit_s), fewest)
+
+
+def _coding_and_round_s(
+    trusted: Sequence[SiteLink], timing: Timing, before: Pace
+) -> tuple[Coding, float]:
+    """The most bits that lose no site and keep rounds short enough, and the time for a round."""
+    sizes = _useful_sizes(max((site.round_s for site in trusted), default=0.0), timing)
+    rounds_s = {c: _best_round_s(trusted, size, timing, before) for c, size in sizes.items()}
+    waited_for = {c: _waited_for(trusted, rounds_s[c], size) for c, size in sizes.items()}
+    *others, fewest = sizes
+    for coding in others:
+        links_s = sizes[coding] * max((site.round_s for site in waited_for[coding]), default=0.0)
+        longest_steps = max(timing.shortest_steps, LONGEST_STEPS[coding])
+        longest_s = max(timing.least_s, longest_steps * timing.step_s / HEADROOM)
+        if sizes[coding] > sizes.get(before.coding, 1.0):
+            longest_s *= RETURN_SHARE
+        is_too_long = timing.is_new_model and links_s > longest_s
+        loses_a_site = len(waited_for[coding]) < len(waited_for[fewest])
+        if not is_too_long and not loses_a_site:
+            return coding, rounds_s[coding]
+    return fewest, rounds_s[fewest]
+
+
+def _codings(
+    sites: Sequence[SiteLink], fewest: Coding, round_s: float, timing: Timing
+) -> tuple[Coding, dict[str, Coding]]:
+    """The most bits that don't lengthen the round: for the downlink, and for each uplink."""
+    sizes = timing.sizes
+    waited_for = _waited_for(sites, round_s, sizes[fewest])
+    # `round_s` is at least H steps, but the first rounds are as short as these links allow.
+    needed_s = max([timing.least_s, *(sizes[fewest] * site.round_s for site in waited_for)])
+    up = {site.name: _most_bits(site.up_s, needed_s, sizes) for site in waited_for}
+    for site in sites:
+        if site.name not in up:  # nobody waits for it, but with fewer bits it may keep up
+            up[site.name] = _most_bits(site.up_s, round_s, _useful_sizes(site.up_s, timing))
+    down_s = max((site.down_s for site in waited_for), default=0.0)
+    return _most_bits(down_s, needed_s, sizes), up
 
 
 def _needed_s(site: SiteLink) -> float:
-    return max(site.round_s, min(site.backlog_s, (1 + MAX_BACKLOG_ROUNDS) * site.round_s))
+    return min(site.backlog_s, (1 + MAX_BACKLOG_ROUNDS) * site.round_s)
 
 
-def _best_round_s(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> float:
-    """The time for a round's bytes that is worth the most: see the table at the top."""
+def _best_round_s(sites: Sequence[SiteLink], size: float, timing: Timing, before: Pace) -> float:
+    """The time for this share of a round's bytes that is worth the most: see the table on top."""
     shortest_s = timing.shortest_steps * timing.step_s / HEADROOM
     by_speed = sorted(sites, key=lambda site: site.round_s)
-    needed_s = [site.round_s for site in by_speed[: timing.num_needed]]
+    needed_s = [size * site.round_s for site in by_speed[: timing.num_needed]]
     least_s = max(shortest_s, timing.least_s, *needed_s)
     current_s = max((s.round_s for s in sites if s.name not in before.too_slow), default=0.0)
     best_s, best_worth, tokens_per_s = least_s, 0.0, 0.0
     for site in by_speed:
         tokens_per_s += site.tokens_per_s  # of this site and all with a faster link
-        round_s = max(least_s, site.round_s)
-        steps = HEADROOM * round_s / timing.step_s
+        round_s = max(least_s, size * site.round_s)
+        # Fewer bits don't make the end cheaper: what they have held back by then is lost.
+        last_steps = HEADROOM * max(least_s, site.round_s) / timing.step_s
         worth = tokens_per_s * WORTH_PER_DOUBLING ** math.log2(round_s / shortest_s)
-        worth /= 1 + steps / timing.run_steps
-        if round_s == max(least_s, current_s):
+        worth /= 1 + last_steps / timing.run_steps
+        if round_s == max(least_s, size * current_s):
             worth *= STICKINESS
         if worth >= best_worth:
             best_s, best_worth = round_s, worth

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from typing import Any, Literal, get_args, get_type_hints
 
 from atoll.core.arithmetic import total
-from atoll.core.ids import is_name
+from atoll.core.ids import Coding, is_name
 
 
 class SettingsError(ValueError):
@@ -41,6 +41,9 @@ LARGEST_BUDGET = 10**15
 """The budget is sent as JSON, where integers are exact up to 9 * 10**15."""
 LEAVE_S = 25.0
 """The default time for a learner to leave. Kubernetes kills a process 30 seconds after SIGTERM."""
+FRAGMENT_NUMEL = 64_000_000
+"""A large model gets a fragment for so many parameters, up to `MOST_FRAGMENTS`."""
+MOST_FRAGMENTS = 24
 
 
 def usual_H(num_learners: int) -> int:  # noqa: N802  # the method's own letter
@@ -55,7 +58,7 @@ class ProtocolSettings:
     M: int = 3
     """How many learners are expected."""
     P: int = 8
-    """How many fragments the parameters are split into."""
+    """How many fragments the parameters are split into. Large models get more (`for_model`)."""
     H: int = 24
     """The fewest steps between two rounds of a fragment. Slow links add more (`pace.py`)."""
     first_H: int | Literal["H"] = "H"  # noqa: N815  # the method's own letter
@@ -112,6 +115,28 @@ class ProtocolSettings:
     def follows_links(self) -> bool:
         """Whether rounds adapt to the links. The paper's recipe fixes their timing instead."""
         return self.tau == "auto" and self.unmerged == "carry"
+
+    @property
+    def fragment_counts(self) -> range:
+        """How many fragments a model may have."""
+        most = min(self.H, MOST_FRAGMENTS) if self.follows_links else self.P
+        return range(self.P, max(self.P, most) + 1)
+
+    def for_model(self, numel: int) -> ProtocolSettings:
+        """These settings, with the fragments that suit a model of this size.
+
+        On a full link, a fragment takes 2 / P of a round from its cut to its install, and that
+        delay costs more than the long round itself. Small models rarely fill a link, and gain more
+        from short first rounds (docs/decisions/0061).
+        """
+        wanted = max(self.P, numel // FRAGMENT_NUMEL)
+        return self.with_fragments(min(wanted, self.fragment_counts[-1]))
+
+    def with_fragments(self, P: int) -> ProtocolSettings:
+        """These settings with another P, and first rounds that are long enough for it."""
+        if self.first_H == "H":
+            return replace(self, P=P)
+        return replace(self, P=P, first_H=max(self.first_H, math.ceil(2 * P / 3)))
 
     def age_limit_steps(self, paced_steps: int) -> int:
         """`max_age_steps` as a number, if the links need `paced_steps` for a round."""
@@ -205,6 +230,8 @@ class RunSettings:
     """What a learner uploads in a round of all fragments. With 0, links don't set the pace."""
     down_bytes: int = field(default=0, metadata=INTERNAL)
     """What it downloads."""
+    coding_sizes: dict[Coding, float] = field(default_factory=dict, hash=False, metadata=INTERNAL)
+    """The codings with fewer bits that the run may use, each with its share of those bytes."""
 
     def __post_init__(self) -> None:
         _check_run(self)

@@ -40,7 +40,17 @@ from atoll.store.log.versions import stored_model
 from atoll.store.places import store_at
 
 END_S = 600.0
-"""How long the last merges may take. After that, the sites are stopped anyway."""
+"""How long the last round may go without a merge. After that, the sites are stopped anyway."""
+
+
+@dataclass(frozen=True)
+class WantedExport:
+    """Where and how to save the model: the options of `atoll export`."""
+
+    out: Path | None
+    base: str
+    partial: bool
+    fp32: bool
 
 
 @dataclass
@@ -132,7 +142,7 @@ class Teardown:
         if self.folder.root.resolve() in (out.resolve(), *out.resolve().parents):
             raise SettingsError(f"{self.folder.root} will be deleted: use another --out")
 
-    def end(self, out: Path | None, base: str, partial: bool, discards: bool) -> None:
+    def end(self, wanted: WantedExport, discards: bool) -> None:
         """Stop, fetch and remove. If the model can't be fetched, this raises after stopping."""
         invite = self._invite()
         try:
@@ -140,7 +150,7 @@ class Teardown:
                 self._end_in_order(invite)
             self._for_each("stop", is_syncer=False)
             if not discards:
-                self._fetch(invite, out, base, partial)
+                self._fetch(invite, wanted)
         finally:
             self._for_each("stop", is_syncer=False)
             self._for_each("stop", is_syncer=True)
@@ -197,18 +207,20 @@ class Teardown:
         if self.found.get(self._syncer_on, {}).get(SYNCER, PartState("stopped")).phase != "running":
             return
         self.say("ending the run")
-        until_s = time.monotonic() + END_S
+        until_s, merged = time.monotonic() + END_S, 0
         with suppress(EngineError, RefusedHereError), self._reaching(invite) as watcher:
             while (look := watcher.look()).status.get("phase") not in (ENDED, "starting", INITIAL):
                 if look.answers and look.status["phase"] != FINISHING:
                     with suppress(UnreachableError):
                         ask_to_stop(watcher.invite)
+                if look.status.get("phase") == FINISHING and look.status["merged"] > merged:
+                    until_s, merged = time.monotonic() + END_S, look.status["merged"]
                 is_gone = look.silent_s > 5 and not self._syncer_state().is_active
                 if is_gone or look.silent_s > ANSWER_S or time.monotonic() > until_s:
                     return
                 time.sleep(4 * POLL_S)
 
-    def _fetch(self, invite: Invite | None, out: Path | None, base: str, partial: bool) -> None:
+    def _fetch(self, invite: Invite | None, wanted: WantedExport) -> None:
         has_log_here = self._syncer_on in ("", HERE) and self.folder.invite.exists()
         if invite is not None and (invite.store or has_log_here):
             blobs = store_at(invite.store) if invite.store else self.folder.blobs()
@@ -217,11 +229,11 @@ class Teardown:
             self._for_each("stop", is_syncer=True)  # so that the newest model stays the newest
             found = stored_model(read_run(blobs)) if has_begun(blobs) else None
             if found is not None and len(found.chains) == found.layout.num_fragments:
-                self._save(invite, blobs, out, base, partial)
+                self._save(invite, blobs, wanted)
         elif self.syncer is not None and invite is not None:
             with about(SYNCER, self._syncer_on), self._serving(self.syncer, invite) as watcher:
                 if watcher.look().status["phase"] not in ("starting", INITIAL):
-                    self._save(watcher.invite, None, out, base, partial)
+                    self._save(watcher.invite, None, wanted)
         elif self._syncer_on in self.left or (self.left and not self._syncer_on):
             raise EngineError("can't reach the syncer, which has the model")
         elif not self._syncer_on and any(self.found.values()):
@@ -248,22 +260,20 @@ class Teardown:
                 time.sleep(max(POLL_S, engine.look_s / 3))
             yield watcher
 
-    def _save(
-        self, invite: Invite, blobs: Blobs | None, out: Path | None, base: str, partial: bool
-    ) -> None:
+    def _save(self, invite: Invite, blobs: Blobs | None, wanted: WantedExport) -> None:
         """Download the model from the store, or else from the syncer."""
         from atoll.run.export import write_verified  # deferred: importing torch takes seconds
         from atoll.run.parameters import from_store, from_syncer
 
         numbers = ("" if number == 1 else f"-{number}" for number in count(1))
         free = (path for each in numbers if not (path := Path(f"{self.name}-model{each}")).exists())
-        out = out or next(free)
+        out = wanted.out or next(free)
         self.say(f"fetching the model into {out}")
         if blobs is None:
-            parameters = from_syncer(invite)
+            parameters = from_syncer(invite, wanted.fp32)
         else:
-            parameters = from_store(invite, self.folder.root, blobs)
-        write_verified(out, parameters, base, partial)
+            parameters = from_store(invite, self.folder.root, blobs, wanted.fp32)
+        write_verified(out, parameters, wanted.base, wanted.partial)
         self.model = out
 
 

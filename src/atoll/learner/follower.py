@@ -7,7 +7,7 @@ the newest versions, or times out. Every version is checked against its digest.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import AbstractContextManager, closing
 from functools import partial
 from typing import TypeVar
@@ -84,16 +84,23 @@ class Follower(AbstractContextManager["Follower"]):
         return _retried(partial(self._transport.chain, self._own, fragment, -1, NEWEST), timeout_s)
 
     def tiles(
-        self, chain: Chain, fragment: int, numbers: Sequence[int], take: Take, timeout_s: float
+        self,
+        chain: Chain,
+        fragment: int,
+        numbers: Sequence[int],
+        take: Take,
+        timeout_s: float,
+        bf16_names: Container[str] = (),
     ) -> None:
         """Download some tiles without keeping them. `take` gets each one's values, in any thread.
-        Raises LinkError or TileDamaged.
+        The tensors in `bf16_names` may arrive rounded. Raises LinkError or TileDamaged.
         """
         transport, tiles = self._transport, self.layout.tiles[fragment]
 
         def read(connection: Connection, number: int) -> None:
             reader = transport.reader(connection, self.layout, fragment, number)
-            latest = partial(reader.latest, chain, tiles[number], transport.is_served)
+            in_bf16 = all(span.piece.name in bf16_names for span in tiles[number].spans)
+            latest = partial(reader.latest, chain, tiles[number], transport.is_served, in_bf16)
             take(tiles[number], _retried(latest, timeout_s))
 
         transport.down.carry(self._own, numbers, read)

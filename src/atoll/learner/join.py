@@ -21,6 +21,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import cycle
+from math import prod
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -57,7 +58,7 @@ from atoll.learner.spot_checks import SpotChecks
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
 from atoll.tensors import Layout, first_difference
-from atoll.tensors.describe import canonical_tensors, describe, digest, tensors_of
+from atoll.tensors.describe import canonical_tensors, describe, digest, shape_of, tensors_of
 from atoll.tensors.start import is_norm
 
 LONGEST_PROCESS = 200
@@ -398,7 +399,9 @@ def _agree_on_run(
             theirs = None if local.params is None else syncer.layout()
             specs = () if theirs is None else theirs.tensors
             embeddings = [each.name for each in specs if each.kind == "embedding"]
-            return msgspec.to_builtins((endpoint.run, endpoint.run_id, syncer.terms(), embeddings))
+            numel = sum(prod(shape_of(tensor)) for tensor in local.tensors().values())
+            terms = syncer.terms().for_model(numel)
+            return msgspec.to_builtins((endpoint.run, endpoint.run_id, terms, embeddings))
 
     def lay_out() -> Layout:
         for name, tensor in local.tensors().items():

@@ -13,21 +13,32 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 
-from atoll.control.wire.model_files import ModelFiles, is_hub_name, is_sentence_layer
+from atoll.control.wire.model_files import Dtype, ModelFiles, is_hub_name, is_sentence_layer
 from atoll.tensors.describe import describe, place_of
 
+_HALF_DTYPES: Mapping[torch.dtype, Dtype] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}
 _IN_HUB_CACHE = re.compile(r"/models--([^/]+)/snapshots/\w+/?\Z")
 
 
 def files_of(
     model: nn.Module | None, tensors: Mapping[str, Tensor], tokenizer: Any = None
 ) -> ModelFiles:
-    """What `from_pretrained` needs besides the weights. Empty for other kinds of model.
+    """What an export needs besides the weights.
 
     `tensors` are the tensors to merge, under the names that the run uses.
     """
+    dtypes = {name: _HALF_DTYPES.get(tensor.dtype, "float32") for name, tensor in tensors.items()}
+    return replace(_library_files(model, tensors, tokenizer), dtypes=dtypes)
+
+
+def _library_files(
+    model: nn.Module | None, tensors: Mapping[str, Tensor], tokenizer: Any
+) -> ModelFiles:
+    """What `from_pretrained` needs. Empty for other kinds of model."""
     modules = [] if model is None else [*model.modules()]
     for each in modules:
         if isinstance(files := getattr(each, "model_files", None), ModelFiles):

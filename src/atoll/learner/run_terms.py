@@ -10,7 +10,7 @@ import json
 import logging
 import random
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
 import msgspec
@@ -101,8 +101,7 @@ class FirstContact:
 
         They are sent even if they don't match the run, so that the syncer can report the mismatch.
         """
-        if files.texts:
-            self._ask("PUT", MODEL_FILES, msgspec.json.encode(files))
+        self._ask("PUT", MODEL_FILES, msgspec.json.encode(files))
 
     def model_files(self) -> ModelFiles:
         """The model's files, as a learner sent them."""
@@ -170,6 +169,12 @@ class RunTerms:
     data: DataTerms = DataTerms()
     conventions: dict[str, str] | None = None
     """The run's `ModelFiles.conventions`. None if no learner has sent such files."""
+    layout: str = ""
+    """The fingerprint of the run's layout; empty until a learner has sent one."""
+
+    def for_model(self, numel: int) -> RunTerms:
+        """With the P for a model of this size, unless the run's layout has settled that."""
+        return self if self.layout else replace(self, protocol=self.protocol.for_model(numel))
 
 
 msgspec.json.Decoder(RunTerms)  # msgspec may crash if two threads race to first use a class

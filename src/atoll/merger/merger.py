@@ -55,7 +55,7 @@ from atoll.tensors.merge import (
     products,
 )
 from atoll.tensors.raw_bytes import fresh_bytes
-from atoll.tensors.settings import LARGE_NUMEL
+from atoll.tensors.settings import LARGE_NUMEL, uplink_codecs
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
 from atoll.threads import thread_pool
@@ -157,7 +157,8 @@ class Merger:
         """Keep a tile that has arrived. Raises ValueError if it is malformed."""
         held, tile = self._held(upload), self._tiles[upload.fragment][number]
         file = TileFile.read(raw, tile)
-        allowed = ("fp32", "bf16") if upload.into else (tile.codec(self._uplink),)
+        of_cuts = {tile.codec(codec) for codec in uplink_codecs(self._uplink)}
+        allowed = ["fp32", "bf16"] if upload.into else sorted(of_cuts)
         if file.codec not in allowed:
             raise ValueError(f"the codec has to be {' or '.join(allowed)}, not {file.codec}")
         if held.writer is not None:
@@ -201,7 +202,9 @@ class Merger:
             if absent := missing():
                 return Checked(tuple(tile.number for tile in absent))
             if held.writer is None:
-                return Checked(is_finite=all(inf not in e.squares for e in held.tiles.values()))
+                is_finite = all(inf not in tile.squares for tile in held.tiles.values())
+                codecs = {held.tiles[t.number].file.codec for t in mine if not t.is_buffer}
+                return Checked(is_finite=is_finite, codecs=frozenset(codecs))
             saved = held.writer.finish(self.number)
         if any(digests[number] != digest for number, digest in saved.tiles.items()):
             raise MergerFailed(STORE, "version 0 was damaged on its way, and has to be sent again")
@@ -267,7 +270,7 @@ class Merger:
             for each, arrived in held
         ]
         merged = MergedWork(self._use, settings.rule, tiles, works)
-        outer = settings.outer.at(chain.version + 1)
+        outer = settings.outer.at(chain.version + 1 + order.skipped_rounds)
         for index, tile in enumerate(tiles):
             owed, is_valid = self._owed.take(fragment, tile, chain.newest.name)
             if not is_valid:
@@ -278,8 +281,11 @@ class Merger:
     def _rebuilt(self, order: MergeOrder, tile: Tile) -> Tensor | float:
         reader, increments = self._reader(order.fragment), []
         for step in order.chain.steps[-KEPT_INCREMENTS:]:
+            # Assume that the rounds since the first merge were equally long.
+            skipped_rounds = order.skipped_rounds * (step.version - 1) / order.chain.version
+            outer = order.settings.outer.at(step.version + skipped_rounds)
             try:
-                increments.append((reader.file(step, tile), order.settings.outer.at(step.version)))
+                increments.append((reader.file(step, tile), outer))
             except TileDamaged as error:  # the estimate can do without it, so keep merging
                 log.warning("%s", error)
         return owed_after(self._use, tile.size, increments) if increments else 0.0
@@ -306,8 +312,10 @@ class Merger:
         """A tile's values, for a reader that would otherwise have to download many steps."""
         full, *steps = order.files
         chain, tile = Chain(full, tuple(steps)), self._tiles[order.fragment][order.tile]
+        file = TileFile.empty(order.codec, tile.size)
         with _failures():
-            return TileFile.of("fp32", self._reader(order.fragment).values(chain, tile))
+            self._use.encode_(self._reader(order.fragment).values(chain, tile), file, 0)
+        return file
 
     def _reader(self, fragment: int) -> TileReader:
         return TileReader(self.blobs.get, self._tiles[fragment], self._use)

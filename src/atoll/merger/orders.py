@@ -49,6 +49,8 @@ class Checked(Struct, frozen=True):
     is_finite: bool = True
     saved: Saved = Saved()
     """For a complete version 0."""
+    codecs: frozenset[Codec] = frozenset()
+    """For a complete contribution: those of its tiles, apart from buffers."""
 
 
 class Measures(Struct, frozen=True):
@@ -79,6 +81,7 @@ class MergeOrder(Struct, frozen=True):
     chain: Chain
     ingredients: tuple[Ingredient, ...]
     settings: MergeSettings
+    skipped_rounds: float = 0.0
 
 
 class Failure(Struct, frozen=True):
@@ -167,6 +170,7 @@ class SendFolded(Struct, frozen=True, tag=True):
     fragment: int
     tile: int
     files: tuple[Stored, ...]
+    codec: Codec = "fp32"
 
 
 class Permit(Struct, frozen=True):

@@ -140,7 +140,8 @@ class MergerPool:
         found: list[Checked] = self._call("check", upload, digests, files)
         missing = tuple(sorted(tile for each in found for tile in each.missing))
         saved = sum((each.saved for each in found), Saved())
-        return Checked(missing, all(each.is_finite for each in found), saved)
+        codecs = frozenset(codec for checked in found for codec in checked.codecs)
+        return Checked(missing, all(each.is_finite for each in found), saved, codecs)
 
     def measure(
         self, fragment: int, chain: Chain, uploads: tuple[int, ...], sample: int | None, lr: float

@@ -38,8 +38,8 @@ LEARNER_S = 9e-9
 """Per parameter merged: a site encodes, sends, receives and decodes it. Its GPUs do the rest."""
 FIRST_PROCESS_S = 3e-9
 """The part of that which isn't divided among its processes: TLS, digests and passing tiles on."""
-IN_TRANSIT = 12
-"""How many encoded fragments a site holds at its peak."""
+IN_TRANSIT = 1.5
+"""How many encoded models a site holds at its peak. Measured with eight fragments."""
 
 # ---------------------------------------------------------------- benchmarks/merge_speed.py
 
@@ -76,5 +76,5 @@ def site_memory(params: int, P: int, num_gpus: int, value_bytes: int, codec: Cod
     room_bytes = value_bytes * -(-owned // P)
     on_device = num_rooms(room_bytes, owned)
     pinned = num_gpus * (on_device < MAX_ROOMS) << (room_bytes - 1).bit_length()  # as torch rounds
-    in_transit = IN_TRANSIT * encoded_bytes(codec, params // P)
+    in_transit = round(IN_TRANSIT * encoded_bytes(codec, params))
     return SiteMemory(4 * params + pinned + in_transit, pinned, on_device * room_bytes)

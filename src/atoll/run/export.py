@@ -56,16 +56,16 @@ class Exported:
 
 
 def export_run(
-    run: Path, snapshot: int | None, out: Path, base: str, partial: bool
+    run: Path, snapshot: int | None, out: Path, base: str, partial: bool, fp32: bool = False
 ) -> tuple[Parameters, Exported]:
     """Read a run's model and write it to `out`. See `parameters_at` and `write_model`."""
     for _ in range(NUM_RESTARTS):
-        parameters = parameters_at(run, snapshot)
+        parameters = parameters_at(run, snapshot, fp32)
         try:
             return parameters, write_model(out, parameters, base, partial)
         except MovedOnError:
             log.warning("the run has moved on during the export; starting with its newest model")
-    parameters = parameters_at(run, snapshot)
+    parameters = parameters_at(run, snapshot, fp32)
     return parameters, write_model(out, parameters, base, partial)
 
 

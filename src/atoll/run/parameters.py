@@ -2,6 +2,9 @@
 
 This never changes the run. A tensor is only read when it is asked for, tile by tile, so a model
 needn't fit into memory. Every file is checked against its digest.
+
+The run's model is in fp32. Tensors are rounded to their dtype at the site that described the model,
+unless `fp32` is asked for.
 """
 
 from __future__ import annotations
@@ -81,30 +84,30 @@ class KeptSnapshot:
     why: str
 
 
-def parameters_at(run: Path, snapshot: int | None = None) -> Parameters:
+def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) -> Parameters:
     """Get the newest model, or the one in `snapshot`. `run` is an invite, folder or bucket."""
     if snapshot is not None:
-        return from_snapshot(RunFolder(run), snapshot)
+        return from_snapshot(RunFolder(run), snapshot, fp32)
     invite = invite_at(run)
     status = {} if invite.store else fetch_status(invite)  # with a store, the syncer isn't needed
     phase = status.get("phase")
     # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
     if phase in (None, FINISHING, ENDED) and (blobs := store_of(run)) is not None:
-        return from_store(invite, run, blobs)
+        return from_store(invite, run, blobs, fp32)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
         why = status.get("waiting") or "a learner has to join first"
         raise NotPublishedError(f"run {invite.run!r} has no model yet: {why}. Try again later")
-    return from_syncer(invite)
+    return from_syncer(invite, fp32)
 
 
-def from_syncer(invite: Invite) -> Parameters:
+def from_syncer(invite: Invite, fp32: bool = False) -> Parameters:
     """Download the model from the syncer."""
     try:
         until_s = time.monotonic() + FOLLOW_S
         with closing(FirstContact(endpoint_of(invite.watch_only()), until_s)) as contact:
             files = contact.model_files()
-        tensors = _LazyTensors(invite.run, follow_run(invite, FOLLOW_S))
-        return tensors.parameters("syncer", files)
+        tensors = _LazyTensors(invite.run, follow_run(invite, FOLLOW_S), files, fp32)
+        return tensors.parameters("syncer")
     except LinkError as error:
         status = error.status if isinstance(error, RefusedError) else 0
         fixes = {401: f"; {OTHER_INVITE}", 403: ""}  # a 403 message already includes a fix
@@ -112,7 +115,7 @@ def from_syncer(invite: Invite) -> Parameters:
         raise NotPublishedError(f"can't download run {invite.run!r}: {error}{fix}") from error
 
 
-def from_store(invite: Invite, run: Path, blobs: Blobs) -> Parameters:
+def from_store(invite: Invite, run: Path, blobs: Blobs, fp32: bool = False) -> Parameters:
     """Read the model from the run's log. This works whether or not a syncer is running."""
     name = invite.run
     try:
@@ -123,8 +126,8 @@ def from_store(invite: Invite, run: Path, blobs: Blobs) -> Parameters:
                 f"run {name!r} has no complete model yet ({num_stored} fragments): a learner "
                 "has to join first"
             )
-        tensors = _LazyTensors(name, follow_run(invite, files=blobs))
-        return tensors.parameters("store", load_model_files(blobs))
+        tensors = _LazyTensors(name, follow_run(invite, files=blobs), load_model_files(blobs), fp32)
+        return tensors.parameters("store")
     except (StoreError, LinkError) as error:
         raise NotPublishedError(f"can't read run {name!r} in {run}: {error}") from error
 
@@ -157,7 +160,7 @@ def _has_model(blobs: Blobs, entry: int, files: set[str]) -> bool:
     return snapshot is not None and all(e.name in files for chain in chains for e in chain.needed)
 
 
-def from_snapshot(folder: RunFolder, number: int) -> Parameters:
+def from_snapshot(folder: RunFolder, number: int, fp32: bool = False) -> Parameters:
     """Read the model from a snapshot."""
     name, blobs = _settings(folder).run.run, folder.blobs()
     try:
@@ -172,8 +175,8 @@ def from_snapshot(folder: RunFolder, number: int) -> Parameters:
             text = f"snapshot {number} of run {name!r} was taken before the model was complete"
             raise NotPublishedError(text)
         follower = follow_run(invite_at(folder.root), files=blobs, layout=layout)
-        tensors = _LazyTensors(name, follower, snapshot.chains)
-        return tensors.parameters("snapshot", load_model_files(blobs))
+        tensors = _LazyTensors(name, follower, load_model_files(blobs), fp32, snapshot.chains)
+        return tensors.parameters("snapshot")
     except (StoreError, LinkError) as error:
         text = f"can't read snapshot {number} of run {name!r}: {error}"
         raise NotPublishedError(text) from error
@@ -195,9 +198,19 @@ class _LazyTensors(Mapping[str, Tensor]):
     deletes their files. That is a MovedOnError: tensors of two versions must never be mixed.
     """
 
-    def __init__(self, run: str, follower: Follower, chains: Mapping[int, Chain] | None = None):
+    def __init__(
+        self,
+        run: str,
+        follower: Follower,
+        files: ModelFiles,
+        fp32: bool,
+        chains: Mapping[int, Chain] | None = None,
+    ):
         weakref.finalize(self, follower.close)
         self._run, self._follower, self._is_fixed = run, follower, chains is not None
+        self._files = files
+        self._dtypes = {} if fp32 else files.dtypes
+        self._bf16_names = {name for name, dtype in self._dtypes.items() if dtype == "bfloat16"}
         layout = follower.layout
         fragments = range(layout.num_fragments)
         self._chains = dict(chains or {at: follower.chain(at, FOLLOW_S) for at in fragments})
@@ -214,10 +227,10 @@ class _LazyTensors(Mapping[str, Tensor]):
         self._shared: dict[int, tuple[Tile, Tensor]] = {}
         """For each fragment, the last tile with several tensors. The next may be in it too."""
 
-    def parameters(self, source: Source, files: ModelFiles) -> Parameters:
+    def parameters(self, source: Source) -> Parameters:
         """These tensors, with what is known about them."""
         versions = tuple(chain.version for _, chain in sorted(self._chains.items()))
-        return Parameters(self._run, self._follower.layout, self, versions, source, files)
+        return Parameters(self._run, self._follower.layout, self, versions, source, self._files)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._specs)
@@ -230,7 +243,8 @@ class _LazyTensors(Mapping[str, Tensor]):
 
     def __getitem__(self, name: str) -> Tensor:
         spec = self._specs[name]
-        flat = torch.empty(spec.numel, dtype=torch.float32, device="cpu")
+        dtype = getattr(torch, self._dtypes.get(name, "float32"))
+        flat = torch.empty(spec.numel, dtype=dtype, device="cpu")
         try:
             for fragment, spans in self._spans[name].items():
                 self._read(fragment, spans, flat, spec.row_numel)
@@ -255,7 +269,9 @@ class _LazyTensors(Mapping[str, Tensor]):
             return take(*shared)
         chain = self._chains[fragment]
         try:
-            return self._follower.tiles(chain, fragment, list(spans), take, FOLLOW_S)
+            return self._follower.tiles(
+                chain, fragment, list(spans), take, FOLLOW_S, self._bf16_names
+            )
         except (TileDamaged, RefusedError) as error:
             newest = chain if self._is_fixed else self._follower.chain(fragment, FOLLOW_S)
             if newest.full.name == chain.full.name:

@@ -28,8 +28,8 @@ from atoll.observe.tape.record import KEPT_BYTES
 from atoll.run import costs
 from atoll.syncer.settings import ServiceSettings, from_table, settings_from
 from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.settings import FINE_TUNING, Codec, Rule, rule_for_new
-from atoll.tensors.sizes import encoded_bytes
+from atoll.tensors.settings import BITS, FINE_TUNING, Codec, Rule, codec_of, rule_for_new
+from atoll.tensors.sizes import coding_sizes, encoded_bytes
 from atoll.tensors.tiles import TILE_NUMEL
 
 TOKENS_PER_PARAM = 20
@@ -165,6 +165,7 @@ class Plan:
     H: int
     first_H: int  # noqa: N815  # the method's own letter
     uplink: Codec
+    """The most bits that any site sends. The syncer's needs are estimated with these."""
     downlink: Codec
     pace: Pace = field(default_factory=Pace)
     """Why rounds take that long. The sites that are too slow aren't in `setup`."""
@@ -213,18 +214,27 @@ class Plan:
 
     def fullness(self, site: Site) -> float:
         """A site's link utilization in the busier direction. Above 1, the link can't keep up."""
-        return max(
-            _share(self.up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s)
-        )
+        up_bytes_s = encoded_bytes(self.uplink_of(site), self.setup.params) / self.round_s
+        return max(_share(up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s))
+
+    def uplink_of(self, site: Site) -> Codec:
+        """How this site will encode its work."""
+        return codec_of(self.pace.up_coding(site.name), self.uplink)
 
     def link_of(self, site: Site) -> SiteLink:
         """A site's link as a run would measure it. All sites share the syncer's own link."""
         sent, received = self.syncer_bytes_s
         syncer = self.setup.syncer
-        shared = max(_share(sent, syncer.up_mbit_s), _share(received, syncer.down_mbit_s))
-        fullness = max(self.fullness(site), shared)
-        mbit_s = self.up_bytes_s / MEGABIT_BYTES / fullness if fullness else 0.0
-        return SiteLink(site.name, fullness * self.round_s, mbit_s, site.tokens_s)
+        up = max(_share(self.up_bytes_s, site.up_mbit_s), _share(received, syncer.down_mbit_s))
+        down = max(_share(self.down_bytes_s, site.down_mbit_s), _share(sent, syncer.up_mbit_s))
+        return SiteLink(
+            site.name,
+            up_s=up * self.round_s,
+            down_s=down * self.round_s,
+            up_mbit_s=self.up_bytes_s / MEGABIT_BYTES / up if up else 0.0,
+            down_mbit_s=self.down_bytes_s / MEGABIT_BYTES / down if down else 0.0,
+            tokens_per_s=site.tokens_s,
+        )
 
     def round_trip_s(self, site: Site) -> float:
         """A message's round-trip time to the syncer."""
@@ -235,7 +245,7 @@ class Plan:
         """The time from a fragment's call to the arrival of its new version."""
         numel = self.fragment_params
         passing_s = costs.FIRST_PROCESS_S * numel / 2
-        up_s = max(passing_s, _share(encoded_bytes(self.uplink, numel), site.up_mbit_s))
+        up_s = max(passing_s, _share(encoded_bytes(self.uplink_of(site), numel), site.up_mbit_s))
         down_s = max(passing_s, _share(encoded_bytes(self.downlink, numel), site.down_mbit_s))
         coding_s = self._coding_s(site) / self.P
         return coding_s + up_s + self.merge_s + down_s + self.round_trip_s(site)
@@ -375,7 +385,10 @@ class Plan:
     def snapshot_rounds(self) -> float:
         """The rounds between two full copies of the model."""
         service = ServiceSettings()
-        due = min(service.snapshot_every_s / self.round_s, service.snapshot_every_merges / self.P)
+        due = min(
+            service.snapshot_every_s / self.round_s,
+            service.snapshot_every_merges / ProtocolSettings().P,
+        )
         return max(MIN_SNAPSHOT_ROUNDS, min(due, KEPT_INCREMENTS) if self.setup.bucket else due)
 
     @property
@@ -554,18 +567,25 @@ def _share(num_bytes: float, mbit_s: float) -> float:
 def predict(setup: Setup) -> Plan:
     """What a run with default settings will do on these links."""
     settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
-    protocol, codecs = settings.protocol, (settings.uplink, settings.merge.downlink_codec)
+    protocol = settings.protocol.for_model(setup.params)
+    codecs = (settings.uplink, settings.merge.downlink_codec)
     shortest = Plan(setup, protocol.P, protocol.H, protocol.period_steps(0), *codecs)
     timing = Timing(
         step_s=shortest.step_s,
         shortest_steps=protocol.H,
         run_steps=max(1.0, shortest.hours * HOUR_S / shortest.step_s),
         merging_s=shortest.merging_s,
+        coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, setup.params)),
+        num_fragments=protocol.P,
+        is_new_model=not setup.pretrained,
     )
     pace = pace_of([shortest.link_of(site) for site in setup.sites], timing, Pace())
     counting = tuple(site for site in setup.sites if site.name not in pace.too_slow)
+    uplinks = [codec_of(pace.up_coding(site.name), settings.uplink) for site in counting]
     return replace(
         shortest,
+        uplink=max(uplinks, key=lambda codec: BITS[codec]),
+        downlink=codec_of(pace.down_coding, shortest.downlink),
         setup=replace(setup, sites=counting),
         H=max(shortest.H, pace.steps),
         first_H=max(shortest.first_H, pace.steps),

@@ -27,7 +27,8 @@ def run_file_text(
         raise SettingsError("--tokens and --steps: use only one of them")
     if learners < 1:
         raise SettingsError(f"learners = {learners}: set it to 1 or more")
-    defaults = parse({"recipe": recipe, "run": {"run": run}, "protocol": {"M": learners}})
+    # Refuse a bad name or recipe before anything is written.
+    parse({"recipe": recipe, "run": {"run": run}, "protocol": {"M": learners}})
     return TEXT.format(
         run=run,
         port=port,
@@ -36,7 +37,6 @@ def run_file_text(
         learners=learners,
         budget=f"budget_tokens = {tokens:_}" if tokens else f"budget_steps = {steps:_}",
         recipe=recipe,
-        defaults=defaults,
     )
 
 
@@ -50,8 +50,6 @@ TEXT = """\
 
 # The defaults: "default", or "paper" for the settings of the Decoupled DiLoCo paper.
 recipe = "{recipe}"
-# How learners encode what they send: int4 (smallest), int8, bf16 or fp32.
-# uplink = "{defaults.uplink}"
 
 [run]
 run = "{run}"
@@ -67,8 +65,6 @@ run = "{run}"
 M = {learners}
 # How many learners a merge needs: a number, or "all".
 K = 1
-# The fewest steps between merges of each fragment. Slow links add more by themselves.
-# H = {defaults.protocol.H}
 
 [service]
 # Where the syncer listens.

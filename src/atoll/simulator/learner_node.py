@@ -292,7 +292,8 @@ class LearnerNode:
         self._check_base(cut.fragment)
         body = self.world.payload.upload(cut)
         defect, self.corrupt_next = self.corrupt_next, ""
-        took_s = self.wire.send_up_s(self.sizes.contribution_bytes(cut.fragment))
+        size = self.world.run.coding_sizes.get(cut.coding, 1.0)
+        took_s = self.wire.send_up_s(round(size * self.sizes.contribution_bytes(cut.fragment)))
         connection = self.connection
         self._measure(took_s, up_bytes_s=self.island.link.up_bytes_s)
 
@@ -312,7 +313,8 @@ class LearnerNode:
         if base < 0:
             self.own_bases.discard(order.fragment)
         self._check_base(order.fragment)
-        size = self.sizes.news_bytes(order.fragment, base, version) if version >= 0 else 0
+        smaller = self.world.syncer.step_sizes[order.fragment]
+        size = self.sizes.news_bytes(order.fragment, base, version, smaller) if version >= 0 else 0
         took_s = self.wire.send_down_s(size)
         self._measure(took_s, down_bytes_s=self.island.link.down_bytes_s)
         if version >= 0:

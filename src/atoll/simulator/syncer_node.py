@@ -32,6 +32,8 @@ class SyncerNode:
         self.disk_full = False
         self.first_digests: dict[int, str] = {}
         """Those of version 0 that are on disk, by fragment."""
+        self.step_sizes: list[list[float]] = [[] for _ in range(world.settings.P)]
+        """For each fragment: see `BodySizes.news_bytes`."""
         self.core = SyncerCore(world.settings, world.run)
         self.kept = self.core.durable()
         self.log: list[ev.MergeRecovered | ev.RecordRecovered] = []
@@ -95,8 +97,17 @@ class SyncerNode:
             for each in order.contributions:
                 self.contributions.pop(_key(each.cut), None)
             self._durable(ev.MergeRecovered(order, digest))
+            size = self.world.run.coding_sizes.get(order.coding, 1.0)
+            self.step_sizes[order.fragment].append(size)
             found = (self.world.payload.outliers, self.world.payload.cosines)
-            merged = ev.Merged(order.fragment, order.version, digest, *found, took_s=busy_s)
+            merged = ev.Merged(
+                order.fragment,
+                order.version,
+                digest,
+                *found,
+                took_s=busy_s,
+                is_new_model=self.world.conditions.is_new_model,
+            )
             self._after(half_s, lambda: self.tell(merged))
 
         self._after(self._busy_until_s - now_s + half_s, durable)

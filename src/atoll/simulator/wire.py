@@ -32,18 +32,22 @@ class BodySizes:
         """Bytes that a learner sends for one cut."""
         return self.up[fragment] if self.up else 0
 
-    def news_bytes(self, fragment: int, base: int, version: int) -> int:
+    def news_bytes(
+        self, fragment: int, base: int, version: int, sizes: Sequence[float] = ()
+    ) -> int:
         """Bytes of an update from version `base` (-1: none) to `version`. As in `Download`, that
-        is the increments in between, or else a full copy that a merger adds up.
+        is the increments in between, or else a full copy that a merger adds up. `sizes` has each
+        increment's share of the usual bytes, if some have fewer bits.
         """
         if not self.down:
             return 0
         num_missing, full_bytes = version - base, self.full[fragment]
         if base < 0:
             return self.initial[fragment] if self.initial and version == 0 else full_bytes
-        num_bytes = num_missing * self.down[fragment]
+        num_usual = sum(sizes[base:version]) if sizes else num_missing
+        num_bytes = round(num_usual * self.down[fragment])
         are_cheaper = num_missing <= 2 or num_bytes <= full_bytes
-        return num_bytes if num_missing <= KEPT_INCREMENTS and are_cheaper else full_bytes
+        return num_bytes if num_usual <= KEPT_INCREMENTS and are_cheaper else full_bytes
 
 
 def body_sizes(

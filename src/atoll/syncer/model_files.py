@@ -46,8 +46,11 @@ class SavedFiles:
         with self._lock:
             _, conventions = self.read()
             if conventions is None:
-                documents.save(self._blobs, documents.MODEL_FILES, body)
-                return True
+                # A library's files replace bare dtypes, but other dtypes don't.
+                is_new = bool(files.texts) or not load_model_files(self._blobs).dtypes
+                if is_new:
+                    documents.save(self._blobs, documents.MODEL_FILES, body)
+                return is_new
         if wrong := files.misfit(conventions):
             raise Refusal(409, "conventions", wrong)
         return False

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -124,7 +125,9 @@ class GlobalParameters:
         """Each fragment's files before its last fold. An export may still be reading them."""
         self.merging: Merging | None = None
         """How the run merges; None until version 0 is complete."""
-        self._settings = settings
+        protocol = settings.protocol.with_fragments(layout.num_fragments)
+        self.settings = replace(settings, protocol=protocol)
+        """The run's settings, with this layout's P."""
 
     def merging_of(self, chains: Mapping[int, Chain]) -> Merging | None:
         """Choose how to merge, from version 0; None if a fragment is still missing.
@@ -134,7 +137,7 @@ class GlobalParameters:
         if len(chains) < self.layout.num_fragments:
             return None
         varied = {name for chain in chains.values() for name in chain.full.varied}
-        return self._settings.merging(self.layout, varied)
+        return self.settings.merging(self.layout, varied)
 
     def put(self, fragment: int, chain: Chain) -> None:
         """Set a fragment's files, once the log has them."""

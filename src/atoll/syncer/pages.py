@@ -163,7 +163,8 @@ class Pages:
         """The settings that learners need."""
         run, log = self._driver.run, self._context.log
         layout = run.parameters.fingerprint if run else ""
-        plain = self._context.settings.for_learners(log.epoch, layout)
+        settings = run.parameters.settings if run else self._context.settings
+        plain = settings.for_learners(log.epoch, layout)
         plain["conventions"] = (await self._work(self._files.read))[1]
         return Result(body=msgspec.json.encode(plain))
 

@@ -18,7 +18,8 @@ from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
-from atoll.tensors.sizes import encoded_bytes
+from atoll.tensors.settings import Codec
+from atoll.tensors.sizes import coding_sizes, encoded_bytes
 from atoll.tensors.tiles import bytes_of
 
 log = logging.getLogger("atoll.syncer")
@@ -27,14 +28,15 @@ log = logging.getLogger("atoll.syncer")
 def new_run(context: Context, layout: Layout) -> OpenRun:
     """A new run, with nothing but a layout."""
     s = context.settings
-    core = SyncerCore(s.protocol, _with_layout(s, layout), context.log.epoch)
-    return OpenRun(core, GlobalParameters(layout, s), context.control.now_s, context.tapes)
+    parameters = GlobalParameters(layout, s)
+    core = SyncerCore(parameters.settings.protocol, _with_layout(s, layout), context.log.epoch)
+    return OpenRun(core, parameters, context.control.now_s, context.tapes)
 
 
 def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
     """Why this layout doesn't fit the run's settings; empty if it does."""
     P = settings.protocol.P
-    if layout.num_fragments != P:
+    if layout.num_fragments not in settings.protocol.fragment_counts:
         return f"it has {layout.num_fragments} fragments, but this run has P = {P}"
     if layout.tile_numel != settings.tile_numel:
         return "its tiles have another size: use the same version of Atoll everywhere"
@@ -81,9 +83,11 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     parameters.chains = found.chains
     settings = _with_layout(s, found.layout)
     if snapshot is None:
-        core = SyncerCore(s.protocol, settings, recovered.end.epoch)
+        core = SyncerCore(parameters.settings.protocol, settings, recovered.end.epoch)
     else:
-        core = SyncerCore.restore(s.protocol, settings, unpack("SyncerState", snapshot.core))
+        core = SyncerCore.restore(
+            parameters.settings.protocol, settings, unpack("SyncerState", snapshot.core)
+        )
         context.control.resume_clock(core.state.now_s)  # its time must not run backwards
     run = OpenRun(core, parameters, context.control.now_s, context.tapes)
     for fact in facts:
@@ -95,11 +99,16 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
 
 
 def _with_layout(settings: SyncerSettings, layout: Layout) -> RunSettings:
+    def model_bytes(codec: Codec) -> int:
+        return sum(bytes_of(tiles, codec) for tiles in layout.tiles)
+
+    up, down = settings.uplink, settings.merge.downlink_codec
     sizes = tuple(fragment.numel for fragment in layout.fragments)
     return replace(
         settings.run,
         layout=layout.fingerprint(),
         fragment_sizes=sizes,
-        up_bytes=sum(bytes_of(tiles, settings.uplink) for tiles in layout.tiles),
-        down_bytes=sum(bytes_of(tiles, settings.merge.downlink_codec) for tiles in layout.tiles),
+        up_bytes=model_bytes(up),
+        down_bytes=model_bytes(down),
+        coding_sizes=coding_sizes(model_bytes) if up == down == "int4" else {},
     )

@@ -102,7 +102,7 @@ class ServiceSettings:
     upload_idle_s: float = field(default=60.0, metadata=INTERNAL)
     """An upload that makes no progress for this long is dropped."""
     snapshot_every_merges: int = field(default=200, metadata=INTERNAL)
-    """Merges between snapshots. A reader of the log has to add up at most this many steps."""
+    """Merges between snapshots. A model with more than P fragments gets as many rounds."""
     snapshot_every_s: float = field(default=600.0, metadata=INTERNAL)
     """Longest time between two snapshots, if there are merges."""
 

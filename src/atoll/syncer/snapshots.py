@@ -102,10 +102,11 @@ class Snapshots:
         assert self._run is not None, "entries are only reported once the run has begun"
         state, settings = self._run.state, self._context.settings
         service, passed_s = settings.service, state.now_s - self._last_s
-        is_long = self._num_merges >= KEPT_INCREMENTS * settings.protocol.P and passed_s >= BUCKET_S
+        num_rounds = self._num_merges / len(state.fragments)
+        is_long = num_rounds >= KEPT_INCREMENTS and passed_s >= BUCKET_S
         self._retention = Retention(self._retention.num_permanent, state.length(settings.run))
         is_due = (
-            self._num_merges >= service.snapshot_every_merges
+            num_rounds >= service.snapshot_every_merges / settings.protocol.P
             or (self._num_merges > 0 and passed_s >= service.snapshot_every_s)
             or (self._context.in_bucket and is_long)
             or place.entry >= self._last_entry + MAX_ENTRIES

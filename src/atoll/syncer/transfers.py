@@ -47,13 +47,14 @@ from atoll.core.syncer.contributions import MISCOUNTED
 from atoll.links.letters import folder_of
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.orders import Denied, Permit, Receive, SendFile, SendFolded, TileRequest
-from atoll.store.log.chain import ALL, Chain, Stored
+from atoll.store.log.chain import ALL, FOLDED, ROUNDED, Chain, Stored
 from atoll.syncer import Refusal, starting
 from atoll.syncer.accept import Connections
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S
 from atoll.syncer.commands import Call, Command, PassChecks, Result
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.uploads import Reserved
+from atoll.tensors.settings import Codec, codec_of, uplink_codecs
 from atoll.tensors.tiles import Tile, bytes_of, file_bytes
 from atoll.threads import log_crash, start_task
 
@@ -63,11 +64,13 @@ DIGEST_BYTES = 40
 READING_S = 10.0
 """How long a commit waits for the mergers to read a bucket. After that, the learner asks again."""
 
+_COMPUTED: dict[str, Codec] = {FOLDED: "fp32", ROUNDED: "bf16"}
+"""The kinds of files that a merger computes when it is asked for them."""
 _CUT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
 _NUMBER = re.compile(r"[0-9]{1,9}\Z")
 _TILES = re.compile(rf"/[^/]+{ROOT}/([^/]+)/(.+)\Z")
 _UPLOAD = re.compile(r"(?:contributions/([^/]+)|initial)/([^/]+)/([^/]+)\Z")
-_FILE = re.compile(r"(f/([0-9]{2,9})/[0-9-]+\.[a-z]+)\.(spare|folded|)([0-9]{1,9})\Z")
+_FILE = re.compile(r"(f/([0-9]{2,9})/[0-9-]+\.[a-z]+)\.(spare|folded|rounded|)([0-9]{1,9})\Z")
 
 
 @dataclass(frozen=True)
@@ -176,12 +179,15 @@ class TransferDesk:
             if found.missing:
                 return Committed(found.missing)
             if files:
-                self._driver.count_traffic(
-                    target.learner, reserved.num_bytes + found.saved.num_bytes
-                )
+                tiles = self._tiles(target.fragment)
+                sizes = [bytes_of(tiles, codec) for codec in found.codecs]
+                num_bytes = max(sizes, default=reserved.num_bytes)
+                self._driver.count_traffic(target.learner, num_bytes + found.saved.num_bytes)
             reserved.sealed = found.is_finite or cut is not None
             if cut is not None:
                 defect = "" if found.is_finite else "non_finite"
+                if found.codecs - {codec_of(cut.coding, context.settings.uplink)}:
+                    defect = "malformed"  # work with fewer bits is judged more leniently
                 await self._control.answer(self._driver.arrived, cut, defect, pass_)
                 return Committed()
             try:
@@ -314,7 +320,8 @@ class TransferDesk:
             learner = headers.get(LEARNER_HEADER.lower(), "")
             if allowance := self._checks.allowance(pass_):
                 guest, max_connections = pass_.name, allowance.max_connections
-            is_costly = self._connections.is_new(request.connection) or ".folded" in request.path
+            is_computed = any(f".{kind}" in request.path for kind in _COMPUTED)
+            is_costly = is_computed or self._connections.is_new(request.connection)
             await self._checks.admit(pass_, learner, None, COSTLY_S if is_costly else CHEAP_S)
             # Only now, or a guest whose requests are refused could make any number of handshakes.
             self._connections.admit_handed(request.connection)
@@ -353,7 +360,7 @@ class TransferDesk:
         if tile.owner(len(self._driver.mergers.mergers)) != request.merger:
             raise Refusal(421, "lane", f"tile {tile.number} has to be sent in its own lane")
         length = request.headers.get("content-length")
-        sizes = [tile.file_bytes(self._context.settings.uplink)]
+        sizes = [tile.file_bytes(codec) for codec in uplink_codecs(self._context.settings.uplink)]
         if not target.cut.number:
             sizes = [file_bytes(codec, tile.size) for codec in ("fp32", "bf16")]
         if length is None:
@@ -373,14 +380,14 @@ class TransferDesk:
         newest = self._chain(fragment)
         before_fold = self._driver.open_run().parameters.before_fold.get(fragment, newest)
         for chain in (newest, before_fold):
-            known = chain.needed if kind == "folded" else (chain.full, *chain.steps)
+            known = chain.needed if kind in _COMPUTED else (chain.full, *chain.steps)
             stored = next((each for each in reversed(known) if each.name == name), None)
             if stored is None:
                 continue
-            if kind != "folded":
+            if kind not in _COMPUTED:
                 return SendFile(f"{name}.{kind}{number}")
             tile = _number("tile", number, len(stored.tiles))
-            return SendFolded(fragment, tile, chain.until(stored.version).needed)
+            return SendFolded(fragment, tile, chain.until(stored.version).needed, _COMPUTED[kind])
         raise Refusal(410, "gone", f"the newest version is now {newest.version}: start again")
 
 

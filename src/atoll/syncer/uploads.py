@@ -1,6 +1,6 @@
 """Keeps track of uploads, and limits the memory that they take in all mergers together.
 
-The layout and codec determine an upload's exact size, and that is reserved before any merger takes
+The layout and the run's codec limit an upload's size, and that is reserved before any merger takes
 a byte of it. Version 0 takes none, because it goes straight to the store. The bytes themselves are
 never here. Everything runs on the control thread.
 

@@ -5,10 +5,14 @@
     int8   fp32 scale per block of 256, then codes -127..127
     int4   fp32 scale per block of 128, then codes -7..7 in two's complement, two per byte: byte
            j of a block holds value j in its low half and value j + 64 in its high half
+    int2   fp32 scale per block of 256, which may be negative, then codes -2..1, four per byte:
+           byte j holds values j, j + 64, j + 128 and j + 192, from its low bits up
+    int1   fp32 scale per block of 256, then signs: bit k of byte j is set if value j + 32 k is
+           negative. Only a whole block can be 0
 
 A partial last block is filled with zeros. All scales come first, then all codes, little-endian.
 Scales are fp32, because changes of 1e-5 divided by 127 are too small for fp16. That costs 0.125 bit
-per value (int8) or 0.25 (int4).
+per value, or 0.25 in int4.
 
 `encode` refuses infinite and NaN values. `is_finite` finds them in received payloads. The size
 depends only on the number of values (`encoded_bytes`). Decoding is a single float32 multiplication
@@ -24,12 +28,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from atoll.tensors.settings import Codec
+from atoll.tensors.settings import BITS, Codec
 from atoll.tensors.sizes import BLOCK_NUMEL, CODE_BYTES, SCALE_BYTES, encoded_bytes, num_blocks
 
 Payload = Tensor | bytes | bytearray | memoryview
 
-LARGEST_CODE: dict[Codec, int] = {"int8": 127, "int4": 7}
+LARGEST_CODE: dict[Codec, int] = {"int8": 127, "int4": 7, "int2": 1, "int1": 1}
+INT2_SPACING = 0.85
+"""The distance between int2's levels, as a share of a block's typical magnitude."""
 
 SMALLEST_SCALE = torch.finfo(torch.float32).tiny
 """A smaller scale is set to zero, because some devices flush subnormal numbers to zero."""
@@ -65,16 +71,62 @@ def encode_range(codec: Codec, values: Tensor, arrays: tuple[Tensor, ...], start
     if len(values) % block:
         values = torch.nn.functional.pad(values, (0, -len(values) % block))
     values = values.reshape(-1, block)
-    scale = values.abs().amax(dim=-1) / LARGEST_CODE[codec]
+    if codec == "int1":
+        scale, quantised = _signs(values)
+    elif codec == "int2":
+        scale, quantised = _four_levels(values)
+    else:
+        scale, quantised = _rounded(values, LARGEST_CODE[codec])
+    rows = slice(start // block, start // block + len(values))
+    scales[rows], codes[rows] = scale, _packed_codes(codec, quantised.to(torch.int8))
+
+
+def _rounded(blocks: Tensor, largest_code: int) -> tuple[Tensor, Tensor]:
+    """Scales and codes that give each block's largest value the largest code."""
+    scale = blocks.abs().amax(dim=-1) / largest_code
     scale[scale < SMALLEST_SCALE] = 0.0
     divisor = torch.where(scale == 0, torch.inf, scale)
     # No clamp is needed: |value / scale| exceeds the largest code only by a rounding error.
-    quantised = values.div(divisor.unsqueeze(-1)).round_().to(torch.int8)
-    if codec == "int4":
-        low, high = quantised.view(torch.uint8).chunk(2, dim=1)
-        quantised = (low & 15) | (high << 4)
-    rows = slice(start // block, start // block + len(values))
-    scales[rows], codes[rows] = scale, quantised
+    return scale, blocks.div(divisor.unsqueeze(-1)).round_()
+
+
+def _four_levels(blocks: Tensor) -> tuple[Tensor, Tensor]:
+    """Scales and codes for int2.
+
+    With a scale from the largest value, most others would round to 0. So the levels follow the
+    typical magnitude, sum(v^2) / sum(|v|), and larger values are clipped. The code -2 goes to the
+    side with the largest value. One level is 0, so a weight that nobody trains never changes.
+    """
+    # Sums of int8's codes are exact in any order, so every machine gets the same bits.
+    fine_scale, fine = _rounded(blocks, LARGEST_CODE["int8"])
+    typical = fine.square().sum(-1).clamp_(min=1) / fine.abs().sum(-1).clamp_(min=1)
+    spacing = torch.where(fine.amax(-1) > -fine.amin(-1), -typical, typical) * INT2_SPACING
+    codes = fine.div(spacing.unsqueeze(-1)).round_().clamp_(-2, 1)
+    # The least-squares scale. What is left for later rounds is then always less than the block.
+    fit = (codes * fine).sum(-1) / codes.square().sum(-1).clamp_(min=1)
+    scale = fine_scale * fit
+    scale[scale.abs() < SMALLEST_SCALE] = 0.0
+    return scale, codes
+
+
+def _signs(blocks: Tensor) -> tuple[Tensor, Tensor]:
+    """Scales and bits for int1. Here the least-squares scale is the mean magnitude."""
+    fine_scale, fine = _rounded(blocks, LARGEST_CODE["int8"])
+    scale = fine_scale * (fine.abs_().sum(-1) / BLOCK_NUMEL["int1"])
+    scale[scale < SMALLEST_SCALE] = 0.0
+    return scale, blocks < 0
+
+
+def _packed_codes(codec: Codec, codes: Tensor) -> Tensor:
+    """Blocks of int8 codes, with several in each byte."""
+    if codec == "int8":
+        return codes
+    bits = BITS[codec]
+    packed: Tensor
+    packed, *others = (codes.view(torch.uint8) & (2**bits - 1)).chunk(8 // bits, dim=1)
+    for place, part in enumerate(others, 1):
+        packed = packed | (part << (place * bits))
+    return packed
 
 
 @torch.no_grad()
@@ -109,8 +161,11 @@ def unpacked_codes(codec: Codec, codes: Tensor) -> Tensor:
     """Blocks of codes, with one int8 for each value."""
     if codec == "int8":
         return codes
-    signed = codes.view(torch.int8)
-    return torch.stack((signed << 4 >> 4, signed >> 4), -2).flatten(-2)  # keeps the sign
+    # Move each code to the top of its byte, and then down again, which keeps its sign.
+    bits, signed = BITS[codec], codes.view(torch.int8)
+    tops = [signed << shift for shift in range(8 - bits, 0, -bits)]
+    found = torch.cat([*tops, signed], -1) >> (8 - bits)
+    return found | 1 if codec == "int1" else found  # a clear bit stands for +1
 
 
 @torch.no_grad()
@@ -120,9 +175,7 @@ def is_finite(codec: Codec, payload: Payload, numel: int) -> bool:
     if numel == 0:
         return True
     low, high = torch.aminmax(values)  # both are NaN if any value is NaN
-    reach = LARGEST_CODE.get(codec, 1)
-    # encode never writes the codes -128 and -8, but a sender may
-    reach += codec in ("int8", "int4")
+    reach = LARGEST_CODE.get(codec, 0) + 1  # a sender may use the codes -128, -8 and -2
     return bool(torch.isfinite(low.float() * reach) & torch.isfinite(high.float() * reach))
 
 
@@ -141,7 +194,7 @@ def split(codec: Codec, payload: Payload, numel: int) -> tuple[Tensor, ...]:
             return (raw.view(torch.float32),)
         case "bf16":
             return (raw.view(torch.bfloat16),)
-        case "int8" | "int4":
+        case "int8" | "int4" | "int2" | "int1":
             blocks = num_blocks(codec, numel)
             scales = raw[: blocks * SCALE_BYTES].view(torch.float32)
             codes = raw[blocks * SCALE_BYTES :].view(blocks, CODE_BYTES[codec])

@@ -17,21 +17,22 @@ from numba.extending import intrinsic
 from torch import Tensor
 
 from atoll.tensors import kernels
-from atoll.tensors.codecs import SMALLEST_SCALE
+from atoll.tensors.codecs import INT2_SPACING, SMALLEST_SCALE
 from atoll.tensors.kernels import Rates, Term
+from atoll.tensors.settings import BITS
+from atoll.tensors.sizes import num_blocks
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN, HEADER_BYTES
 
-BITS = {"int4": 4, "int8": 8, "bf16": 16, "fp32": 32}
 f32, i32, u32 = np.float32, np.int32, np.uint32
 TINY = f32(SMALLEST_SCALE)
-assert ALIGN == 256, "the loops below take two blocks of int4, or one of int8"
+assert ALIGN == 256, "the loops below take two blocks of int4, or one of the other codecs"
 
 
 def code_squares(file: TileFile) -> Tensor:
     """See `Kernels`."""
     bits = BITS[file.codec]
-    out = np.empty(file.size // (32 * bits), i32)
+    out = np.empty(num_blocks(file.codec, file.size), i32)
     codes = np.frombuffer(file.body, np.int8, offset=HEADER_BYTES + out.nbytes)
     _code_squares(bits, codes.reshape(len(out), -1), out)
     return torch.from_numpy(out)
@@ -108,10 +109,16 @@ def _to_bf16(value: Any) -> Any:
 def _blocks(file: Any, at: Any) -> Any:
     """The scales and the codes of the `ALIGN` values from `at` on."""
     address, bits, size = file[0], file[1], file[2]
-    block = 32 * bits
+    block = 128 if bits == 4 else 256
     scales = carray(_pointer(address + at // block * 4), ALIGN // block, f32)
     codes = carray(_pointer(address + size // block * 4 + at * bits // 8), 32 * bits, np.int8)
     return scales, codes
+
+
+@_inline
+def _two_bits(byte: Any, quarter: Any) -> Any:
+    """One of the four codes in a byte of int2."""
+    return i32(i32(i32(byte) << i32(30 - 2 * quarter)) >> 30)
 
 
 @_inline
@@ -127,6 +134,18 @@ def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
                     low, high = f32(i32(i32(both << 28) >> 28)), f32(i32(both >> 4))
                     total[128 * block + j] += low * scale
                     total[128 * block + 64 + j] += high * scale
+        elif file[1] == 2:
+            scales, codes = _blocks(file, at)
+            scale = scales[0] * factor
+            for quarter in range(4):
+                for j in range(64):
+                    total[64 * quarter + j] += f32(_two_bits(codes[j], quarter)) * scale
+        elif file[1] == 1:
+            scales, codes = _blocks(file, at)
+            scale = scales[0] * factor
+            for bit in range(8):
+                for j in range(32):
+                    total[32 * bit + j] += -scale if i32(codes[j]) & i32(1 << bit) else scale
         elif file[1] == 8:
             scales, codes = _blocks(file, at)
             scale = scales[0] * factor
@@ -158,6 +177,46 @@ def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any
 
 
 @_inline
+def _four_levels(values: Any, codes: Any) -> Any:
+    """Like `_quantise`, for a block of int2. See `codecs._four_levels`."""
+    fine_scale = _quantise(values, 0, ALIGN, 127, codes)
+    squares, magnitudes, low, high = i32(0), i32(0), i32(0), i32(0)
+    for j in range(ALIGN):
+        squares, magnitudes = i32(squares + codes[j] * codes[j]), i32(magnitudes + abs(codes[j]))
+        low, high = min(low, codes[j]), max(high, codes[j])
+    typical = f32(squares) / f32(magnitudes) if magnitudes else f32(1)
+    spacing = (-typical if high > -low else typical) * f32(INT2_SPACING)
+    products, code_squares = i32(0), i32(0)
+    for j in range(ALIGN):
+        code = min(i32(1), max(i32(-2), i32(np.rint(f32(codes[j]) / spacing))))
+        products, code_squares = i32(products + code * codes[j]), i32(code_squares + code * code)
+        codes[j] = code
+    scale = fine_scale * (f32(products) / (f32(code_squares) if code_squares else f32(1)))
+    scale = f32(0) if abs(scale) < TINY else scale
+    for j in range(ALIGN):
+        values[j] = f32(codes[j]) * scale
+    return scale
+
+
+@_inline
+def _signs(values: Any, packed: Any, codes: Any) -> Any:
+    """The same for int1. It also packs the signs."""
+    packed[:] = 0
+    for bit in range(8):
+        for j in range(32):
+            packed[j] |= i32(values[32 * bit + j] < 0) << bit
+    fine_scale, magnitudes = _quantise(values, 0, ALIGN, 127, codes), i32(0)
+    for j in range(ALIGN):
+        magnitudes = i32(magnitudes + abs(codes[j]))
+    scale = fine_scale * (f32(abs(magnitudes)) / f32(ALIGN))  # infinite values overflow the sum
+    scale = f32(0) if scale < TINY else scale
+    for bit in range(8):
+        for j in range(32):
+            values[32 * bit + j] = -scale if i32(packed[j]) & i32(1 << bit) else scale
+    return scale
+
+
+@_inline
 def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
     """Write values to a file, and replace them with what they decode to."""
     if file[1] == 4:
@@ -167,6 +226,15 @@ def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
             for j in range(64):
                 low, high = wide[128 * block + j], wide[128 * block + 64 + j]
                 codes[64 * block + j] = (low & 15) | (high << 4)
+    elif file[1] == 2:
+        scales, codes = _blocks(file, at)
+        scales[0] = _four_levels(values, wide)
+        for j in range(64):
+            first, second, third = wide[j] & 3, wide[64 + j] & 3, wide[128 + j] & 3
+            codes[j] = first | (second << 2) | (third << 4) | (wide[192 + j] << 6)
+    elif file[1] == 1:
+        scales, codes = _blocks(file, at)
+        scales[0] = _signs(values, codes, wide)
     elif file[1] == 8:
         scales, codes = _blocks(file, at)
         scales[0] = _quantise(values, 0, ALIGN, 127, wide)
@@ -192,6 +260,13 @@ def _code_squares(bits: int, codes: Any, out: Any) -> None:
                 both = i32(codes[block, j])
                 low, high = i32(i32(both << 28) >> 28), i32(both >> 4)
                 total = i32(total + i32(low * low) + i32(high * high))
+        elif bits == 2:
+            for quarter in range(4):
+                for j in range(64):
+                    code = _two_bits(codes[block, j], quarter)
+                    total = i32(total + i32(code * code))
+        elif bits == 1:
+            total = i32(ALIGN)
         else:
             for j in range(256):
                 total = i32(total + i32(codes[block, j]) * i32(codes[block, j]))

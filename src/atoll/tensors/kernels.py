@@ -51,7 +51,7 @@ class Kernels(Protocol):
     """This module, or `fused.py`. Ranges begin and end at multiples of `tiles.ALIGN`."""
 
     def code_squares(self, file: TileFile) -> Tensor:
-        """For each block of an int4 or int8 file, the sum of its squared codes, in int32."""
+        """For each block of a file with scales, the sum of its squared codes, in int32."""
 
     def add_(self, out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
         """Add each file's values from `start` on, times its factor, to `out`."""

@@ -65,7 +65,7 @@ class Work:
 
 def measured(use: Kernels, tile: Tile, file: TileFile) -> Measured:
     """Measure a file. Some squares are infinite if a value is huge, infinite or NaN."""
-    if file.codec in ("int4", "int8"):
+    if file.codec in LARGEST_CODE:
         # In numpy, because every call of torch makes a busy merger switch threads.
         numel = BLOCK_NUMEL[file.codec]
         scales = np.frombuffer(file.body, np.float32, tile.size // numel, HEADER_BYTES)

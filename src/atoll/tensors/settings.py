@@ -10,16 +10,32 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Literal, get_args
 
+from atoll.core.ids import Coding
 from atoll.core.settings import INTERNAL
 
 # A name has four letters: they are part of each file's header (`tile_files.py`).
-Codec = Literal["fp32", "bf16", "int8", "int4"]
+Codec = Literal["fp32", "bf16", "int8", "int4", "int2", "int1"]
 CODECS: tuple[Codec, ...] = get_args(Codec)
+BITS: Mapping[Codec, int] = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2, "int1": 1}
+"""For each value, without the scales."""
 Rule = Literal["isotropic", "rda", "mean"]
 Start = Literal["new", "trained", "adapter", "unknown"]
 """What a run starts with: a new model, a pretrained one, or an adapter. `tensors/start.py` detects
 which.
 """
+FEWER_BITS: tuple[Coding, ...] = ("int2", "int1")
+"""What a run in int4 may use instead. Whoever sets another codec gets exactly that one."""
+
+
+def codec_of(coding: Coding, usual: Codec) -> Codec:
+    """The codec that a coding stands for in a run with this usual one."""
+    return usual if coding == "usual" else coding
+
+
+def uplink_codecs(usual: Codec) -> list[Codec]:
+    """The codecs in which a cut may arrive, the largest first."""
+    fewer = FEWER_BITS if usual == "int4" else ()
+    return [usual, *(codec_of(coding, usual) for coding in fewer)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +62,11 @@ class OuterSettings:
             if getattr(self, name) < 0:
                 raise ValueError(f"outer {name} is {getattr(self, name)}: use 0 or more")
 
-    def at(self, version: int) -> OuterSettings:
-        """The values for the merge that produces `version`. The first one produces version 1."""
+    def at(self, version: float) -> OuterSettings:
+        """The values for the merge that produces `version`. The first one produces version 1.
+
+        On slow links, add the merge's `skipped_rounds`.
+        """
         assert version >= 1, "no outer step makes version 0"
         if version <= self.ramp_merges:
             share = (version - 1) / self.ramp_merges

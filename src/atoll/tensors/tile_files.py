@@ -15,6 +15,7 @@ from torch import Tensor
 from atoll.tensors.codecs import Payload, as_uint8, decode_range, encode, is_finite, split
 from atoll.tensors.raw_bytes import byte_view, fresh_bytes
 from atoll.tensors.settings import CODECS, Codec
+from atoll.tensors.sizes import CODE_BYTES
 from atoll.tensors.tiles import HEADER_BYTES, MAGIC, Tile, file_bytes
 
 
@@ -29,7 +30,7 @@ class TileFile:
     @classmethod
     def empty(cls, codec: Codec, size: int) -> TileFile:
         """A file whose values still have to be written."""
-        raw = fresh_bytes(file_bytes(codec, size), is_common=codec in ("int4", "int8"))
+        raw = fresh_bytes(file_bytes(codec, size), is_common=codec in CODE_BYTES)
         byte_view(raw)[:HEADER_BYTES] = MAGIC + codec.encode()
         return cls(codec, size, raw)
 

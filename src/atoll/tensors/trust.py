@@ -38,6 +38,9 @@ trusted work in its merge, and with nothing else:
   out. That also hits an honest guest with data of its own, whose work looks just like noise.
 * The trusted work only gives way by as much as the guests add, so weak work doesn't dilute it.
 
+Rounding to 1 or 2 bits makes honest work agree less: a cosine of 0.3 becomes 0.19 in int1. The
+agreement that these rules expect falls with it (`FIDELITY`).
+
 A liar can still agree just enough, and add something of its own. Only the share limits that, and
 the core has already capped the guests' weights.
 """
@@ -50,6 +53,7 @@ from math import fsum, sqrt
 from operator import mul
 from statistics import median_high, median_low
 
+from atoll.core.ids import USUAL, Coding
 from atoll.tensors.settings import OuterSettings
 
 IDLE = 0.01
@@ -83,6 +87,8 @@ BOLD = 4
 NOISE = 0.1
 """Agreement up to this may be chance. If sites with very different data agree no more than that,
 nobody can tell whose work is wrong."""
+FIDELITY: dict[Coding, float] = {USUAL: 1.0, "int2": 0.93, "int1": 0.8}
+"""The cosine between normally distributed work and what arrives of it."""
 MIN_LEARNERS = 3
 """With two learners, nobody can tell which one is wrong."""
 
@@ -99,6 +105,7 @@ class Claim:
     is_guest: bool = False
     has_share: bool = False
     """Whether the run counts work by the shares of its sites' data."""
+    coding: Coding = USUAL
 
     @property
     def learner(self) -> str:
@@ -198,7 +205,7 @@ def judge(
     # If the trusted learners changed nothing, there is nothing to compare with.
     ours = {row: share for row, share in ours.items() if share * sums.squares[row]}
     if guests and ours:
-        standard = _Standard(ours, sums)
+        standard = _Standard(ours, sums, [FIDELITY[claim.coding] for claim in claims])
         for guest in guests:
             row = rows[guest.name]
             agreement = standard.agreement(row)
@@ -235,8 +242,11 @@ class _Standard:
     row of the sums.
     """
 
-    def __init__(self, shares: dict[int, float], sums: Sums) -> None:
+    def __init__(self, shares: dict[int, float], sums: Sums, fidelities: Sequence[float]) -> None:
         self._shares, self._sums = shares, sums
+        pairs = zip(sums.squares, fidelities, strict=True)
+        self._norms = [sqrt(squares) * fidelity for squares, fidelity in pairs]
+        """The strength of each work, without its rounding errors."""
         self.strength = fsum(share * sums.squares[row] ** 0.5 for row, share in shares.items())
         self.peak = fsum(share * sums.peaks[row] for row, share in shares.items())
         among = [share * self._cosine(row) for row, share in shares.items() if len(shares) > 1]
@@ -249,10 +259,10 @@ class _Standard:
 
     def _cosine(self, row: int) -> float:
         """The weighted mean of the cosines between this work and each other trusted one."""
-        squares, products = self._sums.squares, self._sums.products[row]
+        norms, products = self._norms, self._sums.products[row]
         others = {each: share for each, share in self._shares.items() if each != row}
-        along = fsum(share * products[each] / sqrt(squares[each]) for each, share in others.items())
-        return along / fsum(others.values()) / sqrt(squares[row])
+        along = fsum(share * products[each] / norms[each] for each, share in others.items())
+        return along / fsum(others.values()) / norms[row]
 
 
 def _judge_trusted(
@@ -297,13 +307,14 @@ def _judge_trusted(
         products = [[sums.products[rows[a.name]][rows[b.name]] for b in kept] for a in kept]
         agreements = _agreements(products, strengths, usual)
     usual_agreement, found = median_low(agreements), []
+    noise = NOISE * median_low([FIDELITY[claim.coding] for claim in kept]) ** 2
     for each, size, agreement in zip(kept, strengths, agreements, strict=True):
-        is_against = usual_agreement > NOISE and agreement < -AGAINST * usual_agreement
+        is_against = usual_agreement > noise and agreement < -AGAINST * usual_agreement
         if is_against and not each.has_share:  # rule 3
             outliers += (each.name,)
             continue
         is_bold = each.weight > BOLD * usual_weight
-        if usual_agreement > NOISE and is_bold and agreement < usual_agreement / 2:  # rule 4
+        if usual_agreement > noise and is_bold and agreement < usual_agreement / 2:  # rule 4
             outliers += (each.name,)
             each = replace(each, weight=usual_weight)
         earned = usual * (1 + ROOM * max(0.0, agreement)) if are_enough else size  # rule 5

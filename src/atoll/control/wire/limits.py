@@ -61,6 +61,7 @@ _LIMITS: dict[str, Limit] = {
     "position": _text(4096),
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "data", "hint"), _CODE.fullmatch),
+    "coding": _CODE.fullmatch,
     "figures": _are_figures,
 }
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}

@@ -1,7 +1,8 @@
 """The files that a model needs in addition to its weights, such as configuration and tokenizer.
 
 A learner with a model from transformers, PEFT or sentence-transformers uploads them once. The
-syncer stores them with the run, and `atoll export` writes them next to the weights.
+syncer stores them with the run, and `atoll export` writes them next to the weights. For any other
+model, there are only the dtypes of its tensors.
 
 Whoever loads an export must be safe from the learner that sent the files. A configuration can name
 code that transformers would download and run (`auto_map`), so such entries are removed here. A
@@ -14,13 +15,14 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
 from atoll.control.wire import WireError
 
 T = TypeVar("T")
+Dtype = Literal["float32", "bfloat16", "float16"]
 MODEL_FILES_BYTES = 64 << 20
 MAX_FILES = 32
 ANY = "AutoModel"
@@ -69,6 +71,8 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maps a tensor's name in the run to the subfolder that it is saved in, if any."""
     base: str = ""
     """The name on the Hugging Face Hub of the model that the learner loaded; empty if unknown."""
+    dtypes: dict[str, Dtype] = {}
+    """The dtype in which each tensor is exported, by its name in the run. By default float32."""
 
     @property
     def is_adapter(self) -> bool:

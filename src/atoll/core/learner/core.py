@@ -333,6 +333,7 @@ class LearnerCore:
             down_bytes_s=state.link.down_bytes_s,
             backlog=self._fragments.backlog(),
             initial_digest="" if state.begun else state.own_digest,
+            knows_codings=True,
         )
         self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
 
@@ -399,6 +400,7 @@ class LearnerCore:
         state = self.state
         state.begun = state.begun or news.phase != INITIAL
         state.paced_steps, state.initial_digest = news.period, news.initial_digest
+        state.coding = news.coding
         state.initialise = news.initialise and not state.begun
         if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
             state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps

@@ -320,9 +320,10 @@ class LearnerFragments:
         num_queued = self._num_cuts() + len(self.state.transfers)
         for h in waiting[: max(0, UPLOADS_QUEUED - num_queued)]:
             h.cut = CutId(self.state.name, self.state.incarnation, self.state.next_cut)
+            h.cut_coding = self.state.coding
             self.state.next_cut += 1
             reason = Reason("leaving" if h.call == LAST_CUT else "called", f"round {h.call}")
-            self._out.add(fx.CutOrder(h.number, h.cut, reason))
+            self._out.add(fx.CutOrder(h.number, h.cut, reason, h.cut_coding))
 
     def _num_cuts(self) -> int:
         return len([h for h in self.state.holdings if h.cut is not None])
@@ -354,7 +355,15 @@ class LearnerFragments:
             h.call = h.call if self.state.phase == TRAINING else 0
             return
         h.tried = h.ledger.origin
-        cut = h.ledger.cut(id, h.number, self._base_of_cut(h), max(0, h.call), at, self.state.paced_steps)
+        cut = h.ledger.cut(
+            id,
+            h.number,
+            self._base_of_cut(h),
+            max(0, h.call),
+            at,
+            self.state.paced_steps,
+            h.cut_coding,
+        )
         h.call = 0
         self.state.transfers.append(Transfer(h.number, cut.id.number))
 

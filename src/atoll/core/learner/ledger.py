@@ -27,7 +27,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from atoll.core.arithmetic import total
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import USUAL, Coding, Cut, CutId
 
 
 @dataclass(slots=True)
@@ -40,12 +40,21 @@ class FragmentLedger:
     dropped: dict[str, int] = field(default_factory=dict)
     outstanding: list[Cut] = field(default_factory=list)
 
-    def cut(self, id: CutId, fragment: int, base: int, call: int, at: tuple[int, int], period: int = 0) -> Cut:
+    def cut(
+        self,
+        id: CutId,
+        fragment: int,
+        base: int,
+        call: int,
+        at: tuple[int, int],
+        period: int = 0,
+        coding: Coding = USUAL,
+    ) -> Cut:
         """Put all work since the origin into a cut. `at` is the current (step, tokens)."""
         step, trained = at
         assert trained >= self.origin, "a cut cannot end before its work begins"
         num_steps = step - self.origin_step
-        cut = Cut(id, fragment, base, self.origin, trained, num_steps, call, step, period)
+        cut = Cut(id, fragment, base, self.origin, trained, num_steps, call, step, period, coding)
         self.outstanding.append(cut)
         return cut
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from atoll.core.arithmetic import total
 from atoll.core.effects import InstallOrder
 from atoll.core.events import NEVER, DataTaken, LinkMeasured
-from atoll.core.ids import CutId
+from atoll.core.ids import USUAL, Coding, CutId
 from atoll.core.learner.ledger import FragmentLedger
 from atoll.core.messages import Position
 from atoll.core.plans import SitePlan
@@ -92,6 +92,8 @@ class Holding:
     called_s: float = 0.0
     """When the call arrived."""
     last_call: int = 0
+    cut_coding: Coding = USUAL
+    """That of the cut that was ordered last."""
     cut: CutId | None = None
     """The cut ordered for the next boundary, in answer to `call`."""
     tried: int = -1
@@ -140,6 +142,8 @@ class LearnerState:
     next_cut: int = 1
     tau: int = 1
     """Steps from call to install, as given in the newest call."""
+    coding: Coding = USUAL
+    """How the syncer wants the next cuts."""
     paced_steps: int = 0
     """The `period` of the newest news. The limit for the age of work grows with it."""
     link: LinkMeasured = field(default_factory=LinkMeasured)

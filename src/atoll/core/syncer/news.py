@@ -86,6 +86,7 @@ def news_for(
         period=state.paced_steps,
         initial_digest=state.initial_digest,
         is_too_slow=member.name in state.pace.too_slow,
+        coding=state.pace.up_coding(member.name),
     )
 
 

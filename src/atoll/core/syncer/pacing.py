@@ -25,9 +25,11 @@ way. So limits use the longest period of a fragment's last few rounds (`Fragment
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 from atoll.core.arithmetic import median
 from atoll.core.events import NEVER
+from atoll.core.ids import USUAL, Cut
 from atoll.core.pace import Pace, SiteLink, Timing, pace_of
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import guests, shares
@@ -36,7 +38,7 @@ from atoll.core.syncer.causes import TOO_SLOW, UNSENT, sentence, shown_speed, sl
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.quorum import pacing_step_s
 from atoll.core.syncer.roster import AWAY, Member
-from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
+from atoll.core.syncer.state import INITIAL, TRAINING, Fragment, SyncerState
 
 EVERY_S = 0.25
 """How often to work out the pace. With hundreds of learners, every report would be too often."""
@@ -44,6 +46,7 @@ AWAITED_BYTES_S = 100e6 / 8
 """The speed that is assumed for a site that is yet to come."""
 AWAITED_S = 600.0
 """How long after the newest site the next one is still expected."""
+WITH_BITS = {USUAL: "", "int2": " with 2 bits per value", "int1": " with 1 bit per value"}
 WORTH_TELLING = 1.5
 """The log mentions the period again when it has changed by this factor."""
 
@@ -66,6 +69,9 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
         merging_s=settings.P * median(state.merges_s),
         num_needed=len(members) if shares.are_in_force(state, run) else settings.quorum,
         awaited_s=run.down_bytes / AWAITED_BYTES_S if _awaits_a_site(state, settings) else 0.0,
+        coding_sizes={} if _has_an_old_learner(members, state) else run.coding_sizes,
+        num_fragments=settings.P,
+        is_new_model=state.is_new_model,
     )
     state.pace = pace_of(_links_of(members, state, settings, run), timing, before)
     _tell(state, settings, before, out)
@@ -81,6 +87,31 @@ def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
         return 0.0
     free_s = state.called_s + state.pace.period_s / settings.P
     return max(free_s, state.new_site_s + AWAITED_S) if state.is_measuring else free_s
+
+
+def is_paused(state: SyncerState) -> bool:
+    """Whether a call that is due waits for a link to be measured."""
+    is_waiting = state.phase == TRAINING and state.call_at_s < NEVER
+    return is_waiting and state.is_measuring and state.now_s < state.new_site_s + AWAITED_S
+
+
+def skipped_rounds(fragment: Fragment, cuts: Iterable[Cut], settings: ProtocolSettings) -> float:
+    """How many more rounds this fragment would have had on fast links, with these cuts merged.
+
+    The outer optimizer's schedule counts them too. Its ramp of 180 steps is 23 merges on fast
+    links, and with rounds of 200 steps those would take most of a run.
+    """
+    if fragment.version == 0:
+        return 0.0  # the ramp always begins with a plain mean
+    usual_steps = settings.period_steps(fragment.version + int(fragment.skipped_rounds))
+    num_steps = min(fragment.paced_steps, max(cut.steps for cut in cuts))
+    return fragment.skipped_rounds + max(0.0, num_steps / usual_steps - 1)
+
+
+def _has_an_old_learner(members: list[Member], state: SyncerState) -> bool:
+    """Whether a trusted learner couldn't read versions with fewer bits."""
+    reports = [member.said for member in members if member.name not in state.guests]
+    return any(said.incarnation and not said.knows_codings for said in reports)
 
 
 def _is_being_measured(member: Member, state: SyncerState, settings: ProtocolSettings) -> bool:
@@ -163,15 +194,16 @@ def _links_of(
     links = []
     for member in members:
         up_s, down_s = _upload_s(member, run), _download_s(member, run)
-        num_bytes, round_s = (run.up_bytes, up_s) if up_s >= down_s else (run.down_bytes, down_s)
-        catching_up_s = down_s * (1 + member.said.backlog / settings.P)
-        sending_s = 2 * up_s if _has_piled_up(member, state, up_s / settings.P) else up_s
+        size = run.coding_sizes.get(state.pace.up_coding(member.name), 1.0)
         link = SiteLink(
             member.name,
-            round_s,
-            mbit_s=8e-6 * num_bytes / round_s if round_s else 0.0,
+            up_s,
+            down_s,
+            up_mbit_s=8e-6 * run.up_bytes / up_s if up_s else 0.0,
+            down_mbit_s=8e-6 * run.down_bytes / down_s if down_s else 0.0,
             tokens_per_s=rates.get(member.name, usual_rate),
-            backlog_s=max(catching_up_s, sending_s),
+            missed_rounds=member.said.backlog / settings.P,
+            has_piled_up=_has_piled_up(member, state, size * up_s / settings.P),
             is_guest=member.name in state.guests,
         )
         links.append(link)
@@ -198,11 +230,12 @@ def _run_steps(state: SyncerState, run: RunSettings, step_s: float) -> float:
 
 
 def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Journal) -> None:
-    """Log a period that has changed much, and sites that have become too slow."""
+    """Log a period that has changed much, other bits, and sites that have become too slow."""
     period, told = max(settings.H, state.pace.steps), max(settings.H, state.told_period)
     link = state.pace.link
     is_passing = state.pace.is_awaiting or (link is not None and link.is_catching_up)
-    if max(period, told) >= WORTH_TELLING * min(period, told) and not is_passing:
+    has_changed = max(period, told) >= WORTH_TELLING * min(period, told) and not is_passing
+    if has_changed or state.pace.coding != before.coding:
         state.told_period = period
         out.note("pace", explained(state.pace, settings.H) or f"a round takes {period} steps again")
     for name, speeds in slow_links(state.pace).items():
@@ -212,8 +245,11 @@ def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Jou
 
 
 def explained(pace: Pace, H: int) -> str:
-    """Why rounds are longer than H; empty if they aren't."""
-    return f"a round takes {pace.steps:,} steps, because {reason(pace)}" if pace.steps > H else ""
+    """Why rounds are longer than H, or have fewer bits; empty if they are as usual."""
+    if pace.steps <= H and pace.coding == USUAL:
+        return ""
+    steps = max(H, pace.steps)
+    return f"a round takes {steps:,} steps{WITH_BITS[pace.coding]}, because {reason(pace)}"
 
 
 def reason(pace: Pace) -> str:

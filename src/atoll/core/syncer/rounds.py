@@ -397,6 +397,8 @@ class Rounds:
             reason,
             spent,
             leads,
+            coding=self.state.pace.down_coding,
+            skipped_rounds=pacing.skipped_rounds(fragment, counted.values(), self.settings),
         )
         self.out.add(fragment.merge)
 
@@ -485,6 +487,7 @@ class Rounds:
         fragment = self.state.fragments[merge.fragment]
         self.state.merge_s = smooth(self.state.merge_s, self._now - fragment.closed_s)
         self.state.merges_s = [*self.state.merges_s, event.took_s][-MERGES_REMEMBERED:]
+        self.state.is_new_model = event.is_new_model
         fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
         self._apply(merge, event.digest)
         for each in merge.contributions:
@@ -573,6 +576,8 @@ class Rounds:
         fragment.version, fragment.digest = merge.version, digest
         fragment.merged_tokens, fragment.spent = merge.merged_tokens, merge.spent
         fragment.refused, fragment.leads = "", dict(merge.leads)
+        if not merge.is_rollback:
+            fragment.skipped_rounds = merge.skipped_rounds
         spent_before = self.state.spent
         fragments, over_fragments = self.state.fragments, self.run.over_fragments
         self.state.merged = over_fragments([each.merged_tokens for each in fragments])

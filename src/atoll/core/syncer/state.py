@@ -87,6 +87,8 @@ class Fragment:
     calls: list[tuple[int, float]] = field(default_factory=list)
     paces: list[int] = field(default_factory=lambda: [0])
     """The most steps that the links needed between each of its last calls, and since the last."""
+    skipped_rounds: float = 0.0
+    """See `pacing.skipped_rounds`."""
     fallback: dict[str, Cut] = field(default_factory=dict)
     """Late cuts that wait for the next round, by learner."""
     refused: str = ""
@@ -265,6 +267,8 @@ class SyncerState:
     """See `pacing.py`. `paced_s` is when it was worked out, `told_period` the last one logged."""
     paced_s: float = 0.0
     told_period: int = 0
+    is_new_model: bool = False
+    """Whether the last merge used a rule for new models."""
     is_measuring: bool = False
     """Whether calls pause until a link has been measured."""
     called_s: float = 0.0

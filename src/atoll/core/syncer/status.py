@@ -39,7 +39,7 @@ class CoreStatus(TypedDict, total=False):
     period: int
     """The most steps that a recent round has had; at least H."""
     pace: str
-    """Why rounds are longer than H; empty if they aren't."""
+    """Why rounds are longer than H, or have fewer bits; empty if they are as usual."""
     counting: str
     """Whether work counts by tokens or by shares, and why."""
     by_shares: bool
@@ -81,6 +81,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or _limited_guests(state, settings)
         or too_few
         or _downloading(state)
+        or ("merging pauses until every link has been measured" if pacing.is_paused(state) else "")
         or pace,
         "period": max(settings.H, state.paced_steps),
         "pace": pace,

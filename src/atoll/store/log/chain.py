@@ -22,6 +22,7 @@ from atoll.control.wire.protocol import KEPT_INCREMENTS
 
 VERSIONS = "f"
 STEP, ALL = "step", "all"
+FOLDED, ROUNDED = "folded", "rounded"
 FEW_STEPS = 2
 """A reader that is at most this far behind always reads the steps, and never a full copy."""
 
@@ -127,7 +128,7 @@ class Chain(msgspec.Struct, frozen=True):
         """Without what a reader with version `base` (-1: none) doesn't need, because a small
         model's chain can be larger than its steps.
         """
-        steps = self.after(base)
+        steps = self.after(max(0, base))  # a reader's own weights may be version 0
         if steps is None or len(steps) > FEW_STEPS:  # it may read the full copy
             steps = max(steps or (), self.needed[1:], key=len)
         return Chain(replace(self.full, varied=()), steps or self.steps[-1:])
@@ -136,7 +137,8 @@ class Chain(msgspec.Struct, frozen=True):
         """With a newer full copy of a version that this chain already has."""
         if not self.full.version < full.version <= self.version:
             return self  # a rollback came in between, or this copy is known
-        num_kept = max(KEPT_INCREMENTS, self.version - full.version)
+        num_cheaper = full.num_bytes // self.newest.num_bytes  # than the full copy, to catch up
+        num_kept = max(KEPT_INCREMENTS, num_cheaper, self.version - full.version)
         return Chain(full, self.steps[-num_kept:])
 
 
@@ -166,9 +168,9 @@ def spare_name(name: str, merger: int) -> str:
     return f"{name}.spare{merger}"
 
 
-def folded_name(name: str, tile: int) -> str:
+def folded_name(name: str, tile: int, in_bf16: bool = False) -> str:
     """All values of a tile after this step. A merger computes this file when it is asked for it."""
-    return f"{name}.folded{tile:04d}"
+    return f"{name}.{ROUNDED if in_bf16 else FOLDED}{tile:04d}"
 
 
 def files_of(name: str, num_tiles: int, num_spares: int) -> list[str]:

@@ -104,11 +104,14 @@ class TileReader:
         """The files that apply these steps. A buffer's hold values, so its last one is enough."""
         return (self.file(step, tile) for step in (steps[-1:] if tile.is_buffer else steps))
 
-    def latest(self, chain: Chain, tile: Tile, is_served: bool) -> Tensor:
-        """Like `values`. But if the files come from a merger, it adds up the steps for us."""
-        if not (is_served and chain.needed[1:]):
+    def latest(self, chain: Chain, tile: Tile, is_served: bool, in_bf16: bool = False) -> Tensor:
+        """Like `values`. But if the files come from a merger, it adds up the steps for us. With
+        `in_bf16` it also rounds them, which halves the download.
+        """
+        needs_work = in_bf16 or len(chain.needed) > 1
+        if not (is_served and needs_work):
             return self.values(chain, tile)
-        name = folded_name(chain.newest.name, tile.number)
+        name = folded_name(chain.needed[-1].name, tile.number, in_bf16)
         try:
             return TileFile.read(self.get(name, tile.file_bytes("fp32")) or b"", tile).values()
         except ValueError:
@@ -146,11 +149,21 @@ class Download:
                 raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
             for tile in tiles:
                 self._kept.setdefault(tile.number, (base, TileUpdate()))
-        first = Version(0, chain.full.digest)
-        if own and not (base or self._kept or chain.full.version) and self._is_cheap(first):
-            for number, file in enumerate(own()):
-                if tile_digest(file.body) == chain.full.tiles[number]:
-                    self._kept[number] = (first, TileUpdate(file))
+        if own and not (base or self._kept) and self._is_cheap(0):
+            self._start_from(own())
+
+    def _start_from(self, own: Sequence[TileFile]) -> None:
+        """Keep the reader's own tiles if they are those of version 0."""
+        full, digests = self._chain.full, [tile_digest(file.body) for file in own]
+        # After a snapshot the chain no longer lists version 0. But only its true digests lead to
+        # the newest version's.
+        expected = full.tiles if full.version == 0 else digests
+        first = Version(0, version_digest("", expected))
+        if self._steps_after(first) is None:
+            return
+        for number, file in enumerate(own):
+            if digests[number] == expected[number]:
+                self._kept[number] = (first, TileUpdate(file))
 
     def _steps_after(self, start: Version) -> Sequence[Stored] | None:
         """The steps from a version to the newest. None if they are gone, or don't lead there."""
@@ -159,11 +172,11 @@ class Download:
             digest = version_digest(digest, step.tiles)
         return steps if digest == self._chain.newest.digest else None
 
-    def _is_cheap(self, start: Version) -> bool:
+    def _is_cheap(self, version: int) -> bool:
         """Whether the steps from a version take fewer bytes than a full copy. A few always count
         as cheaper: a merger would have to compute that copy.
         """
-        if (steps := self._chain.after(start.version)) is None or len(steps) <= FEW_STEPS:
+        if (steps := self._chain.after(version)) is None or len(steps) <= FEW_STEPS:
             return steps is not None
         return sum(each.num_bytes for each in steps) <= self._full_bytes(self._is_served)
 
@@ -175,7 +188,7 @@ class Download:
         """Read one tile."""
         chain, tile = self._chain, self._tiles[number]
         start, found = self._kept.get(number, (None, TileUpdate()))
-        steps = self._steps_after(start) if start and self._is_cheap(start) else None
+        steps = self._steps_after(start) if start and self._is_cheap(start.version) else None
         if steps is None and self._full_bytes(True) < self._full_bytes(False):
             values = reader.latest(chain, tile, self._is_served)  # one file takes less memory too
             found = TileUpdate(TileFile.of("fp32", values))
