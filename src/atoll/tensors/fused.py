@@ -208,8 +208,8 @@ def _signs(values: Any, packed: Any, codes: Any) -> Any:
     fine_scale, magnitudes = _quantise(values, 0, ALIGN, 127, codes), i32(0)
     for j in range(ALIGN):
         magnitudes = i32(magnitudes + abs(codes[j]))
-    scale = fine_scale * (f32(abs(magnitudes)) / f32(ALIGN))  # infinite values overflow the sum
-    scale = f32(0) if scale < TINY else scale
+    scale = fine_scale * (f32(magnitudes) / f32(ALIGN))
+    scale = f32(0) if abs(scale) < TINY else scale  # an infinite value can make it -inf
     for bit in range(8):
         for j in range(32):
             values[32 * bit + j] = -scale if i32(packed[j]) & i32(1 << bit) else scale
