@@ -12,7 +12,8 @@ and fixed timeouts are more generous by the speed-up.
 Each site changes one column in sixteen that no other site changes, so the export shows whose work
 it has. Every cell runs twice: with the first site beside the syncer, as under `atoll up`, and with
 that site behind a link like the last site's. The exit code is 1 if a site has less than 90% of its
-share, or doesn't end with the exported model. The bucket needs `make setup-extras`.
+share, or doesn't end with the exported model, or a run has under ten rounds. The bucket needs
+`make setup-extras`.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from atoll.run.run_folder import free_port
 
 STEP_S = 2.0
 LEAST_SHARE = 0.9
+LEAST_ROUNDS = 10
 LIMIT_S = 1800.0
 SITE = str(Path(__file__).resolve().with_name("_twin_site.py"))
 SYNCER = (
@@ -79,14 +81,14 @@ THIN = ((100.0, 100.0),)
 REGIONS = tuple((mbit_s, mbit_s) for mbit_s in (5e3, 4e3, 4e3, 3e3, 3e3, 2e3, 2e3))
 CELLS = {
     "1b-100mbit": Cell(1e9, THIN, steps=560, speed_up=8),
-    "8b-1gbit": Cell(8e9, ((1e3, 1e3),), steps=360, speed_up=5),
+    "8b-1gbit": Cell(8e9, ((1e3, 1e3),), steps=440, speed_up=5),
     "8b-100mbit": Cell(8e9, THIN, steps=2800, speed_up=20),
     "12b-eight-sites": Cell(12e9, REGIONS, steps=240, speed_up=2),
-    "20-up-200-down": Cell(1e9, ((20.0, 200.0),), steps=1800, speed_up=15),
+    "20-up-200-down": Cell(1e9, ((20.0, 200.0),), steps=2100, speed_up=15),
     "falls-to-a-tenth": Cell(1e9, THIN, steps=1300, speed_up=10, dip_steps=(200, 800)),
     "two-ranks": Cell(1e9, THIN, steps=520, speed_up=5, num_ranks=2),
-    "bucket": Cell(1e9, THIN, steps=480, speed_up=5, in_bucket=True),
-    "new-model": Cell(1e9, ((10.0, 20.0),), steps=1300, speed_up=12, num_ranks=2, is_new=True),
+    "bucket": Cell(1e9, THIN, steps=720, speed_up=5, in_bucket=True),
+    "new-model": Cell(1e9, ((10.0, 20.0),), steps=1400, speed_up=12, num_ranks=2, is_new=True),
 }
 
 
@@ -111,7 +113,8 @@ class Result:
 
     @property
     def is_good(self) -> bool:
-        return self.have_final_model and min(self.shares) >= LEAST_SHARE
+        is_long_enough = self.num_rounds >= LEAST_ROUNDS
+        return is_long_enough and self.have_final_model and min(self.shares) >= LEAST_SHARE
 
 
 class Twin:
@@ -124,7 +127,7 @@ class Twin:
     def play(self) -> Result:
         cell, num_sites = self.cell, len(self.speeds)
         length = ["--steps", str(cell.steps * num_sites)]
-        tables = '[merge]\nrule = "rda"\n' if cell.is_new else ""
+        tables = '[merge]\nrule = "mean"\n' if cell.is_new else ""
         links = self.run.open(num_sites, length, [sys.executable, "-c", SYNCER], tables)
         self._shape(links, 1.0)
         for number in range(num_sites):

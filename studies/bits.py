@@ -73,6 +73,7 @@ CASES = (
     *(Case("new", 40, codec, P=24, rule="rda") for codec in ("int4", "int2")),
     *(Case("new", 160, codec, P=24, rule="rda") for codec in ("int2", "int1")),
     Case("new", 160, P=24, rule="rda", ramp="merges"),
+    *(Case("new", 160, codec, P=24, rule="mean") for codec in CODECS),
     *(Case("distilgpt2", 40, codec) for codec in CODECS),
 )
 

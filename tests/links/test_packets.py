@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import sys
+import time
 from unittest.mock import patch
 
 import pytest
@@ -35,6 +36,24 @@ def test_the_kernel_counts_what_was_sent() -> None:
             found = counted(near)
             assert found is not None and found == (0, 6, 0, 3)
     assert counted(near) is None, "it is closed"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
+def test_packets_that_are_only_acknowledged_late_are_not_lost() -> None:
+    listener = socket.create_server(("127.0.0.1", 0))
+    with listener, socket.create_connection(listener.getsockname()) as near:
+        near.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        far, _ = listener.accept()
+        with far:
+            for _ in range(10):
+                far.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+                near.sendall(b"head")
+                near.sendall(b"body")
+                time.sleep(0.03)  # meanwhile, the kernel sends the body again
+                far.sendall(far.recv(8, socket.MSG_WAITALL))
+                near.recv(8, socket.MSG_WAITALL)
+            found = counted(near)
+    assert found is not None and found.again <= 1  # the last one may not be reported yet
 
 
 def test_upload_that_is_stuck_is_found_and_does_not_look_lossy() -> None:

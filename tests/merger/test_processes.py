@@ -70,6 +70,9 @@ def test_export_has_learned_from_two_learners_and_two_mergers_over_tls(
     plain = {
         "run": {"run": RUN, "budget_tokens": 10**9},
         "protocol": {"M": 2, "K": 1, "P": 2, "H": 16},
+        # Outer momentum would move the model on while the learners stand still below, and how far
+        # depends on the length of the rounds, that is, on this machine's load.
+        "outer": {"lr": 1.0, "momentum": 0.0},
         "service": {"snapshot_every_merges": 10},
         "tile_numel": 256,
     }
@@ -95,7 +98,7 @@ def test_export_has_learned_from_two_learners_and_two_mergers_over_tls(
         # Running statistics trail weights that still move, on one machine too.
         for _, optimizer, _ in sites:
             optimizer.param_groups[0]["lr"] = 0.0
-        until(lambda: train() or service.counts.merges >= 44, "the model to settle", LIMIT_S)
+        until(lambda: train() or service.counts.merges >= 36, "the model to settle", LIMIT_S)
         assert len(mergers_of(os.getpid())) == 2 and service.counts.snapshots
         assert {*fetch_status(invite)["merged_in"]} == {"early", "late"}
         exported = classifier().eval()

@@ -42,7 +42,7 @@ def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
     ring_s = 2 * 3 / 4 * 2 * 12e9 * 8 / 2e9 + 6 * 0.04
     assert plan.data_parallel_step_s == pytest.approx(3 + ring_s - 2)
     assert plan.times_data_parallel > 20
-    assert (plan.P, plan.H, plan.uplink, plan.rule) == (24, 24, "int4", "rda") and not plan.trouble
+    assert (plan.P, plan.H, plan.uplink, plan.rule) == (24, 24, "int4", "mean") and not plan.trouble
 
 
 def test_first_rounds_are_as_short_as_the_links_allow() -> None:
@@ -82,7 +82,7 @@ def test_short_first_rounds_cost_traffic() -> None:
 
 @pytest.mark.parametrize(
     ("params", "pretrained", "rule"),
-    [(10**8, False, "isotropic"), (10**9, False, "rda"), (10**9, True, "mean")],
+    [(10**8, False, "isotropic"), (10**9, False, "mean"), (10**9, True, "mean")],
 )
 def test_plan_assumes_the_rule_that_auto_takes(params: int, pretrained: bool, rule: str) -> None:
     assert predict(regions(2000.0, params=params, pretrained=pretrained)).rule == rule

@@ -17,17 +17,27 @@ def layout_of(numel: int) -> Layout:
 
 
 @pytest.mark.parametrize(
-    ("more", "varied", "rule"),
-    [(0, (), "isotropic"), (1000, (), "rda"), (1000, ("norm.weight",), "mean")],
+    ("more", "varied", "rule", "momentum"),
+    [(0, (), "isotropic", 0.8), (1000, (), "mean", 0.9), (1000, ("norm.weight",), "mean", 0.3)],
 )
-def test_only_large_new_models_get_rda(more: int, varied: tuple[str, ...], rule: str) -> None:
+def test_size_chooses_the_rule_of_a_new_model(
+    more: int, varied: tuple[str, ...], rule: str, momentum: float
+) -> None:
     merging = settings_from(RUN).merging(layout_of(MAX_ISOTROPIC_NUMEL + more), varied)
-    assert str(merging).startswith(f'merges with rule = "{rule}"')
-    assert ("over 250 million parameters" in str(merging)) == (rule == "rda")
+    assert (merging.settings.rule, merging.settings.outer.momentum) == (rule, momentum)
+    assert merging.is_bold == (not varied)
+    assert ("over 250 million parameters" in str(merging)) == (momentum == 0.9)
 
 
-def test_rda_gets_its_own_outer_settings_unless_the_run_file_has_them() -> None:
-    large, (outer, ramp_steps) = layout_of(10**9), OUTER_FOR_RULE["rda"]
+def test_large_new_model_becomes_milder_once() -> None:
+    settings = settings_from(RUN)
+    mild = settings.milder(settings.merging(layout_of(10**9), ()), "it is a GAN")
+    assert mild.settings.outer.momentum == 0.3 and not mild.is_bold
+    assert settings.milder(mild, "it uses Muon") is mild
+
+
+def test_large_new_model_gets_its_outer_settings_unless_the_run_file_has_them() -> None:
+    large, (outer, ramp_steps) = layout_of(10**9), OUTER_FOR_RULE["mean"]
     settings = settings_from(RUN | {"outer": {"lr": 0.25}})
     found = settings.merging(large, ()).settings.outer
     assert (found.lr, found.momentum) == (0.25, outer.momentum)

@@ -15,8 +15,10 @@ from typing import NamedTuple
 
 from atoll.core.syncer.causes import LOSSY, UNSENT
 
-_INFO_BYTES = 160
+_INFO_BYTES = 220
 """The part of `struct tcp_info` (linux/tcp.h) that is read here."""
+_LEAST_INFO_BYTES = 160
+"""Before Linux 4.19, it ends without the count of packets that arrived twice."""
 STUCK_S = 20.0
 """If a transfer hasn't moved for this long, its packets aren't getting through. If the whole link
 were down, the control connection would have noticed within 15 s. This has to stay below `STALL_S`
@@ -39,7 +41,7 @@ class Counted(NamedTuple):
     """Bytes that were acknowledged or received in order. Acknowledgements alone mean nothing: the
     last packet of a transfer is small, so it gets through even if all others don't."""
     again: int
-    """How many of the `sent` packets were retransmissions."""
+    """How many of the `sent` packets replaced a lost one."""
     sent: int
 
 
@@ -105,7 +107,12 @@ def counted(connection: socket.socket) -> Counted | None:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
     except OSError:
         return None
-    if len(info) < _INFO_BYTES:
+    if len(info) < _LEAST_INFO_BYTES:
         return None  # an old kernel
-    waiting, again, sent = (struct.unpack_from("=I", info, at)[0] for at in (24, 100, 156))
+    info = info.ljust(_INFO_BYTES, b"\0")
+    waiting, resent, sent, arrived_twice = (
+        struct.unpack_from("=I", info, at)[0] for at in (24, 100, 156, 216)
+    )
+    # The kernel also resends a packet if a busy peer is slow to acknowledge it. That is no loss.
+    again = max(0, resent - arrived_twice)
     return Counted(waiting, sum(struct.unpack_from("=QQ", info, 120)), again, sent)

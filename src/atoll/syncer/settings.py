@@ -203,7 +203,7 @@ class SyncerSettings:
         defaults = (rule, *OUTER_FOR_RULE[rule]) if start == "new" else FINE_TUNING
         merge = _with_defaults(self.merge, defaults, self._given_outer, self.protocol)
         why = f"{what} ({evidence})"
-        if merge.rule == "rda":
+        if start == "new" and rule != "isotropic":
             why += (
                 f", and with over {MAX_ISOTROPIC_NUMEL // 10**6} million parameters, "
                 '"isotropic" would be slow'
@@ -212,7 +212,7 @@ class SyncerSettings:
 
     def milder(self, merging: Merging, why: str) -> Merging:
         """How to merge once a learner has reported that large outer steps may not suit it."""
-        if not self.auto_keys or merging.settings.rule == FINE_TUNING[0]:
+        if not self.auto_keys or not merging.is_bold:
             return merging
         merge = _with_defaults(self.merge, FINE_TUNING, self._given_outer, self.protocol)
         bold = f'[merge] rule = "{merging.settings.rule}"'

@@ -88,9 +88,9 @@ FINE_TUNING: tuple[Rule, OuterSettings, int] = ("mean", OuterSettings(1.0, 0.3),
 """The defaults for every model that isn't new, unless the run file sets the rule
 (docs/decisions/0026). A new model gets them if larger steps may not be safe (0047)."""
 MAX_ISOTROPIC_NUMEL = 250_000_000
-"""Larger new models get `rda`. The cost of `isotropic` per value grows with a model's width: at
+"""Larger new models get `mean`. The cost of `isotropic` per value grows with a model's width: at
 this size a round takes about 6 processor seconds, and at 12 billion over 1,000
-(docs/decisions/0044)."""
+(docs/decisions/0062)."""
 LARGE_NUMEL = 1 << 27
 """From this many parameters on, mergers use the fused kernels if numba is installed."""
 STEADY_STEPS = 1500
@@ -101,7 +101,7 @@ amplify what learners disagree on, which is mostly noise.
 
 def rule_for_new(numel: int) -> Rule:
     """The rule that `auto` takes for a new model with this many parameters."""
-    return "isotropic" if numel <= MAX_ISOTROPIC_NUMEL else "rda"
+    return "isotropic" if numel <= MAX_ISOTROPIC_NUMEL else "mean"
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +131,11 @@ class Merging:
 
     settings: MergeSettings
     why: str
+
+    @property
+    def is_bold(self) -> bool:
+        """Whether it takes the large outer steps of a new model, which need a ramp."""
+        return self.settings.rule != "mean" or self.settings.outer.ramp_merges > 0
 
     def __str__(self) -> str:
         outer = self.settings.outer

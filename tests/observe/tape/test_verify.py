@@ -222,7 +222,8 @@ def test_long_tape_is_split_and_old_files_are_deleted(
         files = tape_files(root / "syncer")
         assert len(files) > 2
         assert (files[0][0] == 1) == (not report.missing) == (kept_bytes == 10**9)
-    assert report.missing == [f"tapes of syncer before {files[0][1].name} were deleted"]
+    assert f"tapes of syncer before {files[0][1].name} were deleted" in report.missing
+    assert all(text.endswith("were deleted") for text in report.missing)  # a learner's may be too
     assert sum(path.stat().st_size for _, path in files) < kept_bytes + record.BUFFER_BYTES
 
 

@@ -268,7 +268,7 @@ class SyncerState:
     paced_s: float = 0.0
     told_period: int = 0
     is_new_model: bool = False
-    """Whether the last merge used a rule for new models."""
+    """Whether the last merge took the large outer step of a new model."""
     is_measuring: bool = False
     """Whether calls pause until a link has been measured."""
     called_s: float = 0.0
