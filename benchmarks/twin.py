@@ -88,7 +88,7 @@ CELLS = {
     "falls-to-a-tenth": Cell(1e9, THIN, steps=1300, speed_up=10, dip_steps=(200, 800)),
     "two-ranks": Cell(1e9, THIN, steps=520, speed_up=5, num_ranks=2),
     "bucket": Cell(1e9, THIN, steps=720, speed_up=5, in_bucket=True),
-    "new-model": Cell(1e9, ((10.0, 20.0),), steps=1400, speed_up=12, num_ranks=2, is_new=True),
+    "new-model": Cell(1e9, ((10.0, 20.0),), steps=2400, speed_up=12, num_ranks=2, is_new=True),
 }
 
 

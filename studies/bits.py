@@ -61,17 +61,15 @@ class Case:
         return self.link_steps * 16 / 4.25
 
 
-CODECS: tuple[Codec, ...] = ("int4", "int2", "int1")
+CODECS: tuple[Codec, ...] = ("int4", "int2")
 CASES = (
     Case("new", 1),
-    *(Case("new", 20, codec) for codec in ("int4", "int2")),
-    *(Case("new", link, codec) for link in (40, 160) for codec in CODECS),
-    *(Case("new", 320, codec) for codec in CODECS),
-    Case("new", 320, sets_bits=True),
+    *(Case("new", link, codec) for link in (20, 40, 160, 320) for codec in CODECS),
+    Case("new", 160, sets_bits=True),
     *(Case("new", link, P=P, ramp="merges") for link in (40, 160) for P in (8, 24)),
     *(Case("new", link, P=P, rule="rda") for link in (1, 160) for P in (8, 24)),
-    *(Case("new", 40, codec, P=24, rule="rda") for codec in ("int4", "int2")),
-    *(Case("new", 160, codec, P=24, rule="rda") for codec in ("int2", "int1")),
+    *(Case("new", 40, codec, P=24, rule="rda") for codec in CODECS),
+    Case("new", 160, "int2", P=24, rule="rda"),
     Case("new", 160, P=24, rule="rda", ramp="merges"),
     *(Case("new", 160, codec, P=24, rule="mean") for codec in CODECS),
     *(Case("distilgpt2", 40, codec) for codec in CODECS),

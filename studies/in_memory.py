@@ -54,7 +54,7 @@ class Displacement:
 
     @property
     def claim(self) -> Claim:
-        coding: Coding = self.codec if self.codec in ("int2", "int1") else USUAL
+        coding: Coding = "int2" if self.codec == "int2" else USUAL
         return Claim(
             self.name, self.weight, self.scale, self.rounds, self.is_guest, self.has_share, coding
         )

@@ -15,7 +15,7 @@ from atoll.core.pace import HEADROOM, LONGEST_PERIOD, Pace, SiteLink, Timing, pa
 TIMING = Timing(step_s=2.0, shortest_steps=24, run_steps=2000)
 
 
-TUNING = replace(TIMING, coding_sizes={"int2": 0.5, "int1": 0.25}, num_fragments=8)
+TUNING = replace(TIMING, coding_sizes={"int2": 0.5}, num_fragments=8)
 NEW = replace(TUNING, is_new_model=True)
 
 
@@ -28,15 +28,15 @@ def site(name: str, round_s: float, missed_rounds: float = 0.0) -> SiteLink:
     [
         (NEW, 30, 30, 18, USUAL, USUAL),
         (NEW, 60, 60, 18, "int2", "int2"),
-        (NEW, 400, 400, 60, "int1", "int1"),
-        (NEW, 400, 40, 60, "int1", USUAL),
-        (NEW, 150, 400, 60, "int2", "int1"),
+        (NEW, 400, 400, 120, "int2", "int2"),
+        (NEW, 400, 40, 120, "int2", USUAL),
+        (NEW, 150, 400, 120, USUAL, "int2"),
         (TUNING, 400, 400, 240, USUAL, USUAL),
         (replace(NEW, merging_s=400), 300, 300, 240, USUAL, USUAL),
         (replace(NEW, shortest_steps=100), 150, 150, 90, USUAL, USUAL),
         (replace(NEW, step_s=0.01), 2, 2, 240, USUAL, USUAL),
     ],
-    ids=["fits", "half", "quarter", "thin up", "thin down", "fine-tune", "merging", "H", "latency"],
+    ids=["fits", "half", "long", "thin up", "thin down", "fine-tune", "merging", "H", "latency"],
 )
 def test_each_direction_has_the_most_bits_that_pay(
     timing: Timing, up_s: float, down_s: float, steps: int, up: str, down: str
@@ -54,9 +54,9 @@ def test_bits_do_not_flap_near_a_limit() -> None:
 
 
 def test_guest_with_a_thin_link_changes_only_its_own_bits() -> None:
-    guest = replace(site("x", 150), is_guest=True)
+    guest = replace(site("x", 75), is_guest=True)
     pace = pace_of([site("a", 1), replace(guest, down_s=10)], NEW, Pace())
-    assert pace.up_codings == {"a": USUAL, "x": "int1"} and not pace.too_slow
+    assert pace.up_codings == {"a": USUAL, "x": "int2"} and not pace.too_slow
     pace = pace_of([site("a", 1), guest], NEW, Pace())
     assert (pace.steps, pace.down_coding, [*pace.too_slow]) == (1, USUAL, ["x"])
 
@@ -88,7 +88,7 @@ def test_every_site_fits_or_is_told_and_the_fastest_fits(
     assert "0" not in pace.too_slow and 0 <= pace.steps <= LONGEST_PERIOD
     has_s = max(24, pace.steps) * step_s
     for link in sites if pace.steps < LONGEST_PERIOD else ():
-        size = max(timing.sizes[pace.up_codings[link.name]], timing.sizes[pace.down_coding])
+        size = max(timing.size_of(pace.up_codings[link.name]), timing.size_of(pace.down_coding))
         assert link.name in pace.too_slow or size * link.round_s <= HEADROOM * has_s
 
 

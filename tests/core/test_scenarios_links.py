@@ -246,7 +246,7 @@ def codings(run: Run) -> list[str]:
 
 def test_bits_of_a_new_model_follow_its_link() -> None:
     run = start(1e9, [NEAR, link(200)], 900, is_new=True)
-    for mbit_s, coding in ((200, USUAL), (12, "int1"), (200, USUAL), (70, "int2")):
+    for mbit_s, coding in ((200, USUAL), (24, "int2"), (200, USUAL), (70, "int2")):
         run["b"].island = replace(run["b"].island, link=link(mbit_s))
         assert codings(run.go(400.0)) == [coding, USUAL, coding]
     assert "with 2 bits per value" in run.syncer.status()["pace"]

@@ -30,12 +30,12 @@ def decoded(file: bytes) -> np.ndarray:
         return raw.view("<f4")
     if codec == b"bf16":
         return (raw.view("<u2").astype("<u4") << 16).view("<f4")
-    bits, block_bytes = {b"int4": (4, 64), b"int2": (2, 64), b"int1": (1, 32)}[codec]
-    num_blocks = len(raw) // (4 + block_bytes)
+    bits = {b"int4": 4, b"int2": 2}[codec]
+    num_blocks = len(raw) // (4 + 64)
     scales = raw[: 4 * num_blocks].view("<f4")
-    packed = raw[4 * num_blocks :].reshape(num_blocks, block_bytes)
+    packed = raw[4 * num_blocks :].reshape(num_blocks, 64)
     codes = np.hstack([(packed >> shift) % 2**bits for shift in range(0, 8, bits)]).view(np.int8)
-    codes = 1 - 2 * codes if bits == 1 else (codes << (8 - bits)) >> (8 - bits)
+    codes = (codes << (8 - bits)) >> (8 - bits)
     return (codes.astype("<f4") * scales[:, None]).ravel()
 
 

@@ -70,25 +70,25 @@ def in_int4() -> SyncerSettings:
 def test_bits_change_during_a_run_and_every_step_counts_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All weights move alike, so even one bit loses nothing."""
+    """All weights move alike, so even two bits lose nothing."""
     pace = Pace()
     monkeypatch.setattr("atoll.core.syncer.pacing.pace_of", lambda *_: pace)
     with serving(tmp_path, in_int4(), new=True) as service:
         counter, blobs = Counter(operators_invite(service.address.port)), blobs_of(tmp_path, RUN)
-        for up, down in (("int1", "int2"), ("int2", "int1"), (USUAL, USUAL)):
+        for up, down in ((USUAL, "int2"), ("int2", USUAL), (USUAL, USUAL)):
             pace = Pace(down_coding=down, up_codings={"a": up})
             counter.train(8)
         counter.finish(blobs)
         merges = [fact.merge for fact in read_run(blobs).facts if isinstance(fact, NewVersion)]
         steps = [blobs.get(name) for name in blobs.names("f") if name.endswith("step.0000")]
-    assert {part.cut.coding for m in merges for part in m.contributions} == {USUAL, "int2", "int1"}
-    assert {bytes(step[4:8]) for step in steps} == {b"int4", b"int2", b"int1"}
+    assert {part.cut.coding for m in merges for part in m.contributions} == {USUAL, "int2"}
+    assert {bytes(step[4:8]) for step in steps} == {b"int4", b"int2"}
 
 
 def test_cut_that_claims_fewer_bits_than_it_has_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pace = Pace(up_codings={"a": "int1"})
+    pace = Pace(up_codings={"a": "int2"})
     monkeypatch.setattr("atoll.core.syncer.pacing.pace_of", lambda *_: pace)
     monkeypatch.setattr("atoll.learner.driver.codec_of", lambda _, usual: usual)
     with serving(tmp_path, in_int4(), new=True) as service:

@@ -54,7 +54,7 @@ def assert_within_bound(codec: Codec, flat: Tensor) -> None:
     assert payload.numel() == encoded_bytes(codec, flat.numel())
     decoded = decode(codec, payload, flat.numel())
     error = (decoded.double() - flat.double()).abs()
-    if codec in ("int2", "int1"):  # they clip, so only a block as a whole is sure to get closer
+    if codec == "int2":  # it clips, so only a block as a whole is sure to get closer
         assert error.norm() <= flat.double().norm()
     else:
         assert bool((error <= error_bound(codec, flat)).all())
@@ -110,7 +110,6 @@ def test_encoding_decoded_values_again_changes_nothing(codec: Codec) -> None:
         ("int4", 1, 68),
         ("int4", 0, 0),
         ("int2", 256, 68),
-        ("int1", 257, 72),
     ],
 )
 def test_encoded_sizes(codec: Codec, numel: int, num_bytes: int) -> None:
@@ -135,21 +134,12 @@ def test_int2_bytes_are_as_documented_and_zeros_stay() -> None:
     assert torch.equal(decode("int2", payload, 256) == 0, flat == 0)
 
 
-def test_int1_bytes_are_as_documented() -> None:
-    flat = torch.full((256,), 127.0)
-    flat[[0, 33, 225]] = -127.0
-    payload = encode("int1", flat)
-    assert payload[4:7].tolist() == [0b1, 0b10000010, 0]
-    assert torch.equal(decode("int1", payload, 256), flat)
-
-
-@pytest.mark.parametrize(("codec", "most_lost"), [("int2", 0.15), ("int1", 0.37)])
-def test_what_few_bits_round_away_arrives_in_later_rounds(codec: Codec, most_lost: float) -> None:
+def test_what_int2_rounds_away_arrives_in_later_rounds() -> None:
     unsent, lost = torch.randn(1 << 15, generator=torch.Generator().manual_seed(0)), []
     for _ in range(12):
-        unsent -= decode(codec, encode(codec, unsent), len(unsent))
+        unsent -= decode("int2", encode("int2", unsent), len(unsent))
         lost.append(float(unsent.square().mean()))
-    assert lost[0] < most_lost and lost[-1] < 0.01
+    assert lost[0] < 0.15 and lost[-1] < 0.01
 
 
 def test_int8_bytes_are_as_documented() -> None:

@@ -79,7 +79,7 @@ def test_merges_follow_the_formula_with_every_codec(fragment: FragmentLayout, co
     delta = averaged(fragment, "isotropic", [decode(codec, arrived.payload, fragment.numel)])
     expected = state.published.values + 0.7 * delta
     assert torch.allclose(result.state.published.values[:-6], expected[:-6], atol=1e-7)
-    assert delta.abs().max() > 1e-4
+    assert delta.abs().max() > 1e-3
     assert result.state.version == 1
 
 

@@ -50,7 +50,7 @@ def test_steps_and_sums_have_the_same_bits(
     assert all(map(torch.equal, *found))
 
 
-@pytest.mark.parametrize("codec", ["int1", "int2", "int4", "int8"])
+@pytest.mark.parametrize("codec", ["int2", "int4", "int8"])
 def test_codes_that_encode_never_writes_are_read_alike(
     both: tuple[Kernels, Kernels], codec: Codec
 ) -> None:

@@ -56,12 +56,11 @@ def test_rounding_errors_do_not_add_up(codec: Codec) -> None:
     assert max(errors(torch.zeros(SIZE), codec, 400)) < (0.35 if codec == "int4" else 0.02)
 
 
-@pytest.mark.parametrize("codec", ["int2", "int1"])
-def test_what_few_bits_clip_stays_owed_until_the_work_stops(codec: Codec) -> None:
+def test_what_int2_clips_stays_owed_until_the_work_stops() -> None:
     """While a weight keeps moving faster than the rest of its block, it falls behind."""
     owed, published, works = torch.zeros(SIZE), torch.zeros(SIZE), deltas(10)
     for work in [*works, *[torch.zeros(SIZE)] * 100]:
-        published += step_(owed, work, OuterSettings(1.0, 0.5), codec).values()
+        published += step_(owed, work, OuterSettings(1.0, 0.5), "int2").values()
     exact = 2 * torch.stack(works).sum(0)
     assert torch.allclose(published + owed, exact, atol=1e-3) and owed.norm() < 0.1 * exact.norm()
 

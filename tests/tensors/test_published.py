@@ -164,7 +164,7 @@ def test_site_with_the_same_model_only_downloads_the_tiles_that_differ(
 
 
 @pytest.mark.parametrize("is_served", [False, True])
-@pytest.mark.parametrize(("codec", "num_steps"), [("int4", 4), ("int1", 8)])
+@pytest.mark.parametrize(("codec", "num_steps"), [("int4", 4), ("int2", 8)])
 def test_late_site_with_the_base_reads_only_steps_even_after_a_snapshot(
     codec: Codec, num_steps: int, is_served: bool
 ) -> None:

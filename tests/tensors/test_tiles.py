@@ -69,8 +69,6 @@ def test_small_changes_survive_beside_large_ones_and_buffers_are_exact(codec: Co
     files = files_of(tiles, codec, flat)
     assert [len(each) for each in files] == [tile.file_bytes(codec) for tile in tiles]
     found = values_in(tiles, files)
-    if codec == "int1":  # it has no 0, so five values share their magnitude with the padding
-        flat[:10] *= 5 / 256
     assert torch.allclose(found, flat, rtol=0.01, atol=0) and torch.equal(found[10:], flat[10:])
 
 

@@ -207,23 +207,23 @@ def test_guest_cannot_put_its_strength_into_one_value() -> None:
     assert 0 < verdict.parameters[2] * spiked[5] <= 0.2 * 2 * largest
 
 
-def in_signs(values: Tensor) -> Tensor:
-    return decode("int1", encode("int1", values), NUMEL)
+def in_int2(values: Tensor) -> Tensor:
+    return decode("int2", encode("int2", values), NUMEL)
 
 
-def test_opposite_work_is_still_caught_with_one_bit() -> None:
+def test_opposite_work_is_still_caught_with_two_bits() -> None:
     """This work agrees just enough for rule 3, and after rounding less than `NOISE`."""
-    works = {f"site-{number}": work(number, agreement=0.27) for number in range(8)}
+    works = {f"site-{number}": work(number, agreement=0.245) for number in range(8)}
     works["site-7"] = -work(7, agreement=0.35)
     assert judged(works).outliers == ("site-7",)
-    works = {name: in_signs(values) for name, values in works.items()}
+    works = {name: in_int2(values) for name, values in works.items()}
     assert not judged(works).outliers
-    assert judged(works, *(Claim(n, 1.0, coding="int1") for n in works)).outliers == ("site-7",)
+    assert judged(works, *(Claim(n, 1.0, coding="int2") for n in works)).outliers == ("site-7",)
 
 
-def test_guest_neither_loses_nor_gains_trust_by_sending_one_bit() -> None:
+def test_guest_neither_loses_nor_gains_trust_by_sending_two_bits() -> None:
     trusted = {"a": work(0, agreement=0.8), "b": work(1, agreement=0.8)}
     own, claim = work(2, 0.9, agreement=0.6), Claim("x", 0.5, is_guest=True)
     exact = judged({**trusted, "x": own}, claim)
-    rounded = judged({**trusted, "x": in_signs(own)}, replace(claim, coding="int1"))
+    rounded = judged({**trusted, "x": in_int2(own)}, replace(claim, coding="int2"))
     assert rounded.parameters[2] == pytest.approx(exact.parameters[2], rel=0.05)

@@ -15,7 +15,7 @@ from typing import Final, Literal
 LONGEST_NAME = 64
 is_name = re.compile(rf"[A-Za-z0-9_-]{{1,{LONGEST_NAME}}}").fullmatch
 """Whether a string is a valid learner name. Names appear in paths and in cut IDs."""
-Coding = Literal["usual", "int2", "int1"]
+Coding = Literal["usual", "int2"]
 """How a cut or a version travels: in the run's own codec, or with fewer bits (`pace.py`)."""
 USUAL: Final = "usual"
 

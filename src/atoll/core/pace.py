@@ -23,10 +23,10 @@ need. If each site has data that the others lack, the run waits for every one of
 `HEADROOM` alone, that would take five rounds for each missed one. So its backlog lengthens the
 period until it has caught up. The same goes for uploads that have piled up.
 
-**Fewer bits** make rounds shorter: 102 steps in int2, and 54 in int1. A new model gains from that,
-so it gets fewer bits once its rounds would be longer than `LONGEST_STEPS`. A fine-tune doesn't, so
-it gets them only if that makes another site worth waiting for. Either way, each uplink and the
-common downlink then take the most bits that fit into the round: site a still sends int4.
+**Fewer bits** make rounds shorter: 102 steps in int2. A new model gains from that, so it gets int2
+once its rounds would be longer than `LONGEST_STEPS`. A fine-tune doesn't, so it gets int2 only if
+that makes another site worth waiting for. Either way, each uplink and the common downlink keep int4
+if that fits into the round, as site a's uplink does.
 
 This is a pure function of what was measured. `syncer/pacing.py` applies it to a run, and `atoll
 plan` to the links that a user describes.
@@ -51,10 +51,10 @@ MAX_BACKLOG_ROUNDS = 2.0
 """A backlog makes a round at most three times as long."""
 LONGEST_PERIOD = 10**9
 """Even with absurd measurements, the period has to fit into a message."""
-LONGEST_STEPS: Mapping[Coding, float] = {USUAL: 24, "int2": 96, "int1": math.inf}
-"""Beyond these periods, a new model is better off with the next coding (docs/decisions/0060)."""
+LONGEST_STEPS = 24
+"""Beyond this period, a new model is better off with int2 (docs/decisions/0060)."""
 RETURN_SHARE = 0.8
-"""A run only returns to more bits below this share of those periods, or it would flap."""
+"""A run only returns to more bits below this share of that period, or it would flap."""
 LEAST_TRANSFER_S = 0.25
 """A fragment's transfer that is shorter than this is mostly latency, which fewer bits don't cut."""
 
@@ -142,10 +142,14 @@ class Timing:
     num_fragments: int = 1
     is_new_model: bool = False
 
-    @property
-    def sizes(self) -> dict[Coding, float]:
-        """All codings, most bits first, each with its share of the usual bytes."""
-        return {USUAL: 1.0, **dict(sorted(self.coding_sizes.items(), key=lambda item: -item[1]))}
+    def size_of(self, coding: Coding) -> float:
+        """A coding's share of the usual bytes."""
+        return self.coding_sizes.get(coding, 1.0)
+
+    def gains_from_int2(self, usual_s: float) -> bool:
+        """Whether the run has int2, and that speeds up a link which needs `usual_s` for a round."""
+        transfer_s = self.size_of("int2") * usual_s / self.num_fragments
+        return "int2" in self.coding_sizes and transfer_s >= LEAST_TRANSFER_S
 
     @property
     def least_s(self) -> float:
@@ -158,9 +162,12 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
     trusted = [site for site in sites if not site.is_guest]
     coding, round_s = _coding_and_round_s(trusted, timing, before)
     down, up = _codings(sites, coding, round_s, timing)
-    sizes = timing.sizes
     sites = [
-        replace(site, up_s=site.up_s * sizes[up[site.name]], down_s=site.down_s * sizes[down])
+        replace(
+            site,
+            up_s=site.up_s * timing.size_of(up[site.name]),
+            down_s=site.down_s * timing.size_of(down),
+        )
         for site in sites
     ]
     waited_for = _waited_for(sites, round_s)
@@ -187,57 +194,41 @@ def _waited_for(sites: Sequence[SiteLink], round_s: float, size: float = 1.0) ->
     return [site for site in sites if not site.is_guest and size * site.round_s <= round_s]
 
 
-def _useful_sizes(usual_s: float, timing: Timing) -> dict[Coding, float]:
-    """The codings that would speed up a link which needs `usual_s` for a round."""
-    least_s = LEAST_TRANSFER_S * timing.num_fragments
-    return {
-        coding: size
-        for coding, size in timing.sizes.items()
-        if coding == USUAL or size * usual_s >= least_s
-    }
-
-
-def _most_bits(usual_s: float, limit_s: float, sizes: Mapping[Coding, float]) -> Coding:
-    """The first of these codings that fits into `limit_s`, or else the last."""
-    *others, fewest = sizes
-    return next((coding for coding in others if sizes[coding] * usual_s <= limit_s), fewest)
-
-
 def _coding_and_round_s(
     trusted: Sequence[SiteLink], timing: Timing, before: Pace
 ) -> tuple[Coding, float]:
     """The most bits that lose no site and keep rounds short enough, and the time for a round."""
-    sizes = _useful_sizes(max((site.round_s for site in trusted), default=0.0), timing)
-    rounds_s = {c: _best_round_s(trusted, size, timing, before) for c, size in sizes.items()}
-    waited_for = {c: _waited_for(trusted, rounds_s[c], size) for c, size in sizes.items()}
-    *others, fewest = sizes
-    for coding in others:
-        links_s = sizes[coding] * max((site.round_s for site in waited_for[coding]), default=0.0)
-        longest_steps = max(timing.shortest_steps, LONGEST_STEPS[coding])
-        longest_s = max(timing.least_s, longest_steps * timing.step_s / HEADROOM)
-        if sizes[coding] > sizes.get(before.coding, 1.0):
-            longest_s *= RETURN_SHARE
-        is_too_long = timing.is_new_model and links_s > longest_s
-        loses_a_site = len(waited_for[coding]) < len(waited_for[fewest])
-        if not is_too_long and not loses_a_site:
-            return coding, rounds_s[coding]
-    return fewest, rounds_s[fewest]
+    usual_s = _best_round_s(trusted, 1.0, timing, before)
+    if not any(timing.gains_from_int2(site.round_s) for site in trusted):
+        return USUAL, usual_s
+    size = timing.size_of("int2")
+    int2_s = _best_round_s(trusted, size, timing, before)
+    waited_for = _waited_for(trusted, usual_s)
+    loses_a_site = len(waited_for) < len(_waited_for(trusted, int2_s, size))
+
+    longest_steps = max(timing.shortest_steps, LONGEST_STEPS)
+    longest_s = max(timing.least_s, longest_steps * timing.step_s / HEADROOM)
+    if before.coding != USUAL:
+        longest_s *= RETURN_SHARE
+    is_too_long = timing.is_new_model and any(site.round_s > longest_s for site in waited_for)
+    return ("int2", int2_s) if is_too_long or loses_a_site else (USUAL, usual_s)
 
 
 def _codings(
     sites: Sequence[SiteLink], fewest: Coding, round_s: float, timing: Timing
 ) -> tuple[Coding, dict[str, Coding]]:
     """The most bits that don't lengthen the round: for the downlink, and for each uplink."""
-    sizes = timing.sizes
-    waited_for = _waited_for(sites, round_s, sizes[fewest])
+    size = timing.size_of(fewest)
+    waited_for = _waited_for(sites, round_s, size)
     # `round_s` is at least H steps, but the first rounds are as short as these links allow.
-    needed_s = max([timing.least_s, *(sizes[fewest] * site.round_s for site in waited_for)])
-    up = {site.name: _most_bits(site.up_s, needed_s, sizes) for site in waited_for}
+    needed_s = max([timing.least_s, *(size * site.round_s for site in waited_for)])
+    up = {site.name: USUAL if site.up_s <= needed_s else fewest for site in waited_for}
     for site in sites:
         if site.name not in up:  # nobody waits for it, but with fewer bits it may keep up
-            up[site.name] = _most_bits(site.up_s, round_s, _useful_sizes(site.up_s, timing))
-    down_s = max((site.down_s for site in waited_for), default=0.0)
-    return _most_bits(down_s, needed_s, sizes), up
+            needs_int2 = site.up_s > round_s and timing.gains_from_int2(site.up_s)
+            up[site.name] = "int2" if needs_int2 else USUAL
+    fits_down = all(site.down_s <= needed_s for site in waited_for)
+    return (USUAL if fits_down else fewest), up
 
 
 def _needed_s(site: SiteLink) -> float:

@@ -7,8 +7,6 @@
            j of a block holds value j in its low half and value j + 64 in its high half
     int2   fp32 scale per block of 256, which may be negative, then codes -2..1, four per byte:
            byte j holds values j, j + 64, j + 128 and j + 192, from its low bits up
-    int1   fp32 scale per block of 256, then signs: bit k of byte j is set if value j + 32 k is
-           negative. Only a whole block can be 0
 
 A partial last block is filled with zeros. All scales come first, then all codes, little-endian.
 Scales are fp32, because changes of 1e-5 divided by 127 are too small for fp16. That costs 0.125 bit
@@ -33,7 +31,7 @@ from atoll.tensors.sizes import BLOCK_NUMEL, CODE_BYTES, SCALE_BYTES, encoded_by
 
 Payload = Tensor | bytes | bytearray | memoryview
 
-LARGEST_CODE: dict[Codec, int] = {"int8": 127, "int4": 7, "int2": 1, "int1": 1}
+LARGEST_CODE: dict[Codec, int] = {"int8": 127, "int4": 7, "int2": 1}
 INT2_SPACING = 0.85
 """The distance between int2's levels, as a share of a block's typical magnitude."""
 
@@ -71,9 +69,7 @@ def encode_range(codec: Codec, values: Tensor, arrays: tuple[Tensor, ...], start
     if len(values) % block:
         values = torch.nn.functional.pad(values, (0, -len(values) % block))
     values = values.reshape(-1, block)
-    if codec == "int1":
-        scale, quantised = _signs(values)
-    elif codec == "int2":
+    if codec == "int2":
         scale, quantised = _four_levels(values)
     else:
         scale, quantised = _rounded(values, LARGEST_CODE[codec])
@@ -107,14 +103,6 @@ def _four_levels(blocks: Tensor) -> tuple[Tensor, Tensor]:
     scale = fine_scale * fit
     scale[scale.abs() < SMALLEST_SCALE] = 0.0
     return scale, codes
-
-
-def _signs(blocks: Tensor) -> tuple[Tensor, Tensor]:
-    """Scales and bits for int1. Here the least-squares scale is the mean magnitude."""
-    fine_scale, fine = _rounded(blocks, LARGEST_CODE["int8"])
-    scale = fine_scale * (fine.abs_().sum(-1) / BLOCK_NUMEL["int1"])
-    scale[scale < SMALLEST_SCALE] = 0.0
-    return scale, blocks < 0
 
 
 def _packed_codes(codec: Codec, codes: Tensor) -> Tensor:
@@ -164,8 +152,7 @@ def unpacked_codes(codec: Codec, codes: Tensor) -> Tensor:
     # Move each code to the top of its byte, and then down again, which keeps its sign.
     bits, signed = BITS[codec], codes.view(torch.int8)
     tops = [signed << shift for shift in range(8 - bits, 0, -bits)]
-    found = torch.cat([*tops, signed], -1) >> (8 - bits)
-    return found | 1 if codec == "int1" else found  # a clear bit stands for +1
+    return torch.cat([*tops, signed], -1) >> (8 - bits)
 
 
 @torch.no_grad()
@@ -194,7 +181,7 @@ def split(codec: Codec, payload: Payload, numel: int) -> tuple[Tensor, ...]:
             return (raw.view(torch.float32),)
         case "bf16":
             return (raw.view(torch.bfloat16),)
-        case "int8" | "int4" | "int2" | "int1":
+        case "int8" | "int4" | "int2":
             blocks = num_blocks(codec, numel)
             scales = raw[: blocks * SCALE_BYTES].view(torch.float32)
             codes = raw[blocks * SCALE_BYTES :].view(blocks, CODE_BYTES[codec])

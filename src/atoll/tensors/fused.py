@@ -140,12 +140,6 @@ def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
             for quarter in range(4):
                 for j in range(64):
                     total[64 * quarter + j] += f32(_two_bits(codes[j], quarter)) * scale
-        elif file[1] == 1:
-            scales, codes = _blocks(file, at)
-            scale = scales[0] * factor
-            for bit in range(8):
-                for j in range(32):
-                    total[32 * bit + j] += -scale if i32(codes[j]) & i32(1 << bit) else scale
         elif file[1] == 8:
             scales, codes = _blocks(file, at)
             scale = scales[0] * factor
@@ -199,24 +193,6 @@ def _four_levels(values: Any, codes: Any) -> Any:
 
 
 @_inline
-def _signs(values: Any, packed: Any, codes: Any) -> Any:
-    """The same for int1. It also packs the signs."""
-    packed[:] = 0
-    for bit in range(8):
-        for j in range(32):
-            packed[j] |= i32(values[32 * bit + j] < 0) << bit
-    fine_scale, magnitudes = _quantise(values, 0, ALIGN, 127, codes), i32(0)
-    for j in range(ALIGN):
-        magnitudes = i32(magnitudes + abs(codes[j]))
-    scale = fine_scale * (f32(magnitudes) / f32(ALIGN))
-    scale = f32(0) if abs(scale) < TINY else scale  # an infinite value can make it -inf
-    for bit in range(8):
-        for j in range(32):
-            values[32 * bit + j] = -scale if i32(packed[j]) & i32(1 << bit) else scale
-    return scale
-
-
-@_inline
 def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
     """Write values to a file, and replace them with what they decode to."""
     if file[1] == 4:
@@ -232,9 +208,6 @@ def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
         for j in range(64):
             first, second, third = wide[j] & 3, wide[64 + j] & 3, wide[128 + j] & 3
             codes[j] = first | (second << 2) | (third << 4) | (wide[192 + j] << 6)
-    elif file[1] == 1:
-        scales, codes = _blocks(file, at)
-        scales[0] = _signs(values, codes, wide)
     elif file[1] == 8:
         scales, codes = _blocks(file, at)
         scales[0] = _quantise(values, 0, ALIGN, 127, wide)
@@ -265,8 +238,6 @@ def _code_squares(bits: int, codes: Any, out: Any) -> None:
                 for j in range(64):
                     code = _two_bits(codes[block, j], quarter)
                     total = i32(total + i32(code * code))
-        elif bits == 1:
-            total = i32(ALIGN)
         else:
             for j in range(256):
                 total = i32(total + i32(codes[block, j]) * i32(codes[block, j]))

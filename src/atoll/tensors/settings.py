@@ -14,17 +14,15 @@ from atoll.core.ids import Coding
 from atoll.core.settings import INTERNAL
 
 # A name has four letters: they are part of each file's header (`tile_files.py`).
-Codec = Literal["fp32", "bf16", "int8", "int4", "int2", "int1"]
+Codec = Literal["fp32", "bf16", "int8", "int4", "int2"]
 CODECS: tuple[Codec, ...] = get_args(Codec)
-BITS: Mapping[Codec, int] = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2, "int1": 1}
+BITS: Mapping[Codec, int] = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2}
 """For each value, without the scales."""
 Rule = Literal["isotropic", "rda", "mean"]
 Start = Literal["new", "trained", "adapter", "unknown"]
 """What a run starts with: a new model, a pretrained one, or an adapter. `tensors/start.py` detects
 which.
 """
-FEWER_BITS: tuple[Coding, ...] = ("int2", "int1")
-"""What a run in int4 may use instead. Whoever sets another codec gets exactly that one."""
 
 
 def codec_of(coding: Coding, usual: Codec) -> Codec:
@@ -34,8 +32,7 @@ def codec_of(coding: Coding, usual: Codec) -> Codec:
 
 def uplink_codecs(usual: Codec) -> list[Codec]:
     """The codecs in which a cut may arrive, the largest first."""
-    fewer = FEWER_BITS if usual == "int4" else ()
-    return [usual, *(codec_of(coding, usual) for coding in fewer)]
+    return [usual, "int2"] if usual == "int4" else [usual]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,17 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from atoll.core.ids import Coding
-from atoll.tensors.settings import CODECS, FEWER_BITS, Codec, codec_of
+from atoll.tensors.settings import CODECS, Codec
 
-BLOCK_NUMEL: dict[Codec, int] = {
-    "fp32": 1,
-    "bf16": 1,
-    "int8": 256,
-    "int4": 128,
-    "int2": 256,
-    "int1": 256,
-}
-CODE_BYTES: dict[Codec, int] = {"int8": 256, "int4": 64, "int2": 64, "int1": 32}
+BLOCK_NUMEL: dict[Codec, int] = {"fp32": 1, "bf16": 1, "int8": 256, "int4": 128, "int2": 256}
+CODE_BYTES: dict[Codec, int] = {"int8": 256, "int4": 64, "int2": 64}
 """Size of one block, without its scale."""
 SCALE_BYTES = 4
 MAX_ROOMS = 4
@@ -34,7 +27,7 @@ def encoded_bytes(codec: Codec, numel: int) -> int:
             return 4 * numel
         case "bf16":
             return 2 * numel
-        case "int8" | "int4" | "int2" | "int1":
+        case "int8" | "int4" | "int2":
             return num_blocks(codec, numel) * (SCALE_BYTES + CODE_BYTES[codec])
         case _:
             raise ValueError(f"unknown codec {codec!r}: use one of {', '.join(CODECS)}")
@@ -42,8 +35,7 @@ def encoded_bytes(codec: Codec, numel: int) -> int:
 
 def coding_sizes(model_bytes: Callable[[Codec], int]) -> dict[Coding, float]:
     """`RunSettings.coding_sizes` for a run in int4, from its model's size in each codec."""
-    usual_bytes = model_bytes("int4")
-    return {coding: model_bytes(codec_of(coding, "int4")) / usual_bytes for coding in FEWER_BITS}
+    return {"int2": model_bytes("int2") / model_bytes("int4")}
 
 
 def num_blocks(codec: Codec, numel: int) -> int:

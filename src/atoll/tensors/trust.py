@@ -38,7 +38,7 @@ trusted work in its merge, and with nothing else:
   out. That also hits an honest guest with data of its own, whose work looks just like noise.
 * The trusted work only gives way by as much as the guests add, so weak work doesn't dilute it.
 
-Rounding to 1 or 2 bits makes honest work agree less: a cosine of 0.3 becomes 0.19 in int1. The
+Rounding to 2 bits makes honest work agree less: a cosine of 0.3 becomes 0.26. The
 agreement that these rules expect falls with it (`FIDELITY`).
 
 A liar can still agree just enough, and add something of its own. Only the share limits that, and
@@ -87,7 +87,7 @@ BOLD = 4
 NOISE = 0.1
 """Agreement up to this may be chance. If sites with very different data agree no more than that,
 nobody can tell whose work is wrong."""
-FIDELITY: dict[Coding, float] = {USUAL: 1.0, "int2": 0.93, "int1": 0.8}
+FIDELITY: dict[Coding, float] = {USUAL: 1.0, "int2": 0.93}
 """The cosine between normally distributed work and what arrives of it."""
 MIN_LEARNERS = 3
 """With two learners, nobody can tell which one is wrong."""

@@ -46,7 +46,7 @@ AWAITED_BYTES_S = 100e6 / 8
 """The speed that is assumed for a site that is yet to come."""
 AWAITED_S = 600.0
 """How long after the newest site the next one is still expected."""
-WITH_BITS = {USUAL: "", "int2": " with 2 bits per value", "int1": " with 1 bit per value"}
+WITH_BITS = {USUAL: "", "int2": " with 2 bits per value"}
 WORTH_TELLING = 1.5
 """The log mentions the period again when it has changed by this factor."""
 
