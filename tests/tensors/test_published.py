@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import replace
 
+import msgspec
 import pytest
 import torch
 from torch import Tensor
@@ -164,7 +165,7 @@ def test_site_with_the_same_model_only_downloads_the_tiles_that_differ(
 
 
 @pytest.mark.parametrize("is_served", [False, True])
-@pytest.mark.parametrize(("codec", "num_steps"), [("int4", 4), ("int2", 8)])
+@pytest.mark.parametrize(("codec", "num_steps"), [("int4", 4), ("int2", 6)])
 def test_late_site_with_the_base_reads_only_steps_even_after_a_snapshot(
     codec: Codec, num_steps: int, is_served: bool
 ) -> None:
@@ -227,3 +228,11 @@ def test_chain_with_a_gap_gives_no_values() -> None:
     history = History("int4", 3)
     with pytest.raises(ValueError, match="aren't listed"):
         copy_of(history.get, TILES, Chain(history.chain.full, history.chain.steps[1:]))
+
+
+def test_snapshot_keeps_as_many_small_steps_as_are_cheaper_than_its_copy() -> None:
+    history = History("int2", 20)
+    before = history.chain
+    history.fold()
+    larger = msgspec.structs.replace(history.chain.full, num_bytes=15 * before.newest.num_bytes)
+    assert (len(history.chain.steps), len(before.folded(larger).steps)) == (8, 15)

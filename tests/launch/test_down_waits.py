@@ -1,0 +1,46 @@
+"""How long `atoll down` waits for the last round, in virtual time."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.launch import down
+from atoll.run.run_folder import RunFolder
+from syncer.client import operators_invite
+
+
+class LastRound:
+    """A clock, and a watcher of a run that merges its last eight fragments one by one."""
+
+    def __init__(self, fragment_s: float) -> None:
+        self.fragment_s, self.now_s = fragment_s, 0.0
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def sleep(self, for_s: float) -> None:
+        self.now_s += for_s
+
+    def look(self) -> SimpleNamespace:
+        merged = self.now_s // self.fragment_s
+        status = {"phase": down.FINISHING if merged < 8 else down.ENDED, "merged": merged}
+        return SimpleNamespace(status=status, answers=True, silent_s=0.0)
+
+
+@pytest.mark.parametrize(
+    ("fragment_s", "waits_s"), [(300.0, 2400.0), (3600.0, down.END_S)], ids=["slow", "stuck"]
+)
+def test_down_waits_while_the_last_round_moves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fragment_s: float, waits_s: float
+) -> None:
+    last_round = LastRound(fragment_s)
+    teardown = down.Teardown("reef", RunFolder(tmp_path), known=[])
+    teardown.found[""] = {down.SYNCER: down.PartState("running")}
+    monkeypatch.setattr(down, "time", last_round)
+    monkeypatch.setattr(teardown, "_reaching", lambda _: nullcontext(last_round))
+    teardown._end_in_order(operators_invite(1))
+    assert last_round.now_s == pytest.approx(waits_s, abs=5)
