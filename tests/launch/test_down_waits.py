@@ -8,8 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from atoll.core.reasons import ENDED
+from atoll.core.syncer.state import FINISHING
 from atoll.launch import down
+from atoll.launch.part import PartState
 from atoll.run.run_folder import RunFolder
+from atoll.run.sites import SYNCER
 from syncer.client import operators_invite
 
 
@@ -27,7 +31,7 @@ class LastRound:
 
     def look(self) -> SimpleNamespace:
         merged = self.now_s // self.fragment_s
-        status = {"phase": down.FINISHING if merged < 8 else down.ENDED, "merged": merged}
+        status = {"phase": FINISHING if merged < 8 else ENDED, "merged": merged}
         return SimpleNamespace(status=status, answers=True, silent_s=0.0)
 
 
@@ -39,7 +43,7 @@ def test_down_waits_while_the_last_round_moves(
 ) -> None:
     last_round = LastRound(fragment_s)
     teardown = down.Teardown("reef", RunFolder(tmp_path), known=[])
-    teardown.found[""] = {down.SYNCER: down.PartState("running")}
+    teardown.found[""] = {SYNCER: PartState("running")}
     monkeypatch.setattr(down, "time", last_round)
     monkeypatch.setattr(teardown, "_reaching", lambda _: nullcontext(last_round))
     teardown._end_in_order(operators_invite(1))

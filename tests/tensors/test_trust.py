@@ -213,7 +213,7 @@ def in_int2(values: Tensor) -> Tensor:
 
 def test_opposite_work_is_still_caught_with_two_bits() -> None:
     """This work agrees just enough for rule 3, and after rounding less than `NOISE`."""
-    works = {f"site-{number}": work(number, agreement=0.255) for number in range(8)}
+    works = {f"site-{number}": work(number, agreement=0.262) for number in range(8)}
     works["site-7"] = -work(7, agreement=0.35)
     assert judged(works).outliers == ("site-7",)
     works = {name: in_int2(values) for name, values in works.items()}
