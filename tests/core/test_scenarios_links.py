@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from atoll.core import events as ev
-from atoll.core.effects import Merge
+from atoll.core.effects import Merge, Over
 from atoll.core.ids import USUAL
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.causes import TOO_SLOW, UNSENT, causes_of
@@ -23,7 +23,7 @@ from atoll.simulator.world import Conditions, World
 from atoll.syncer.settings import settings_from
 from atoll.tensors.sizes import coding_sizes, encoded_bytes
 from atoll.tensors.tiles import ALIGN
-from pair import Run
+from pair import Run, of
 
 STEP_S = 2.0
 NEAR = Link(delay_s=0.001)
@@ -126,6 +126,16 @@ def test_status_names_the_link_that_sets_the_pace() -> None:
     said = "a round takes 204 steps, because of b's link (100 Mbit/s)"
     assert run.syncer.status()["remark"] == said
     assert [text for _, code, text in run.notes if code == "pace"] == [said]
+
+
+def test_steps_during_a_long_last_round_are_not_reported_as_lost() -> None:
+    run = start(1e9, [NEAR, link(100)], 100)
+    ends: list[Over] = []
+    run.world.recorders.append(lambda party, now_s, event, effects: ends.extend(of(effects, Over)))
+    finish(run)
+    assert len(ends) == 2
+    for end in ends:
+        assert end.reason.sentence.endswith("% came too late for the last round")
 
 
 def test_fast_links_change_nothing() -> None:

@@ -544,19 +544,32 @@ class LearnerCore:
         self._stop(failed, Reason(code, why))
 
     def _stop(self, failed: bool, reason: Reason) -> None:
-        trained, ledgers = self.state.tokens, [each.ledger for each in self.state.holdings]
-        merged = total(each.merged + each.in_flight for each in ledgers)
-        overwritten = total(each.dropped.get("overwritten", 0) for each in ledgers)
         self._fragments.end(reason)
         self.state.enter(OVER)
-        if trained and not failed:  # statistics would only clutter an error message
-            whole = trained * len(ledgers)
-            # Round the running sums, so that the percentages add up to 100.
-            kept, not_lost = (round(100 * each / whole) for each in (merged, merged + overwritten))
-            text = f"{reason.sentence}; {kept}% of its training was merged or sent"
-            if overwritten:
-                text += f", {not_lost - kept}% was overwritten during merges"
-            if not_lost < 100:
-                text += f", {100 - not_lost}% was lost (dropped by the syncer, or never sent)"
-            reason = Reason(reason.code, text)
+        if self.state.tokens and not failed:  # statistics would only clutter an error message
+            summary = self._summary(has_run_ended=reason.code == ENDED)
+            reason = Reason(reason.code, f"{reason.sentence}; {summary}")
         self._out.add(fx.Over(failed, reason))
+
+    def _summary(self, has_run_ended: bool) -> str:
+        """What became of this life's training, in percentages that add up to 100."""
+        trained, ledgers = self.state.tokens, [holding.ledger for holding in self.state.holdings]
+        merged = total(ledger.merged + ledger.in_flight for ledger in ledgers)
+        overwritten = total(ledger.dropped.get("overwritten", 0) for ledger in ledgers)
+        # A learner trains on during the last round, which takes minutes on a thin link. Calling
+        # those steps "lost" would make a healthy run look faulty.
+        too_late = total(ledger.open(trained) for ledger in ledgers) if has_run_ended else 0
+        whole = trained * len(ledgers)
+
+        # Round the running sums, and not each part by itself.
+        up_to_merged = round(100 * merged / whole)
+        up_to_overwritten = round(100 * (merged + overwritten) / whole)
+        up_to_late = round(100 * (merged + overwritten + too_late) / whole)
+        parts = [f"{up_to_merged}% of its training was merged or sent"]
+        if overwritten:
+            parts.append(f"{up_to_overwritten - up_to_merged}% was overwritten during merges")
+        if up_to_late > up_to_overwritten:
+            parts.append(f"{up_to_late - up_to_overwritten}% came too late for the last round")
+        if up_to_late < 100:
+            parts.append(f"{100 - up_to_late}% was lost (dropped by the syncer, or never sent)")
+        return ", ".join(parts)
