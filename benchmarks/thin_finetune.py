@@ -1,6 +1,6 @@
 """A real fine-tune over a thin link. How much of a fast link's gain does it keep?
 
-    python benchmarks/thin_finetune.py             # half an hour on two cores
+    python benchmarks/thin_finetune.py             # up to an hour on two cores
 
 Two sites fine-tune all of distilgpt2 with Hugging Face's Trainer and its default rate, under
 `atoll run` and with Atoll's default settings. One is beside the syncer and reads Python's manual.

@@ -45,6 +45,18 @@ def test_each_direction_has_the_most_bits_that_pay(
     assert (pace.steps, pace.up_codings, pace.down_coding) == (steps, {"a": USUAL, "b": up}, down)
 
 
+@pytest.mark.parametrize(
+    ("round_s", "missed_rounds", "is_told"),
+    [(30, 2, False), (45, 0, False), (45, 1, True), (50, 0, True)],
+    ids=["will catch up", "just fits", "just fits but is behind", "does not fit"],
+)
+def test_guest_is_told_when_its_link_cannot_catch_up(
+    round_s: float, missed_rounds: float, is_told: bool
+) -> None:
+    guest = replace(site("x", round_s, missed_rounds), is_guest=True)  # H steps take 48 s
+    assert ("x" in pace_of([site("a", 0), guest], TIMING, Pace()).too_slow) == is_told
+
+
 def test_bits_do_not_flap_near_a_limit() -> None:
     pace, found = Pace(), []
     for round_s in (39, 41, 39, 35, 30, 39):

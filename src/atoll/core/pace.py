@@ -178,10 +178,11 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
         needed_s = _needed_s(slowest)
     steps = math.ceil(min(LONGEST_PERIOD, HEADROOM * needed_s / timing.step_s))
     # A link that fits only without the headroom isn't waited for, but most of its work gets in.
+    # That ends once it falls behind: it has no time to spare for catching up.
     too_slow = {
         site.name: (site.mbit_s, site.mbit_s * site.round_s / round_s)
         for site in sites
-        if site.round_s > HEADROOM * round_s
+        if site.round_s > round_s and site.backlog_s > HEADROOM * round_s
     }
     # Keep the first figures. Otherwise each new measurement would be a new warning.
     too_slow |= {name: speeds for name, speeds in before.too_slow.items() if name in too_slow}

@@ -293,9 +293,8 @@ class LearnerNode:
         body = self.world.payload.upload(cut)
         defect, self.corrupt_next = self.corrupt_next, ""
         size = self.world.run.coding_sizes.get(cut.coding, 1.0)
-        took_s = self.wire.send_up_s(round(size * self.sizes.contribution_bytes(cut.fragment)))
+        took_s = self._send_up(round(size * self.sizes.contribution_bytes(cut.fragment)))
         connection = self.connection
-        self._measure(took_s, up_bytes_s=self.island.link.up_bytes_s)
 
         def done() -> None:
             if self.is_cut_off(connection):
@@ -315,8 +314,7 @@ class LearnerNode:
         self._check_base(order.fragment)
         smaller = self.world.syncer.step_sizes[order.fragment]
         size = self.sizes.news_bytes(order.fragment, base, version, smaller) if version >= 0 else 0
-        took_s = self.wire.send_down_s(size)
-        self._measure(took_s, down_bytes_s=self.island.link.down_bytes_s)
+        took_s = self._send_down(size)
         if version >= 0:
             self.world.payload.fetch(self.name, order.fragment, version)
 
@@ -328,6 +326,17 @@ class LearnerNode:
             self.tell(ev.Fetched(order.fragment, version))
 
         self._after(took_s, done)
+
+    def _send_up(self, num_bytes: int) -> float:
+        """Send a body and measure the link. Returns the seconds until it has arrived."""
+        took_s = self.wire.send_up_s(num_bytes)
+        self._measure(took_s, up_bytes_s=self.wire.seen_bytes_s(self.wire.up, num_bytes))
+        return took_s
+
+    def _send_down(self, num_bytes: int) -> float:
+        took_s = self.wire.send_down_s(num_bytes)
+        self._measure(took_s, down_bytes_s=self.wire.seen_bytes_s(self.wire.down, num_bytes))
+        return took_s
 
     def _measure(self, took_s: float, **speed: float) -> None:
         """A transfer has begun, so the core soon hears how fast that direction is."""
@@ -369,9 +378,8 @@ class LearnerNode:
             self.tell(ev.InitialUploaded())
             return
         fragment, *others = missing
-        took_s = self.wire.send_up_s(self.sizes.news_bytes(fragment, -1, 0))
-        if self.island.weights:
-            self._measure(took_s, up_bytes_s=self.island.link.up_bytes_s)
+        size = self.sizes.news_bytes(fragment, -1, 0)
+        took_s = self._send_up(size) if self.island.weights else self.wire.send_up_s(size)
 
         def sent() -> None:
             digest = self.world.payload.initial(self.name, fragment)

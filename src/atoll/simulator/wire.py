@@ -104,6 +104,12 @@ class Wire:
         self.down.bytes_s = self.link().down_bytes_s
         return self._takes_s(self.down, num_bytes)
 
+    def seen_bytes_s(self, lane: Lane, num_bytes: int) -> float:
+        """The speed that a driver measures for this body, whose clock runs during `bulk_s` too."""
+        if not lane.bytes_s or not num_bytes:
+            return lane.bytes_s
+        return num_bytes / (num_bytes / lane.bytes_s + self.link().bulk_s)
+
     def _takes_s(self, lane: Lane, num_bytes: int) -> float:
         now_s = self.now_s()
         link = self.link()
