@@ -57,6 +57,16 @@ def test_guest_is_told_when_its_link_cannot_catch_up(
     assert ("x" in pace_of([site("a", 0), guest], TIMING, Pace()).too_slow) == is_told
 
 
+def test_fine_tune_does_not_flap_between_bits_when_a_site_is_barely_worth_int4() -> None:
+    def after(round_s: float, before: Pace) -> Pace:
+        return pace_of([site("a", 0), site("b", round_s)], replace(TUNING, run_steps=300), before)
+
+    first_s = next(each for each in range(100, 1000) if after(each, Pace()).coding == "int2")
+    with_int2 = after(first_s, Pace())
+    assert after(0.95 * first_s, with_int2).coding == "int2"
+    assert after(0.5 * first_s, with_int2).coding == USUAL
+
+
 def test_bits_do_not_flap_near_a_limit() -> None:
     pace, found = Pace(), []
     for round_s in (39, 41, 39, 35, 30, 39):

@@ -243,6 +243,7 @@ def _best_round_s(sites: Sequence[SiteLink], size: float, timing: Timing, before
     needed_s = [size * site.round_s for site in by_speed[: timing.num_needed]]
     least_s = max(shortest_s, timing.least_s, *needed_s)
     current_s = max((s.round_s for s in sites if s.name not in before.too_slow), default=0.0)
+    has_more_bits = size > timing.size_of(before.coding)  # then it isn't the current period
     best_s, best_worth, tokens_per_s = least_s, 0.0, 0.0
     for site in by_speed:
         tokens_per_s += site.tokens_per_s  # of this site and all with a faster link
@@ -251,7 +252,7 @@ def _best_round_s(sites: Sequence[SiteLink], size: float, timing: Timing, before
         last_steps = HEADROOM * max(least_s, site.round_s) / timing.step_s
         worth = tokens_per_s * WORTH_PER_DOUBLING ** math.log2(round_s / shortest_s)
         worth /= 1 + last_steps / timing.run_steps
-        if round_s == max(least_s, size * current_s):
+        if not has_more_bits and round_s == max(least_s, size * current_s):
             worth *= STICKINESS
         if worth >= best_worth:
             best_s, best_worth = round_s, worth
