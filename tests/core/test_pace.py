@@ -61,7 +61,7 @@ def test_fine_tune_does_not_flap_between_bits_when_a_site_is_barely_worth_int4()
     def after(round_s: float, before: Pace) -> Pace:
         return pace_of([site("a", 0), site("b", round_s)], replace(TUNING, run_steps=300), before)
 
-    first_s = next(each for each in range(100, 1000) if after(each, Pace()).coding == "int2")
+    first_s = next(secs for secs in range(100, 1000) if after(secs, Pace()).coding == "int2")
     with_int2 = after(first_s, Pace())
     assert after(0.95 * first_s, with_int2).coding == "int2"
     assert after(0.5 * first_s, with_int2).coding == USUAL
