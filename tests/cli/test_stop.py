@@ -44,9 +44,10 @@ def test_stopped_run_is_finished_in_its_folder_too(
 
 
 def test_counts_and_times_are_short() -> None:
-    counts = [960, 281_600, 999_600, 5_003_000, 12e9]
+    counts = [960, 1588, 281_600, 999_600, 5_003_000, 12e9]
     assert [short_count(int(each)) for each in counts] == [
         "960",
+        "1,588",
         "282 k",
         "1.0 M",
         "5.0 M",

@@ -82,7 +82,7 @@ def test_watch_shows_state_learners_and_traffic():
     for words in (
         f"run 'reef' stopped for 90 s, 24%, last merge 95 s ago\n{WAITING}",
         "1 of 2 learners live, 12 merges (with 75% of live learners on average)",
-        "250 k tokens, 96% merged, 1 k/s; 2.5 MB up, 1.0 MB down; 1,234 items repeated",
+        "250 k tokens, 96% merged, 1,234/s; 2.5 MB up, 1.0 MB down; 1,234 items repeated",
         "4 of 4",
     ):
         assert words in text

@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from atoll.core.settings import SettingsError
 from atoll.launch.engines import EngineError, label_of, share_gpus
 from atoll.launch.part import Part
 from atoll.launch.work import pack_work
+from atoll.run.plan import predict
 from atoll.run.sites import SiteTable, read_setup, sites_in
 from cli.served import command
 
@@ -88,6 +90,17 @@ def test_plan_reads_the_same_file() -> None:
     assert [(each.name, each.price_per_hour) for each in setup.sites] == [("box", 2), ("box-2", 2)]
     assert (setup.tokens, setup.syncer.cores) == (5e9, 8)
     assert command("plan", "reef.toml") == command("up", "reef.toml", "--print") == 0
+
+
+def test_plan_takes_a_length_in_steps_and_a_link_that_is_as_fast_both_ways() -> None:
+    text = f"params = 2e7\n[run]\nbudget_steps = 1400\n{HEAD}{BOX}count = 2\n"
+    Path("reef.toml").write_text(text)
+    with pytest.raises(SettingsError, match="step_s = 2 and up_mbit_s"):
+        read_setup(Path("reef.toml"))
+    Path("reef.toml").write_text(f"{text}step_s = 0.4\nup_mbit_s = 20")
+    setup = read_setup(Path("reef.toml"))
+    assert [site.down_mbit_s for site in setup.sites] == [20, 20]
+    assert predict(setup).hours * 3600 == pytest.approx(700 * 0.4, rel=0.1)
 
 
 @pytest.mark.parametrize(

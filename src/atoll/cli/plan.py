@@ -162,12 +162,14 @@ def _show(plan: Plan) -> None:
     memory, num_gpus = plan.learner_bytes, plan.smallest_site.num_processes
     on_disk = plan.state_on_disk_bytes
     tokens = HOUR_S * plan.hours * plan.tokens_s
-    assumed = "" if setup.tokens or setup.budget_money else " (assumed: set `tokens`)"
+    is_assumed = not (setup.tokens or setup.steps or setup.budget_money)
+    assumed = " (assumed: set `tokens` or `steps`)" if is_assumed else ""
+    length = f"{tokens:.3g} tokens{assumed} at {plan.tokens_s:,.0f} per second"
     rows = {
         "a round": (f"{plan.H:,} steps", _why_that_long(plan)),
         "time": (
             short_duration(HOUR_S * plan.hours),
-            f"{tokens:.3g} tokens{assumed} at {plan.tokens_s:,.0f} per second",
+            f"{setup.steps:,} steps in all" if setup.steps else length,
         ),
         "cost": (
             f"{sum(plan.cost.values()):,.0f}",
@@ -223,7 +225,7 @@ def _show(plan: Plan) -> None:
         ),
         "joining later": (
             short_duration(plan.join_s(slowest)),
-            f"at {slowest.name}, which has to download the whole model in fp32",
+            f"at {slowest.name}, for the whole model in fp32; less after a quick restart",
         ),
         "restart of the syncer": (short_duration(plan.restart_s), "delay for merges; sites go on"),
         "data-parallel": (

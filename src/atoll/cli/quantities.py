@@ -24,11 +24,11 @@ def count_of(text: str, option: str) -> int:
 
 
 def short_count(count: int) -> str:
-    """Format a count, such as 5.0 M, 282 k or 960."""
+    """Format a count, such as 5.0 M, 282 k or 1,588."""
     for suffix, factor in (("T", 1e12), ("B", 1e9), ("M", 1e6)):
         if count >= 0.9995 * factor:
             return f"{count / factor:.1f} {suffix}"
-    return f"{count / 1e3:.0f} k" if count >= 1000 else str(count)
+    return f"{count / 1e3:.0f} k" if count >= 10_000 else f"{count:,}"
 
 
 def short_duration(seconds: float) -> str:

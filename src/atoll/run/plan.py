@@ -107,13 +107,15 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The run to plan. Set `tokens` or `budget_money`, or neither for 20 tokens per parameter."""
+    """The run to plan. Without `tokens`, `steps` or `budget_money`: 20 tokens per parameter."""
 
     params: Count
     sites: tuple[Site, ...]
     syncer: SyncerPlace = field(default_factory=SyncerPlace)
     bucket: Bucket | None = None
     tokens: Annotated[int, Meta(ge=0)] = 0
+    steps: Annotated[int, Meta(ge=0)] = 0
+    """Of all sites together, like a run file's `budget_steps`."""
     budget_money: Amount = 0.0
     pretrained: bool = False
     """Whether all sites load the same pretrained model. Otherwise the model is new."""
@@ -126,8 +128,9 @@ class Setup:
         names = [each.name for each in self.sites]
         if len({*names}) < len(names):
             raise SettingsError(f"two sites have the same name ({', '.join(names)}): rename one")
-        if self.tokens and self.budget_money:
-            raise SettingsError("tokens and budget_money are both set: use only one of them")
+        lengths = [name for name in ("tokens", "steps", "budget_money") if getattr(self, name)]
+        if len(lengths) > 1:
+            raise SettingsError(f"{' and '.join(lengths[:2])} are both set: use only one of them")
         if self.budget_money and not any(each.price_per_hour for each in self.sites):
             raise SettingsError("budget_money needs prices: set price_per_hour for each site")
 
@@ -135,7 +138,16 @@ class Setup:
 def setup_from(plain: Mapping[str, Any]) -> Setup:
     """Build a `Setup` from the parsed TOML tables. Raises SettingsError for unknown keys."""
     tables = {"sites" if key == "site" else key: value for key, value in plain.items()}
+    if isinstance(tables.get("sites"), list):
+        tables["sites"] = [_with_download_speed(site) for site in tables["sites"]]
     return from_table(Setup, tables, strict=False)
+
+
+def _with_download_speed(site: Any) -> Any:
+    """A link is as fast in both directions, unless the site's table says otherwise."""
+    if isinstance(site, Mapping) and "up_mbit_s" in site:
+        return {"down_mbit_s": site["up_mbit_s"], **site}
+    return site
 
 
 # ---------------------------------------------------------------- the estimates
@@ -477,6 +489,9 @@ class Plan:
             most = self.setup.budget_money / sum(hour.values())
             traffic = self._traffic_factor(most) * hour.pop("egress")
             return self.setup.budget_money / (sum(hour.values()) + traffic)
+        if self.setup.steps:
+            steps_s = sum(self.goodput_of(site) / site.step_s for site in self.setup.sites)
+            return self.setup.steps / steps_s / HOUR_S
         tokens = self.setup.tokens or TOKENS_PER_PARAM * self.setup.params
         return tokens / self.tokens_s / HOUR_S
 

@@ -186,9 +186,16 @@ def _for_plan(plain: Mapping[str, Any]) -> dict[str, Any]:
         for table in tables
         for name in names_of(table["name"], table.get("count", 1))
     ]
-    tokens = 0 if "budget_money" in plain else file.settings["run"].get("budget_tokens", 0)
+    if "params" not in plain or not all("step_s" in site for site in sites):
+        raise SettingsError(
+            "a plan needs the model's size and the sites' speed: add params = 1e9 at the top, and "
+            "step_s = 2 and up_mbit_s = 100 to each [[site]], with your own figures"
+        )
+    run, length = file.settings["run"], {}
+    if not {"budget_money", "tokens", "steps"} & plain.keys():
+        length = {"tokens": run.get("budget_tokens", 0), "steps": run.get("budget_steps", 0)}
     syncer = only(plain.get(SYNCER, {}), plan.SyncerPlace)
-    return {"tokens": tokens, **only(plain, plan.Setup), SYNCER: syncer, "site": sites}
+    return {**length, **only(plain, plan.Setup), SYNCER: syncer, "site": sites}
 
 
 def names_of(name: str, count: int) -> list[str]:
