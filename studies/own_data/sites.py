@@ -6,6 +6,7 @@ The settings are those of a run file with nothing but M and a budget in steps.
 from __future__ import annotations
 
 import copy
+import math
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -17,6 +18,7 @@ from atoll.core.ids import Cut
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.causes import HINTS
 from atoll.learner.optimizer_watch import OptimizerWatch
+from atoll.learner.scaled_steps import ScaledSteps, kind_of_training, rate_ceiling
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, World
@@ -25,6 +27,7 @@ from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
+from atoll.tensors.start import start_of
 from in_memory import Displacement, FragmentState, mergers_of
 from own_data.tasks import NUM_PARTS, Task
 
@@ -101,7 +104,9 @@ class Site:
 class Sites(Payload):
     """The tensors of a run, and the simulated world that decides what happens to them."""
 
-    def __init__(self, task: Task, cell: Cell, seed: int, **tables: dict[str, Any]):
+    def __init__(
+        self, task: Task, cell: Cell, seed: int, link: Link = LINK, **tables: dict[str, Any]
+    ):
         super().__init__()
         torch.manual_seed(seed)
         self.task, self.cell, self.first = task, cell, task.model()
@@ -112,14 +117,15 @@ class Sites(Payload):
         self.layout = Layout.from_module(self.first, settings.protocol.P)
         varied = {n for n, each in tensors_of(self.first).items() if each.min() != each.max()}
         self.merging = merging = settings.merging(self.layout, varied)
+        self.start_kind = start_of(self.layout, varied)[0]
         self.mergers = mergers_of(self.layout.fragments, merging.settings)
         self.states: dict[int, FragmentState] = {}
         self.sites: dict[str, Site] = {}
         self.sent: dict[str, Tensor] = {}
-        self.names = list("abcd"[: cell.num_sites])
+        self.names = list("abcdefgh"[: cell.num_sites])
         self.steps = dict.fromkeys(self.names, 0)
         self.planned_s = task.budget_steps / cell.num_sites
-        islands = [Island(name, link=LINK) for name in self.names]
+        islands = [Island(name, link=link) for name in self.names]
         if cell.case == "slow":
             islands[-1] = replace(islands[-1], step_s=SLOWER)
         elif cell.case == "late":  # when the others have used half of the budget
@@ -156,6 +162,14 @@ class Sites(Payload):
         rows = self.cell.rows(task, self.names.index(learner))
         loop = Loop(task, model, rows, larger * task.batch_size)
         self.sites[learner] = Site(loop, dict(tensors_of(model)), OptimizerWatch(loop.optimizers))
+        node = self.world.learners[learner]
+        is_fixed = self.settings.run.rate_factor != "auto"
+        ceiling = math.inf if is_fixed else rate_ceiling(self.layout)
+        for optimizer in loop.optimizers:
+            ScaledSteps(optimizer, lambda: node.core.state.rate_factor, ceiling).hook()
+
+    def training(self, learner: str) -> str:
+        return kind_of_training(self.start_kind, self.sites[learner].loop.optimizers, None)
 
     def step(self, learner: str) -> int:
         site, node = self.sites[learner], self.world.learners[learner]

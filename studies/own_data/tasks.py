@@ -26,6 +26,9 @@ from finetuning.texts import KINDS, load_texts
 
 CACHE = Path(__file__).resolve().parents[2] / "build" / "own_data"
 NUM_PARTS = 4
+NOUN_KINDS = (5, 6, 13, 8, 4, 18, 20, 10)
+"""WordNet's numbers for animal, artifact, food, body, act, person, plant and communication."""
+PER_KIND = 750
 
 
 class Task:
@@ -79,14 +82,22 @@ def cached(name: str, compute: Callable[[], Any]) -> Any:
     return torch.load(path)
 
 
+def definitions() -> list[str]:
+    """Short definitions of nouns: `PER_KIND` of the first kind, then of the second, and so on."""
+    found: dict[int, list[str]] = {}
+    for line in Path("/usr/share/wordnet/data.noun").read_text().splitlines():
+        text = line.partition("|")[2].split(";")[0].strip()
+        if not line.startswith(" ") and 4 <= len(text.split()) <= 12:
+            found.setdefault(int(line.split()[1]), []).append(text)
+    return [text for kind in NOUN_KINDS for text in random.Random(0).sample(found[kind], PER_KIND)]
+
+
 class Classifier(Task):
     """A new head on a frozen MiniLM tells eight kinds of nouns by their definitions in WordNet
     (Debian: wordnet-base). Each part has two of the labels.
     """
 
     name, budget_steps, batch_size, digits = "classifier", 400, 8, 0
-    LABELS = (5, 6, 13, 8, 4, 18, 20, 10)
-    """Animal, artifact, food, body, act, person, plant, communication."""
 
     def __init__(self) -> None:
         features, labels = cached(self.name, self._encode)
@@ -97,12 +108,7 @@ class Classifier(Task):
     def _encode(self) -> tuple[Tensor, Tensor]:
         from transformers import AutoModel, AutoTokenizer
 
-        found: dict[int, list[str]] = {}
-        for line in Path("/usr/share/wordnet/data.noun").read_text().splitlines():
-            text = line.partition("|")[2].split(";")[0].strip()
-            if not line.startswith(" ") and 4 <= len(text.split()) <= 12:
-                found.setdefault(int(line.split()[1]), []).append(text)
-        texts = [text for each in self.LABELS for text in random.Random(0).sample(found[each], 750)]
+        texts = definitions()
         base = "sentence-transformers/all-MiniLM-L6-v2"
         model, tokenizer = AutoModel.from_pretrained(base), AutoTokenizer.from_pretrained(base)
         features = []
@@ -111,7 +117,7 @@ class Classifier(Task):
             ids = tokenizer(some, padding=True, truncation=True, max_length=14, return_tensors="pt")
             mask = ids["attention_mask"][..., None]
             features.append((model(**ids).last_hidden_state * mask).sum(1) / mask.sum(1))
-        return torch.cat(features), torch.arange(len(texts)) // 750
+        return torch.cat(features), torch.arange(len(texts)) // PER_KIND
 
     def model(self) -> nn.Module:
         frozen = nn.LayerNorm(384).requires_grad_(False)  # stands in for the frozen encoder

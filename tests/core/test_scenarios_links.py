@@ -239,7 +239,7 @@ def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
     """As with distilgpt2, whose fragments have two tiles: the first measurement takes as long."""
     monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 60.0)
     run = start(8e7, [NEAR, Island("b", STEP_S, link=link(1.4), joins_at_s=2.0)], 600).go(20.0)
-    assert "until every link has been measured" in str(run.syncer.status())
+    assert "until every link has been measured" in run.syncer.status()["pause"]
     run.go(100.0)
     assert sum(fragment.version for fragment in run.syncer.state.fragments) < run.world.settings.P
     assert min(finish(run).values()) > 0.9

@@ -324,24 +324,6 @@ def test_progress_only_falls_after_a_restart_of_the_syncer() -> None:
     assert (learner.core.state.merged, learner.core.state.budget) == (3000, 20_000)
 
 
-@pytest.mark.parametrize(
-    ("budget", "tau", "advice"),
-    [
-        (8000, 2, "start the run with H = 10"),
-        (8000, 12, "a merge takes 12 of them"),
-        (80_000, 2, ""),
-    ],
-)
-def test_budget_for_only_a_few_merges_is_reported(budget: int, tau: int, advice: str) -> None:
-    learner = HandLearner(H=24)
-    learner(words.Progress(1, 0, budget))
-    learner.steps(3)
-    notes = [each for _ in range(2) for each in of(learner(words.Call(1, 0, 1, tau)), fx.Note)]
-    few = [each.reason.sentence for each in notes if each.reason.code == "few_merges"]
-    assert len(few) == bool(advice)
-    assert advice in "".join(few)
-
-
 def test_budget_in_steps_counts_the_steps_of_all_learners() -> None:
     run = sail([1.0, 1.0], P=4, run={"budget_tokens": 0, "budget_steps": 100})
     run.until(lambda: run.syncer.state.phase == "ended", 300.0)

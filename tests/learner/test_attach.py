@@ -206,7 +206,7 @@ def test_notebook_cell_can_be_run_again(syncer: ScriptedSyncer, is_new_model: bo
     loop(model, optimizer, 3)
     told = second.state_dict()
     assert (told["step"], told["tokens"]) == (3, 3 * 2 * BATCH * CONTEXT)
-    assert (len(optimizer._optimizer_step_post_hooks), len(model._forward_hooks)) == (2, 1)
+    assert (len(optimizer._optimizer_step_post_hooks), len(model._forward_hooks)) == (3, 1)
     assert atoll_threads() == num_threads
     syncer.wait(lambda: len(syncer.controls) == 1)
     second.close()

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, AdamW, NAdam, Optimizer, RMSprop
 
 from atoll.learner import checkpoint
-from atoll.learner.checkpoint import REWARM_STEPS, Checkpoint, restore
+from atoll.learner.checkpoint import Checkpoint, restore
 from full_disk import no_room
 
 
@@ -119,24 +119,6 @@ def test_existing_optimizer_state_is_kept() -> None:
     before = {key: dict(value) for key, value in optimizer.state.items()}
     assert restore([optimizer], None, is_under_way=True).source == "kept"
     assert {key: dict(value) for key, value in optimizer.state.items()} == before
-
-
-def test_optimizer_without_state_starts_with_short_steps() -> None:
-    model, optimizer = trained(lambda p: SGD(p, lr=1.0), 0)
-    for _ in range(2):  # it joins, and joins again
-        assert restore([optimizer], None, is_under_way=True).source == "fresh"
-    bias = next(each for each in model.parameters() if each.dim() == 1)
-    went = []
-    for rate in [1.0, 2.0, *[1.0] * REWARM_STEPS]:
-        optimizer.param_groups[0]["lr"] = rate
-        before = bias.detach().clone()
-        for each in model.parameters():
-            each.grad = torch.ones_like(each)
-        optimizer.step()
-        assert optimizer.param_groups[0]["lr"] == rate
-        went.append(float((before - bias.detach())[0]))
-    assert went[:3] == pytest.approx([0.05, 0.2, 0.15], abs=1e-6)
-    assert went[REWARM_STEPS - 1 :] == pytest.approx([1.0] * 3, abs=1e-6)
 
 
 def test_missing_checkpoint_starts_without_state_and_says_why(tmp_path: Path) -> None:

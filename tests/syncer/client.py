@@ -82,7 +82,9 @@ def settings_of(
 ) -> SyncerSettings:
     times = {"beat_s": 0.5, "silence_s": 5.0, "first_round_s": 2.0}
     protocol = ProtocolSettings(M=M, P=P, H=max(2, P), K=M, receipt="keep", **times)
-    run = RunSettings(RUN, PENDING_LAYOUT, budget_tokens, max_away_s=5.0, last_round_s=1.0)
+    run = RunSettings(
+        RUN, PENDING_LAYOUT, budget_tokens, max_away_s=5.0, last_round_s=1.0, rate_factor=1.0
+    )
     outer = OuterSettings(lr=0.7, momentum=0.9, ramp_merges=0)
     merge = MergeSettings("mean", outer, "bf16")
     return SyncerSettings(run, protocol, merge, ServiceSettings(**service))

@@ -156,6 +156,7 @@ def summary(look: Look, run: str) -> dict[str, Any]:
         "missing": status.get("missing", []),
         "merging": str(status.get("merging", "")),
         "counting": str(status.get("counting", "")),
+        "rate_factor": float(status.get("rate_factor", 1)),
         "seen": status.get("seen", {}),
         **{key: status.get(key, 0) for key in ("trained", "merged", "budget")},
         **{key: status.get(key, 0) for key in ("registered", "live", "busy", "away")},

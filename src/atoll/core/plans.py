@@ -44,6 +44,8 @@ class SitePlan:
     learning_rate: float = 0.0
     clipping: float = 0.0
     """The limit on the norm of the gradients."""
+    is_rl: bool = False
+    """Whether it trains on the model's own samples, as in reinforcement learning."""
 
     def to_record(self) -> dict[str, str]:
         """The fields for the log."""
@@ -54,8 +56,15 @@ class SitePlan:
         """Read what `to_record` wrote, if anything."""
         if "plan_steps" not in record:
             return None
-        steps, epochs, rows, data, rate, clipping = (record[f"plan_{e.name}"] for e in fields(cls))
-        return cls(int(steps), float(epochs), int(rows), data, float(rate), float(clipping))
+        return cls(
+            steps=int(record["plan_steps"]),
+            epochs=float(record["plan_epochs"]),
+            rows=int(record["plan_rows"]),
+            data=record["plan_data"],
+            learning_rate=float(record["plan_learning_rate"]),
+            clipping=float(record["plan_clipping"]),
+            is_rl=record.get("plan_is_rl") == "True",  # older logs don't have it
+        )
 
     def settings(self) -> dict[str, str]:
         """What should be the same at all sites, in words."""

@@ -39,6 +39,8 @@ BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """A run file sets one of them, or neither."""
 LARGEST_BUDGET = 10**15
 """The budget is sent as JSON, where integers are exact up to 9 * 10**15."""
+LARGEST_FACTOR = 100
+"""The most that a run may multiply its sites' learning rate by."""
 LEAVE_S = 25.0
 """The default time for a learner to leave. Kubernetes kills a process 30 seconds after SIGTERM."""
 FRAGMENT_NUMEL = 64_000_000
@@ -218,6 +220,8 @@ class RunSettings:
     """The share of each site's data, by the site's name; 1 for the others. Implies "unlike"."""
     max_held_s: float = 3600.0
     """With unlike data, the run ends if the model has had to wait this long for a site."""
+    rate_factor: float | Literal["auto"] = "auto"
+    """What the sites multiply their learning rate by, see `syncer/scaling.py`. 1 turns that off."""
     initial: Literal["learner", "file"] = field(default="learner", metadata=INTERNAL)
     """Where version 0 comes from: the first learner, or a file on the syncer."""
     initialise_s: float = field(default=120.0, metadata=INTERNAL)
@@ -364,6 +368,11 @@ def _check_run(s: RunSettings) -> None:
     for name, seconds in (("max_away_s", s.max_away_s), ("max_held_s", s.max_held_s)):
         if not 0 < seconds < math.inf:
             raise SettingsError(f"{name} = {seconds!r} must be a number of seconds above 0")
+    if s.rate_factor != "auto" and not 1 <= s.rate_factor <= LARGEST_FACTOR:
+        raise SettingsError(
+            f"rate_factor = {s.rate_factor!r} must be 'auto', or a number from 1 to "
+            f"{LARGEST_FACTOR}. With 1, the sites use their configs' learning rate"
+        )
     _one_of("data", s.data, get_args(Likeness))
     for name, share in s.shares.items():
         if not is_name(name) or not 1e-6 <= share <= 1e12:

@@ -118,7 +118,9 @@ class AtollCallback(TrainerCallback):
         options = with_default_checkpoint(args.output_dir, self._name, self._options)
         epochs = 0.0 if args.max_steps > 0 else float(args.num_train_epochs)
         settings = float(args.learning_rate), clipping_of(args.max_grad_norm)
-        plan = SitePlan(state.max_steps, epochs, *fingerprint(train_dataloader.dataset), *settings)
+        data = fingerprint(train_dataloader.dataset)
+        is_rl = hasattr(args, "temperature")  # TRL's trainers that sample from the model have one
+        plan = SitePlan(state.max_steps, epochs, *data, *settings, is_rl=is_rl)
         self.learner = self._join(
             model, optimizer, tokenizer=processing_class, options=options, plan=plan
         )

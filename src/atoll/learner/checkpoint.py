@@ -5,7 +5,7 @@ A learner's optimizer starts in one of these ways:
     kept        it already has state, and keeps it
     checkpoint  with the state from this learner's file
     first       fresh, because nothing has been merged in this run yet
-    fresh       fresh, with a warm-up of the learning rate over `REWARM_STEPS` steps
+    fresh       fresh, with a warm-up of the learning rate (`scaled_steps.py`)
 
 A thread writes the file while the loop trains, so the values come from different steps. That is
 harmless, because most of the state consists of averages over many steps. If the disk fails,
@@ -27,7 +27,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
-from weakref import WeakSet
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -36,12 +35,11 @@ from torch import Tensor
 from atoll.core import events as ev
 from atoll.core.syncer.causes import DISK
 from atoll.learner.island.devices import has_streams, on_stream, side_stream
+from atoll.learner.scaled_steps import REWARM_STEPS
 from atoll.tensors.describe import is_sharded, local_shard
 from atoll.tensors.raw_bytes import byte_view
 from atoll.threads import log_crash, new_thread
 
-REWARM_STEPS = 20
-"""Number of warm-up steps after a fresh start."""
 FIRST_S, EVERY_S = 10.0, 60.0
 """The first save comes after `FIRST_S`. The interval then doubles until it reaches `EVERY_S`."""
 WRITTEN_PER_S = 32 << 20
@@ -62,7 +60,6 @@ DTYPES = {
 }
 
 log = logging.getLogger("atoll.learner")
-_warmed_up = WeakSet[torch.optim.Optimizer]()
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,39 +111,10 @@ def restore(
             why = str(error)
     why = agreed(why)
     if why or checkpoint is None:
-        for each in optimizers:
-            warm_up(each)
         text = f"the optimizer starts fresh, with a warm-up of {REWARM_STEPS} steps"
         return Restored("fresh", f"{text} ({why})")
     checkpoint.install(found)
     return Restored("checkpoint", f"the optimizer's state was restored from {checkpoint.path}")
-
-
-def warm_up(optimizer: torch.optim.Optimizer) -> None:
-    """Use lower learning rates for the first `REWARM_STEPS` steps."""
-    if optimizer in _warmed_up:  # already set up by an earlier join
-        return
-    _warmed_up.add(optimizer)
-    num_steps = 0
-    rates: list[Any] = []
-
-    def before(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        nonlocal num_steps
-        num_steps += 1
-        if num_steps < REWARM_STEPS:
-            rates[:] = [group.get("lr") for group in optimizer.param_groups]
-            for group, rate in zip(optimizer.param_groups, rates, strict=True):
-                if rate is not None:
-                    group["lr"] = rate * num_steps / REWARM_STEPS
-
-    def after(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        for group, rate in zip(optimizer.param_groups, rates, strict=False):
-            if rate is not None:
-                group["lr"] = rate
-        rates.clear()
-
-    optimizer.register_step_pre_hook(before)
-    optimizer.register_step_post_hook(after)
 
 
 class Checkpoint:

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import cycle
-from math import prod
+from math import inf, prod
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -54,12 +54,14 @@ from atoll.learner.model_files import files_of
 from atoll.learner.optimizer_watch import OptimizerWatch
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
+from atoll.learner.scaled_steps import ScaledSteps, kind_of_training, rate_ceiling
 from atoll.learner.spot_checks import SpotChecks
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
 from atoll.tensors import Layout, first_difference
 from atoll.tensors.describe import canonical_tensors, describe, digest, shape_of, tensors_of
-from atoll.tensors.start import is_norm
+from atoll.tensors.settings import Start
+from atoll.tensors.start import is_norm, start_of
 
 LONGEST_PROCESS = 200
 """The protocol's limit on the length of a process name, in characters."""
@@ -182,10 +184,17 @@ def join(
         checkpoint = Checkpoint(options.checkpoint, local.optimizers, about)
     learner = Learner(processes, who, (copies, checks), checkpoint)
     learner.optimizers = local.optimizers
+    ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
+    scaled = [
+        ScaledSteps(each, lambda: processes.mailbox.progress.rate_factor, ceiling)
+        for each in local.optimizers
+    ]
     with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
         for each in local.optimizers:
             learner.hooks.append(each.register_step_pre_hook(access.before_writing))
             learner.hooks.append(each.register_step_post_hook(checks.optimizer_stepped))
+        for steps in scaled:
+            learner.hooks += steps.hook()
         access.overlaps = bool(local.optimizers)
     learner.optimizer_watch = OptimizerWatch(local.optimizers)
     _joined[learner] = claims
@@ -212,6 +221,9 @@ def join(
             is_under_way,
             agreed=lambda text: next(filter(None, ranks.exchange(text)), ""),
         )
+        if restored.source == "fresh":
+            for steps in scaled:
+                steps.warm_up()
         _seed_the_process(who, learner.incarnation)
         if run.endpoint is not None:
             text = "%s joined run %r at %s; %s; Python, NumPy and torch were reseeded"
@@ -482,6 +494,14 @@ def _trained_norms(layout: Layout, weights: Weights) -> dict[str, Tensor]:
     return {name: norm.detach().clone() for name, norm in norms.items() if (norm != norm[:1]).any()}
 
 
+def _start_of(ranks: Ranks | Alone, layout: Layout, weights: Weights) -> Start:
+    """Whether this site's own weights are new or pretrained. On a slow link, the syncer only sees
+    version 0 after much of the training.
+    """
+    varied = [name for name, part in weights.items() if part.numel() and part.min() != part.max()]
+    return start_of(layout, set().union(*ranks.exchange(varied)))[0]
+
+
 def _make_processes(
     ranks: Ranks | Alone,
     local: _LocalModel,
@@ -495,10 +515,20 @@ def _make_processes(
     folder = None if path is None else path.with_name(f"{path.name}.model")
     jobs = jobs_for(ranks, run.layout, ranks.agreed(local.weights), mailbox, run.run_id, folder)
     saved = saved_versions(ranks, jobs)
+    start = _start_of(ranks, run.layout, jobs.model.tensors)
     if run.endpoint is not None:
         process = _process_name(jobs.model.device, ranks.size)
-        limits = options.max_up_mbit_s, options.tapes, options.max_alone_s
-        driver_options = DriverOptions(name, process, run.endpoint, run.terms, *limits, plan)
+        driver_options = DriverOptions(
+            name=name,
+            process=process,
+            endpoint=run.endpoint,
+            terms=run.terms,
+            max_up_mbit_s=options.max_up_mbit_s,
+            tapes=options.tapes,
+            max_alone_s=options.max_alone_s,
+            plan=plan,
+            training=kind_of_training(start, local.optimizers, plan),
+        )
         driver = LearnerDriver(driver_options, jobs, mailbox)
         driver.newest.update(saved)
     if isinstance(ranks, Alone):

@@ -171,6 +171,8 @@ class RunTerms:
     """The run's `ModelFiles.conventions`. None if no learner has sent such files."""
     layout: str = ""
     """The fingerprint of the run's layout; empty until a learner has sent one."""
+    is_factor_fixed: bool = False
+    """Whether the run file sets the factor for the learning rate. Then it has no ceiling."""
 
     def for_model(self, numel: int) -> RunTerms:
         """With the P for a model of this size, unless the run's layout has settled that."""

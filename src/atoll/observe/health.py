@@ -212,6 +212,8 @@ class Health:
             )
             return STOPPED, _lines(status["trouble"], waiting or late, status["degraded"])
         low_shares = self._shares.warning(now_s, status["learners"], self._period(status))
+        if status.get("pause"):  # the work is carried into the next round
+            low_shares = ""
         risen = self._risen_loss(status) or self._loss_gap(status)
         # What the syncer knows about itself comes first. Of the symptoms, one is enough.
         symptom = self._left_behind(now_s, status) or status["degraded"] or low_shares or risen

@@ -78,7 +78,8 @@ class LearnerNode:
         self.leases, self.repeats = LeaseReader(), 0
         self.world.payload.start(self.name)
         process, plan = f"{self.name}#{self.life}", self.world.payload.plan(self.name)
-        self.tell(ev.JoinAsked(process, plan, may_use_own=bool(self.island.weights)))
+        training = self.world.payload.training(self.name)
+        self.tell(ev.JoinAsked(process, plan, bool(self.island.weights), training))
         self._schedule_step()
 
     def kill(self) -> None:

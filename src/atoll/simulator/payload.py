@@ -5,6 +5,7 @@ from __future__ import annotations
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
 from atoll.core.plans import SitePlan
+from atoll.core.scaling import FINE_TUNE
 
 
 class Payload:
@@ -20,6 +21,10 @@ class Payload:
     def plan(self, learner: str) -> SitePlan | None:
         """What the learner's config says, if it has one."""
         return None
+
+    def training(self, learner: str) -> str:
+        """What kind of training it does: a code from `core/scaling.py`."""
+        return FINE_TUNE
 
     def start(self, learner: str) -> None:
         """A process of this learner starts, with new parameters."""

@@ -237,6 +237,7 @@ class SyncerSettings:
             "strategy": self.strategy,
             "tile_numel": self.tile_numel,
             "seed": self.seed,
+            "is_factor_fixed": run.rate_factor != AUTO,
             "data": {
                 "dataset_items": run.dataset_items,
                 "lease_items": run.lease_items,
@@ -267,6 +268,9 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
         del merge["rule"]
         names = (each.name for each in fields(OuterSettings))
         auto_keys = ("rule", *(name for name in names if name not in outer))
+    has_own_outer_step = not auto_keys or bool(outer)
+    if has_own_outer_step and run.get("rate_factor", AUTO) == AUTO:
+        run["rate_factor"] = 1.0  # the factor was measured with the default outer step
     merging = _build(MergeSettings, merge)
     defaults = (merging.rule, *OUTER_FOR_RULE[merging.rule])
     return SyncerSettings(
@@ -333,4 +337,7 @@ def _choices(kind: Any, error: str) -> str:
         return ""
     for name in found[1].split("."):
         kind = get_type_hints(kind)[name]
-    return f": use one of {', '.join(get_args(kind))}"
+    choices = get_args(kind)
+    if float in choices:
+        return f": use a number, or {AUTO}"
+    return f": use one of {', '.join(choices)}"

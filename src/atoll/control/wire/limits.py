@@ -13,6 +13,7 @@ from dataclasses import fields, is_dataclass
 from typing import Any
 
 from atoll.core.ids import is_name
+from atoll.core.settings import LARGEST_FACTOR
 
 LARGEST = (1 << 53) - 1
 """The largest integer that every JSON parser can represent exactly."""
@@ -61,7 +62,8 @@ _LIMITS: dict[str, Limit] = {
     "position": _text(4096),
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "data", "hint"), _CODE.fullmatch),
-    "coding": _CODE.fullmatch,
+    **dict.fromkeys(("coding", "training"), _CODE.fullmatch),
+    "rate_factor": _from(1, LARGEST_FACTOR),
     "figures": _are_figures,
 }
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}

@@ -58,6 +58,7 @@ from atoll.core.learner.state import (
     LearnerState,
 )
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
+from atoll.core.scaling import SCALED
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.causes import TOLD, TOO_SLOW, sentence
 from atoll.core.syncer.contributions import BEYOND_TIME_S
@@ -69,8 +70,6 @@ MAX_NON_FINITE = 3
 """After this many cuts in a row with infinite or NaN values, the learner gives up."""
 UNCOUNTED_S = 1800.0
 """A learner whose link is too slow gives up after this long without a merge of its work."""
-FEW_MERGES = 4
-"""A run with fewer merges per fragment gets a warning."""
 LAST_VERSIONS_S = 300.0
 """After the end of a run, how long to wait for its last versions while none of them arrives."""
 NO_FINAL_MODEL = "no_final_model"
@@ -248,7 +247,11 @@ class LearnerCore:
                 self._refuse("unasked", "already joining")
             case ev.JoinAsked():
                 state.enter(JOINING)
-                state.process, state.plan = event.process, event.plan
+                state.process, state.plan, state.training = (
+                    event.process,
+                    event.plan,
+                    event.training,
+                )
                 state.own = UNREAD if event.may_use_own else UNUSED
                 state.beat_at_s = state.now_s + self.settings.beat_s
                 self._out.add(CONNECT)
@@ -304,7 +307,13 @@ class LearnerCore:
         who = (state.name, state.process, self.layout, state.said)
         if not state.incarnation:
             # The learner is asking for a new life, so it reports nothing about the old one.
-            asking = msg.Standing(*who, epoch=state.epoch, versions=state.versions, plan=state.plan)
+            asking = msg.Standing(
+                *who,
+                epoch=state.epoch,
+                versions=state.versions,
+                plan=state.plan,
+                training=state.training,
+            )
             self._out.add(fx.Say(asking, Reason("asks")))
             return
         sending, sent = self._fragments.cuts()
@@ -401,6 +410,9 @@ class LearnerCore:
         state.begun = state.begun or news.phase != INITIAL
         state.paced_steps, state.initial_digest = news.period, news.initial_digest
         state.coding = news.coding
+        if news.rate_factor != state.rate_factor:
+            state.rate_factor = news.rate_factor
+            self._out.note("scaling", SCALED.format(news.rate_factor))
         state.initialise = news.initialise and not state.begun
         if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
             state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
@@ -423,8 +435,6 @@ class LearnerCore:
             if each.lease not in state.leases:
                 state.leases = [*state.leases, each.lease][-LEASES_REMEMBERED:]
                 self._out.add(fx.UseLease(each, Reason("granted", f"lease {each.lease}")))
-        if any(each.call for each in news.fragments):
-            self._warn_of_few_merges()
 
     def _watch_counting(self, news: msg.News) -> None:
         """Call this before the news about fragments is applied."""
@@ -495,32 +505,6 @@ class LearnerCore:
             state.taken = []
         # A learner without a life only reports to ask for one, and once per beat is enough.
         self._must_report = bool(state.incarnation) and (stepped or bool(event.cuts))
-
-    def _warn_of_few_merges(self) -> None:
-        """Warn once, early in the run, if the budget is too small for enough merges.
-
-        With 40 steps per learner and H = 24, each fragment is merged only twice, so the learners
-        practically train alone. A smaller H helps, unless merges are slow.
-        """
-        state, settings, tau = self.state, self.settings, self.state.tau
-        if state.is_warned or not (state.budget and state.tokens):
-            return
-        per_step = 1.0 if state.in_steps else state.tokens / state.steps
-        num_steps = round(state.budget / per_step / settings.M)
-        by_time = num_steps // min(settings.H, 2 * tau)
-        if min(settings.rounds_within(num_steps), by_time) >= FEW_MERGES:
-            return
-        state.is_warned = True
-        text = f"the budget allows only {num_steps} steps per learner, "
-        if by_time < FEW_MERGES:
-            text += f"and a merge takes {tau} of them: raise the budget, or make merges faster"
-        else:
-            H = max(1, num_steps // FEW_MERGES)
-            text += f"too few for H = {settings.H}: start the run with H = {H}"
-            text += f" and P = {H}" if settings.P > H else ""
-        self._out.note(
-            "few_merges", f"{text}. Otherwise each learner will mostly train in isolation"
-        )
 
     # ------------------------------------------------------------ leaving
 

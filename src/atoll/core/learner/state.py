@@ -165,6 +165,9 @@ class LearnerState:
     troubles: list[str] = field(default_factory=list)
     """This learner's own problems, as codes from `causes.py`."""
     plan: SitePlan | None = None
+    training: str = ""
+    rate_factor: float = 1.0
+    """What the run multiplies the learning rate by."""
     warning: str = ""
     """What the syncer last found wrong with this learner's work."""
     uncounted_since_s: float = NEVER
@@ -192,8 +195,6 @@ class LearnerState:
     """How much of the run's budget is merged, in tokens or steps."""
     budget: int = 0
     in_steps: bool = False
-    is_warned: bool = False
-    """Whether the user has been warned about too few merges."""
     finishing: bool = False
     ended_why: str = ""
     """Why the run ended, if it has. Each download that moves puts off `end_at_s`, the deadline for

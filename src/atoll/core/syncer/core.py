@@ -27,6 +27,7 @@ this round from a's side.
     members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
                                         claims are trusted)
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
+    scaling.py   the learning rate      with rising_loss.py (whether it is too high)
     phases.py    from version 0 to the end of the run
     leases.py    who trains on what
     news.py      what learners are told
@@ -56,7 +57,7 @@ from atoll.core import messages as msg
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings, check_together
-from atoll.core.syncer import guests, pacing, shares
+from atoll.core.syncer import guests, pacing, scaling, shares
 from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.leases import LEASES_AHEAD
@@ -211,12 +212,16 @@ class SyncerCore:
             state.count_tokens(member, said.tokens, said.step)
             member.step, member.pace_s, member.stepped_s = said.step, said.pace_s, now_s
             site = state.sites.get(member.name)
-            if site and "loss" in said.figures and shares.is_open(state, self.run):
-                site.signs.add_loss(said.figures["loss"], state.lowest_loss)
+            if site and "loss" in said.figures:
+                site.losses.add(said.figures["loss"])
+                if shares.is_open(state, self.run):
+                    site.signs.add_loss(said.figures["loss"], state.lowest_loss)
         changed = (is_newer and self._update_busy(member)) or is_back
         if changed:
             self._rounds.presence_changed(member)
         is_due = stepped and state.schedule.report(member.name, said.step)
+        if now_s >= state.scaled_s + scaling.EVERY_S:
+            scaling.update(state, self.settings, self.run, self._out)
         may_be_free = pacing.update(state, self.settings, self.run, self._out)
         if changed:
             self._rounds.close_and_call()

@@ -52,12 +52,12 @@ class Signs:
     @property
     def loss(self) -> float:
         """Its recent mean loss; infinite until there are a few."""
-        return _mean(self.losses[-8:]) if self.num_losses >= min(MARGINS) else math.inf
+        return mean_of(self.losses[-8:]) if self.num_losses >= min(MARGINS) else math.inf
 
     @property
     def seems_opposed(self) -> bool:
         """Whether its work has been opposed so far, although that may still be chance."""
-        return 0 < len(self.cosines) < MAX_COSINES and _mean(self.cosines) < OPPOSED
+        return 0 < len(self.cosines) < MAX_COSINES and mean_of(self.cosines) < OPPOSED
 
     def add_loss(self, loss: float, lowest: float) -> None:
         """Note a reported loss. A loop that doesn't report one in every step repeats the last."""
@@ -70,8 +70,8 @@ class Signs:
         if len(self.cosines) >= MAX_COSINES:
             return False
         self.cosines.append(cosine)
-        limit = min(OPPOSED, -SURE * _noise(self.cosines) / math.sqrt(len(self.cosines)))
-        return len(self.cosines) >= MIN_COSINES and _mean(self.cosines) < limit
+        limit = min(OPPOSED, -SURE * noise_of(self.cosines) / math.sqrt(len(self.cosines)))
+        return len(self.cosines) >= MIN_COSINES and mean_of(self.cosines) < limit
 
     def is_far_above(self, lowest: Signs, spent: int, length: int) -> bool:
         """Whether this site's loss is far above that of the site with the lowest."""
@@ -79,21 +79,23 @@ class Signs:
             return False
         before = self.lowest[:1] * LAG_STEPS + self.lowest
         gaps = [own - low for own, low in zip(self.losses, before, strict=False) if low < math.inf]
-        noise = max(_noise(self.losses), _noise(lowest.losses))
+        noise = max(noise_of(self.losses), noise_of(lowest.losses))
         return any(
-            _mean(gaps[-count:]) > margin * (1 + abs(lowest.loss)) + SURE * noise / math.sqrt(count)
+            mean_of(gaps[-count:])
+            > margin * (1 + abs(lowest.loss)) + SURE * noise / math.sqrt(count)
             for count, margin in MARGINS.items()
             if len(gaps) >= count
         )
 
 
-def _mean(values: list[float]) -> float:
+def mean_of(values: list[float]) -> float:
+    """The mean of reported figures, however large they are."""
     return math.fsum(each / len(values) for each in values)  # divided first, against overflow
 
 
-def _noise(values: list[float]) -> float:
+def noise_of(values: list[float]) -> float:
     """The standard deviation around a trend, estimated from the changes between neighbours."""
     changes = [abs(new - old) for old, new in pairwise(values)]
     return (
-        0.886 * _mean(changes) if changes else math.inf
+        0.886 * mean_of(changes) if changes else math.inf
     )  # the factor is for a normal distribution

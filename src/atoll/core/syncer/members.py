@@ -27,7 +27,7 @@ from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import NO_LENGTH, NO_LENGTH_YET, difference
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
-from atoll.core.syncer import shares
+from atoll.core.syncer import scaling, shares
 from atoll.core.syncer.causes import DISPUTED, sentence
 from atoll.core.syncer.guests import has_trusted
 from atoll.core.syncer.phases import Phases
@@ -112,6 +112,8 @@ class Members:
         }
         if name in state.guests:
             fields["guest"] = "yes"
+        if said.training:
+            fields["training"] = said.training
         if said.plan:
             fields |= said.plan.to_record()
             if said.plan.steps and name not in state.guests and state.phase != ENDED:
@@ -208,6 +210,7 @@ class Members:
         place = f", replacing {member.in_place_of}" if member.in_place_of else ""
         self.out.note("joined", f"{name} joined{place}")
         self._let_in(member)
+        scaling.update(state, self.settings, self.run, self.out)  # in time for its first step
         if (length := state.length(self.run)) != length_before:
             self.out.note("length", f"with {name}'s config and data, the run has {length:,} steps")
         is_expected = is_new and not member.in_place_of and len(state.processes) <= self.settings.M

@@ -38,6 +38,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import TOO_SLOW, sentence, slow_links
 from atoll.core.syncer.roster import Member
+from atoll.core.syncer.scaling import too_short
 from atoll.core.syncer.state import Fragment, SyncerState
 
 LONGEST_SENTENCE = 1000
@@ -82,11 +83,12 @@ def news_for(
                 for each in [lease.piece]
             ]
         ),
-        warning=member.warning or _link_warning(state, member),
+        warning=member.warning or _link_warning(state, member) or too_short(state, settings, run),
         period=state.paced_steps,
         initial_digest=state.initial_digest,
         is_too_slow=member.name in state.pace.too_slow,
         coding=state.pace.up_coding(member.name),
+        rate_factor=state.rate_factor,
     )
 
 

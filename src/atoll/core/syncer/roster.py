@@ -65,6 +65,8 @@ class Member:
     merged_s: float = 0.0
     """When its work was last merged or when it last became live, whichever is later."""
     plan: SitePlan | None = None
+    training: str = ""
+    """What it said about its training: a code from `core/scaling.py`."""
     warning: str = ""
     """What is wrong with its work, for the people at that site."""
     outliers: int = 0

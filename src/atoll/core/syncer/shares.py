@@ -141,7 +141,7 @@ def counted(
     limit = last + settings.period_steps(fragment.version, fragment.paced_steps)
     gained = {each: min(offered[each], max(0.0, limit - before[each])) for each in shares}
 
-    step_weight = _step_weight(state, shares, data)
+    per_step = step_weight(state, settings, run)
     # Together the trusted ones keep their weight, so the guests' share of the merge is unchanged.
     weight = math.fsum(each.weight for each in ours) / len(ours)
 
@@ -149,19 +149,21 @@ def counted(
         if (source := data.get(each.cut.id.learner)) is None:
             return each
         counts = gained[source] / offered[source]
-        scale = each.scale * counts * step_weight * len(ours)
+        scale = each.scale * counts * per_step * len(ours)
         return replace(each, weight=weight, scale=scale, counts=counts)
 
     leads = tuple((each, max(0.0, before[each] + gained[each] - last)) for each in shares)
     return tuple(map(scaled, contributions)), leads
 
 
-def _step_weight(state: SyncerState, shares: dict[str, float], data: dict[str, str]) -> float:
+def step_weight(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
     """The weight of a counted step: 1/M with equal shares and speeds.
 
     It is larger if some sites are slow, so that the model moves as far as the sites do on average.
     But no data ever gets more than the mean of its sites' work, which would amplify their noise.
     """
+    shares = shares_of(state, settings, run)
+    data = {name: data_of(name, site, run) for name, site in expected(state).items()}
     speeds = dict.fromkeys(shares, 0.0)
     for member in state.roster.live():
         if member.name in data and member.pace_s:

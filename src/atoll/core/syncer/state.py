@@ -5,8 +5,8 @@ The state consists of plain values that can be saved and restored. Records chang
 
 Kinds of records: `incarnation` (a life began, and ended the one before it), `departed` (a life
 ended), `retired` (a missing site isn't expected back), `grant` and `done` (leases), `phase`,
-`unlike` (see `shares.py`). When a life ends, its leases are freed without records of their own.
-`Rounds` handles the records of merges.
+`unlike` (see `shares.py`), `back_off` (see `scaling.py`). When a life ends, its leases are freed
+without records of their own. `Rounds` handles the records of merges.
 
 **Missing sites.** The run expects every site that has joined to stay until the site's loop ends on
 its own, somebody retires the site, or a new site replaces it. Until then a site that is gone is
@@ -41,6 +41,7 @@ from atoll.core.syncer.contributions import are_steps_credible, capped_sum, cred
 from atoll.core.syncer.leases import DataPiece, LeaseBook
 from atoll.core.syncer.likeness import Signs
 from atoll.core.syncer.quorum import Round
+from atoll.core.syncer.rising_loss import LossWatch
 from atoll.core.syncer.roster import LEFT, Member, Roster, new_member
 from atoll.core.syncer.schedule import Schedule
 
@@ -58,7 +59,7 @@ RIVALRY_S = 60.0
 """How long the status mentions a process after it was last refused."""
 REMEMBERED = 4096
 """How many former processes to remember."""
-RECORDS = ("incarnation", "departed", "retired", "grant", "done", "phase", "unlike")
+RECORDS = ("incarnation", "departed", "retired", "grant", "done", "phase", "unlike", "back_off")
 """The kinds of records that `SyncerState.apply` knows."""
 
 
@@ -195,6 +196,7 @@ class TrustedSite:
     """Its steps that are in the model, averaged over fragments. `counted` of them count in full."""
     counted: float = 0.0
     signs: Signs = field(default_factory=Signs)
+    losses: LossWatch = field(default_factory=LossWatch)
 
 
 @dataclass(slots=True)
@@ -294,6 +296,15 @@ class SyncerState:
     """How much longer the run is, for data that was behind."""
     held_since_s: float = NEVER
     """Since when no merged work has counted."""
+
+    first_training: str = ""
+    """What the first trusted site said about its training. Later sites may have loaded a checkpoint
+    of this run, and can't tell that the model was new. This and the rest are for `scaling.py`."""
+    rate_factor: float = 1.0
+    highest_factor: float = NEVER
+    """Finite once the loss has shown that the factor was too high."""
+    scaled_s: float = 0.0
+    """When the factor was last worked out."""
 
     def length(self, run: RunSettings) -> int:
         """The budget in force: the run file's or else the plans', and what `shares.py` adds."""
@@ -396,6 +407,10 @@ class SyncerState:
                 self._set_phase(fields)
             case "unlike":
                 self.unlike_why, self.extra = fields["why"], int(fields["extra"])
+            case "back_off":
+                self.highest_factor = float(fields["factor"])
+                for site in self.sites.values():
+                    site.losses.losses = []  # judge the new factor by new losses
 
     def _begin_life(self, fields: dict[str, str], settings: ProtocolSettings) -> None:
         name, process = fields["learner"], fields["process"]
@@ -417,11 +432,17 @@ class SyncerState:
         if old is not None:
             self.forget(old)
             member.came_s, member.in_place_of = old.came_s, old.in_place_of
+        member.training = fields.get("training", "")
+        if "guest" not in fields and not self.sites:
+            self.first_training = member.training
         member.plan, site = SitePlan.from_record(fields), self.sites.pop(name, None)
         if "guest" not in fields:
             site = site or TrustedSite(signs=Signs(joined_at=self.spent))
             site.data, site.rows = (member.plan.data, member.plan.rows) if member.plan else ("", 0)
             remember(self.sites, name, site)
+        if is_new and "guest" not in fields:  # with its data in the model, others' losses may rise
+            for other in self.sites.values():
+                other.losses = LossWatch()
         if is_new:
             member.came_s = self.new_site_s = self.now_s
             member.in_place_of = next((e for e in self.missing if self.may_replace(name, e)), "")

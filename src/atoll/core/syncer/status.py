@@ -8,7 +8,7 @@ from typing import TypedDict
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import pacing, shares
+from atoll.core.syncer import pacing, scaling, shares
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.guests import has_trusted, limited, trusted_live
 from atoll.core.syncer.quorum import Round
@@ -43,6 +43,9 @@ class CoreStatus(TypedDict, total=False):
     counting: str
     """Whether work counts by tokens or by shares, and why."""
     by_shares: bool
+    rate_factor: float
+    scaling: str
+    """What the sites multiply their learning rate by, and why."""
     seen: dict[str, dict[str, float]]
     """See `shares.seen`."""
     leases_held: int
@@ -67,6 +70,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         left_s = state.new_site_s + run.max_away_s - state.now_s
         too_few = shares.HALF_KEPT.format(math.ceil(left_s))
     waiting = _why_stalled(state, settings, run) or _why_held(state, run)
+    if not (pause or waiting) and pacing.is_paused(state):
+        pause = "merging pauses until every link has been measured"
     waiting = "" if pause else waiting or _why_delayed(state, settings)
     return {
         "run": run.run,
@@ -79,9 +84,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or away
         or state.disagreement()
         or _limited_guests(state, settings)
+        or scaling.too_short(state, settings, run)
         or too_few
         or _downloading(state)
-        or ("merging pauses until every link has been measured" if pacing.is_paused(state) else "")
         or pace,
         "period": max(settings.H, state.paced_steps),
         "pace": pace,
@@ -101,6 +106,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "budget_steps": 0 if run.budget_tokens else state.length(run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
+        "rate_factor": state.rate_factor,
+        "scaling": scaling.explained(state, run),
         "seen": shares.seen(state, settings, run),
         "leases_held": len(book.leases()),
         "repeated_items": book.repeats,

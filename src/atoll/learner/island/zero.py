@@ -156,6 +156,7 @@ class ZeroSteps(Optimizer):
         super().__init__([torch.empty(0, device=HOST)], zero.optimizer.defaults)
         self._zero, self._step, self.state = zero, zero.step, zero.optimizer.state
         self._flats = flats
+        self.inner_name = type(zero.optimizer).__name__
         # Stage 3 fills its groups only during a step.
         rest = [] if any(each["params"] for each in zero.optimizer.param_groups) else flats
         self.param_groups = [*zero.optimizer.param_groups, {"params": rest}]

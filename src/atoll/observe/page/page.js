@@ -244,6 +244,7 @@ function drawTables() {
   setText($("waiting"), status.waiting);
   setText($("merging"), status.merging || "");
   setText($("counting"), status.counting || "");
+  setText($("scaling"), status.scaling || "");
   fill(
     "fragments",
     (status.fragments || []).map((each) => [

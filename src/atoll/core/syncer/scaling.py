@@ -1,0 +1,155 @@
+"""The factor for the sites' learning rate, so that a config gives the model that it gives alone.
+
+Atoll divides a config's steps among the sites, and averages their work. With 120 steps and four
+sites, each takes 30, so the model moves only as far as one machine does in 30 steps. To make up for
+that, every site multiplies its learning rate by
+
+    factor = 0.7 * M,    M = 1 / sum(share ** 2)
+
+A site's share is its part of the trusted sites' tokens. M is the *effective* number of sites:
+
+    tokens per second     M     factor
+    1, 1, 1, 1            4.0   2.8
+    1, 1, 1, and one away 3.0   2.1
+    8, 1, 1, 1            1.8   1.3     the fast site takes most of the steps anyway
+
+With unlike data, M is 1 over the weight of a counted step (`shares.py`). That is the same for equal
+sites. Guests use the factor too, but don't change it.
+
+**If the loss rises** at most of the sites (`rising_loss.py`), the factor is halved for the
+rest of the run, and again if that isn't enough. It never falls below 1.
+
+Only fine-tunes are scaled, and only with optimizers for which that has been measured. A new model
+has large outer steps instead (docs/decisions/0063).
+"""
+
+from __future__ import annotations
+
+import math
+
+from atoll.core.reasons import Reason
+from atoll.core.scaling import FACTOR_PER_SITE, FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import shares
+from atoll.core.syncer.journal import Journal
+from atoll.core.syncer.roster import AWAY, Member
+from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
+
+MOST_SITES = 8
+"""More sites don't raise the factor further, because nothing larger has been measured."""
+NOTICEABLE = 1.1
+"""The factor only changes by this ratio or more. Step times jitter, and each change is logged."""
+EVERY_S = 1.0
+FEWEST_STEPS = 12
+"""With fewer steps for each site, no factor makes up for them."""
+LEFT_ALONE = {
+    UNCHECKED: "{who} doesn't train with a single Adam or SGD optimizer",
+    REWARDS: "{who} seems to learn by reinforcement",
+    "": "{who} has an older version of Atoll",
+}
+
+
+def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
+    """Work out the factor again, and tell everybody if it has changed."""
+    state.scaled_s = state.now_s
+    if state.phase not in (INITIAL, TRAINING):
+        return
+    if run.rate_factor == "auto" and state.rate_factor > 1 and _has_loss_risen(state):
+        fields = {"factor": str(max(1.0, round(state.rate_factor / 2, 1)))}
+        out.record("back_off", fields, Reason("back_off", "the loss has risen"), wait=False)
+    old, new = state.rate_factor, _factor(state, settings, run)
+    is_close = max(old, new) < NOTICEABLE * min(old, new)
+    is_exact = new == 1 or run.rate_factor != "auto"
+    if new == old or (is_close and not is_exact):
+        return
+    state.rate_factor = new
+    out.note("scaling", explained(state, run))
+    out.notify(state.roster.members)
+
+
+def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
+    if run.rate_factor != "auto":
+        return run.rate_factor
+    if _why_left_alone(state):
+        return 1.0
+    num_sites = min(MOST_SITES, _effective_sites(state, settings, run))
+    return max(1.0, min(state.highest_factor, round(FACTOR_PER_SITE * num_sites, 1)))
+
+
+def _has_loss_risen(state: SyncerState) -> bool:
+    """A single site may have a fault of its own, or a stretch of hard data."""
+    watches = [state.sites[m.name].losses for m in _trusted(state) if m.state != AWAY]
+    reporting = [watch for watch in watches if watch.limit < math.inf]
+    num_risen = len([watch for watch in reporting if watch.has_risen])
+    return 2 * num_risen > len(reporting)
+
+
+def _trusted(state: SyncerState) -> list[Member]:
+    return [member for member in state.roster.everybody() if member.name in state.sites]
+
+
+def _why_left_alone(state: SyncerState) -> str:
+    """Why this run isn't scaled; empty if it is."""
+    if state.first_training == NEW_MODEL:
+        return "the model is new"
+    if state.first_training == "":
+        return "no trusted site has said that the run is a fine-tune"
+    for member in _trusted(state):
+        if member.training not in (FINE_TUNE, NEW_MODEL):
+            return LEFT_ALONE.get(member.training, LEFT_ALONE[UNCHECKED]).format(who=member.name)
+    return ""
+
+
+def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
+    if shares.are_in_force(state, run) and shares.expected(state):
+        return 1 / shares.step_weight(state, settings, run)
+    # A site that evaluates will soon be back. One that can't keep up with its downloads won't.
+    members = [
+        member
+        for member in _trusted(state)
+        if member.state != AWAY and member.name not in state.pace.too_slow
+    ]
+    speeds = [
+        member.tokens / member.step / member.pace_s
+        for member in members
+        if member.tokens and member.step and member.pace_s
+    ]
+    # A site that is about to take its first steps counts like the average site.
+    starting = [m for m in members if not m.pace_s and not m.said.backlog]
+    usual = math.fsum(speeds) / len(speeds) if speeds else 1.0
+    speeds += [usual] * len(starting)
+    whole = math.fsum(speeds)
+    return 1 / math.fsum((speed / whole) ** 2 for speed in speeds) if speeds else 1.0
+
+
+def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """A warning if the run is too short for its number of sites."""
+    num_sites, length = max(settings.M, len(_trusted(state))), state.length(run)
+    step_size = state.usual_step[0] if run.unit == "tokens" else 1
+    may_grow = len(state.plans) < settings.M and any(plan.epochs for plan in state.plans.values())
+    if num_sites == 1 or may_grow or not (length and step_size):
+        return ""
+    steps_each = math.ceil(length / step_size / num_sites)
+    if steps_each >= FEWEST_STEPS:
+        return ""
+    return (
+        f"this run is too short for {num_sites} sites: each gets about {steps_each} steps, so "
+        "expect a weaker model than on one machine. Use fewer sites, or more steps"
+    )
+
+
+def explained(state: SyncerState, run: RunSettings) -> str:
+    """The factor and its reason, for the log and the page."""
+    if state.rate_factor == 1:
+        text = "the sites use their configs' learning rate"
+    else:
+        text = f"the sites multiply their learning rate by {state.rate_factor:g}"
+    if run.rate_factor != "auto":
+        return f"{text}, as the run file's settings ask"
+    if why := _why_left_alone(state):
+        return f"{text}, because {why}"
+    if state.rate_factor >= state.highest_factor:
+        return f"{text}, because the loss rose with a higher factor"
+    if state.rate_factor == 1:
+        return f"{text}, because one site does most of the work"
+    return f"{text}, because they divide the run's steps ([run] rate_factor = 1 turns this off)"

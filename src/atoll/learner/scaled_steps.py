@@ -1,0 +1,163 @@
+"""Changes an optimizer's settings for the duration of each step.
+
+A fine-tune's sites multiply their learning rate by the run's factor (`core/syncer/scaling.py`).
+They also shorten Adam's momentum, so that it spans the same share of the run as on one machine:
+with four sites, a beta1 of 0.9 becomes 0.9 ** 4 = 0.66. And an optimizer that has lost its state
+warms up again.
+
+**The ceiling.** A rate that is already high can't be multiplied: MiniLM stops learning at 1.7e-3.
+Adam changes every weight by about the rate, so a layer's output changes with the rate times its
+width. The factor therefore never lifts Adam's rate above 0.12 / width. For MiniLM, which is 384
+wide, that is 3.1e-4. With a factor of 2.8:
+
+    the scheduler's rate   5e-5     2e-4     1e-3
+    the step's rate        1.4e-4   3.1e-4   1e-3
+
+The settings are put back after the step. So schedulers, loggers and the trainer's checkpoints only
+ever see what the config says.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+import sys
+from collections.abc import Callable, Sequence
+from statistics import median
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from atoll.core.plans import SitePlan
+from atoll.core.scaling import FACTOR_PER_SITE, FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
+from atoll.tensors.layout import Layout
+from atoll.tensors.settings import Start
+
+REWARM_STEPS = 20
+"""Number of warm-up steps after a fresh start."""
+CHECKED = re.compile(r"(Paged|Fused|DeepSpeedCPU)?(AdamW?|SGD)(\d+bit|Fp8)?")
+"""The names of plain Adam and SGD in torch, bitsandbytes, torchao, apex and DeepSpeed."""
+CEILING_TIMES_WIDTH = 0.12
+"""roberta-base, which is 768 wide, learned at 1.7e-4, and collapsed for good at 3.4e-4."""
+ADAPTER_TIMES = 10
+"""An adapter takes about this many times the rate of the matrix that it stands for."""
+RL_PACKAGES = ("gym", "gymnasium", "openrlhf", "torchrl", "verl")
+AT_CEILING = "the factor won't lift the learning rate above %.2g, which is high for this model"
+
+log = logging.getLogger("atoll.learner")
+
+
+def kind_of_training(start: Start, optimizers: Sequence[Optimizer], plan: SitePlan | None) -> str:
+    """What to tell the syncer, which only scales what has been measured."""
+    if start == "new":
+        return NEW_MODEL
+    if (plan and plan.is_rl) or any(package in sys.modules for package in RL_PACKAGES):
+        return REWARDS
+    if len(optimizers) != 1:
+        return UNCHECKED
+    name = getattr(optimizers[0], "inner_name", type(optimizers[0]).__name__)
+    return FINE_TUNE if CHECKED.fullmatch(name) else UNCHECKED
+
+
+def rate_ceiling(layout: Layout) -> float:
+    """The highest rate to which the factor may lift Adam's, for a model with these tensors."""
+    widths = []
+    for tensor in layout.tensors:
+        if tensor.kind == "matrix" and tensor.numel:
+            sides = (
+                tensor.shape[1:] if tensor.stacked_columns else (tensor.num_rows, tensor.row_numel)
+            )
+            shorter, longer = sorted(sides)
+            widths.append(max(shorter, longer / ADAPTER_TIMES))
+    return CEILING_TIMES_WIDTH / median(widths) if widths else math.inf
+
+
+def _scaled(rate: Any, factor: float, ceiling: float) -> Any:
+    if isinstance(rate, torch.Tensor):  # comparing it would wait for the GPU
+        return torch.maximum(rate, (rate * factor).clamp(max=ceiling))
+    return max(rate, min(rate * factor, ceiling))
+
+
+class ScaledSteps:
+    """Scales the steps of one optimizer by `factor()`."""
+
+    def __init__(
+        self, optimizer: Optimizer, factor: Callable[[], float], ceiling: float = math.inf
+    ):
+        self._optimizer, self._factor, self._ceiling = optimizer, factor, ceiling
+        self._own_settings: list[tuple[dict[str, Any], str, Any]] = []
+        """Each group, key and value that has to be put back."""
+        self._warm_steps = REWARM_STEPS
+        self._has_told = False
+
+    def hook(self) -> list[RemovableHandle]:
+        """Begin to scale. Removing the hooks ends that."""
+        return [
+            self._optimizer.register_step_pre_hook(self._before_step),
+            self._optimizer.register_step_post_hook(self._after_step),
+        ]
+
+    def warm_up(self) -> None:
+        """Use lower learning rates for the next `REWARM_STEPS` steps."""
+        self._warm_steps = 1
+
+    # Otherwise a compiled `optimizer.step` would compile Atoll too.
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_step(
+        self, _: Optimizer, args: tuple[Any, ...], options: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        # The first argument is the optimizer itself.
+        closure = args[1] if len(args) == 2 else options.get("closure")
+        if not callable(closure):
+            self._scale()
+            return args, options
+
+        def closure_then_scale() -> Any:
+            self._put_back()
+            loss = closure()  # Lightning's whole training step, which may log the rate
+            self._scale()
+            return loss
+
+        if len(args) == 2:
+            return (args[0], closure_then_scale), options
+        return args, options | {"closure": closure_then_scale}
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_step(self, *_: object) -> None:
+        self._put_back()
+        self._warm_steps = min(REWARM_STEPS, self._warm_steps + 1)
+
+    def _scale(self) -> None:
+        self._put_back()  # in case the last step raised
+        factor, warmth = self._factor(), self._warm_steps / REWARM_STEPS
+        if factor == warmth == 1:
+            return
+        self._tell_of_ceiling(factor)
+        for group in self._optimizer.param_groups:
+            is_adam = "betas" in group
+            if group.get("lr") is not None:
+                rate = _scaled(group["lr"], factor, self._ceiling if is_adam else math.inf)
+                self._change(group, "lr", rate * warmth)
+            if is_adam and factor > 1:
+                beta1, *others = group["betas"]
+                self._change(group, "betas", (beta1 ** (factor / FACTOR_PER_SITE), *others))
+
+    def _tell_of_ceiling(self, factor: float) -> None:
+        group = self._optimizer.param_groups[0]
+        if self._has_told or factor == 1 or "betas" not in group:
+            return
+        if isinstance(group["lr"], float) and group["lr"] * factor > self._ceiling:
+            self._has_told = True
+            log.info(AT_CEILING, self._ceiling)
+
+    def _change(self, group: dict[str, Any], key: str, value: Any) -> None:
+        self._own_settings.append((group, key, group[key]))
+        group[key] = value
+
+    def _put_back(self) -> None:
+        while self._own_settings:
+            group, key, value = self._own_settings.pop()
+            group[key] = value

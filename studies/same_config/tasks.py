@@ -1,0 +1,175 @@
+"""Fine-tunes of real pretrained models, with the defaults of Hugging Face's Trainer: AdamW without
+weight decay, clipping at 1, and a rate that falls linearly, without a warm-up.
+"""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import SGD, AdamW, Muon, Optimizer
+
+from atoll.train.step import build_optimizer
+from finetuning.models import load
+from finetuning.runs import Run
+from finetuning.texts import Texts, load_texts
+from own_data import tasks
+from own_data.tasks import PER_KIND, Task, definitions
+
+CONTEXT = 64
+HELD_OUT_WINDOWS = 12
+"""For each of the four kinds of text."""
+
+
+class FineTune(Task):
+    """`rate_peak` and `budget_steps` are the config's. The study sets them for each run."""
+
+    rate_peak: float
+    base: nn.Module
+
+    def model(self) -> nn.Module:
+        return copy.deepcopy(self.base)
+
+    def optimizers(self, model: Any) -> list[Optimizer]:
+        trained = [each for each in model.parameters() if each.requires_grad]
+        return [AdamW(trained, self.rate_peak, weight_decay=0, fused=True)]
+
+    def rate(self, progress: float) -> float:
+        return 1 - progress
+
+
+class LanguageModel(FineTune):
+    """Learns Python's manual and library. The score is the held-out loss."""
+
+    batch_size, digits = 2, 3
+
+    def __init__(self, base: nn.Module, texts: Texts):
+        self.base, self.windows = base, torch.cat(list(texts.train.values()))
+        self.parts = torch.zeros(len(self.windows))
+        self.held_out = [
+            windows[:: len(windows) // HELD_OUT_WINDOWS][:HELD_OUT_WINDOWS]
+            for windows in texts.held_out.values()
+        ]
+
+    def loss(self, model: Any, rows: Tensor) -> Tensor:
+        loss: Tensor = model(input_ids=self.windows[rows], labels=self.windows[rows]).loss
+        return loss
+
+    def score(self, model: Any) -> float:
+        losses = [float(model(input_ids=ids, labels=ids).loss) for ids in self.held_out]
+        return sum(losses) / len(losses)
+
+
+class WholeModel(LanguageModel):
+    """All of SmolLM2-135M."""
+
+    name = "SmolLM2-135M"
+
+    def __init__(self) -> None:
+        from transformers import AutoModelForCausalLM, AutoTokenizer
+
+        source = "HuggingFaceTB/SmolLM2-135M"
+        tokenizer = AutoTokenizer.from_pretrained(source, model_max_length=1 << 40)
+        base = AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32)
+        super().__init__(base, load_texts(tokenizer.encode, CONTEXT))
+
+
+class Lora(LanguageModel):
+    """LoRA of rank 8 in all blocks of distilgpt2. The adapters start the same with every seed."""
+
+    name, batch_size = "distilgpt2, LoRA", 1
+
+    def __init__(self) -> None:
+        super().__init__(*load(Run("together", rank=8, context=CONTEXT)))
+
+
+class Encoder(FineTune):
+    """All of MiniLM, with a new head, tells eight kinds of nouns by their definitions. The score is
+    the held-out accuracy. Tokens that never occur are removed from the embedding, to save time.
+    """
+
+    name, batch_size, digits = "MiniLM classifier", 8, 1
+    SOURCE = "sentence-transformers/all-MiniLM-L6-v2"
+
+    def __init__(self) -> None:
+        from transformers import AutoTokenizer
+
+        tokenizer = AutoTokenizer.from_pretrained(self.SOURCE)
+        options = {"padding": True, "truncation": True, "max_length": 14, "return_tensors": "pt"}
+        encoded = tokenizer(definitions(), **options)
+        self.used, self.ids = torch.unique(encoded["input_ids"], return_inverse=True)
+        self.mask, self.labels = encoded["attention_mask"], torch.arange(len(self.ids)) // PER_KIND
+        order = torch.randperm(len(self.ids), generator=torch.Generator().manual_seed(0))
+        self.ids, self.mask, self.labels = self.ids[order], self.mask[order], self.labels[order]
+        self.parts = self.labels[:-800] // 2
+        self.held_out = torch.arange(len(self.parts), len(self.ids))
+
+    def model(self) -> nn.Module:
+        from transformers import AutoModelForSequenceClassification
+
+        model = AutoModelForSequenceClassification.from_pretrained(self.SOURCE, num_labels=8)
+        table = model.get_input_embeddings()
+        table.weight = nn.Parameter(table.weight.detach()[self.used])
+        trained: nn.Module = model.train()
+        return trained
+
+    def loss(self, model: Any, rows: Tensor) -> Tensor:
+        loss: Tensor = model(self.ids[rows], self.mask[rows], labels=self.labels[rows]).loss
+        return loss
+
+    def score(self, model: Any) -> float:
+        rows = self.held_out
+        guesses = model(self.ids[rows], self.mask[rows]).logits.argmax(1)
+        return 100 * float((guesses == self.labels[rows]).float().mean())
+
+
+class Roberta(Encoder):
+    """The same with roberta-base, which is known to collapse if the rate is too high."""
+
+    name, SOURCE = "roberta-base classifier", "FacebookAI/roberta-base"
+
+
+class EncoderWithSgd(Encoder):
+    """MiniLM with SGD and a momentum of 0.9."""
+
+    name = "MiniLM classifier, SGD"
+
+    def optimizers(self, model: Any) -> list[Optimizer]:
+        return [SGD(model.parameters(), self.rate_peak, momentum=0.9, fused=True)]
+
+
+class EncoderWithMuon(Encoder):
+    """MiniLM with Muon for the blocks' matrices, at the rate that suits AdamW."""
+
+    name = "MiniLM classifier, Muon"
+
+    def optimizers(self, model: Any) -> list[Optimizer]:
+        matrices = [each for each in model.base_model.encoder.parameters() if each.dim() == 2]
+        rest = [each for each in model.parameters() if all(each is not m for m in matrices)]
+        return [
+            AdamW(rest, self.rate_peak, weight_decay=0, fused=True),
+            Muon(matrices, self.rate_peak, weight_decay=0, adjust_lr_fn="match_rms_adamw"),
+        ]
+
+    def step(self, model: Any, optimizers: list[Optimizer], rows: Tensor) -> dict[str, float]:
+        optimizers[1].zero_grad()
+        figures = super().step(model, optimizers, rows)
+        optimizers[1].step()
+        return figures
+
+
+class NewModel(tasks.NewModel):
+    """Atoll's tiny language model from random weights, with a warm-up."""
+
+    name, digits = "new tiny model", 3
+    rate_peak: float
+
+    def optimizers(self, model: Any) -> list[Optimizer]:
+        return [build_optimizer(model, replace(self.OPTIMIZER, learning_rate=self.rate_peak))]
+
+
+KINDS = (WholeModel, Lora, Encoder, Roberta, EncoderWithSgd, EncoderWithMuon, NewModel)
+TASKS = {kind.name: kind for kind in KINDS}

@@ -1,0 +1,207 @@
+"""The factor for the sites' learning rate follows the sites that do the run's work."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from atoll.core import events as ev
+from atoll.core.scaling import FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
+from atoll.core.settings import SettingsError
+from atoll.simulator.payload import Payload
+from atoll.syncer.settings import settings_from
+from pair import Run, sail
+
+
+class Loops(Payload):
+    def __init__(self) -> None:
+        super().__init__()
+        self.kinds: dict[str, str] = {}
+        self.batches: dict[str, int] = {}
+        self.losses: dict[str, float] = {}
+        self.noise, self.dice = 0.05, random.Random(0)
+
+    def figures(self, learner: str) -> dict[str, float]:
+        return {"loss": self.losses.get(learner, 2.0) + self.dice.gauss(0, self.noise)}
+
+    def training(self, learner: str) -> str:
+        return self.kinds.get(learner, FINE_TUNE)
+
+    def step(self, learner: str) -> int:
+        return self.batches.get(learner, 100)
+
+
+def started(*paces_s: float, **run: Any) -> tuple[Run, Loops]:
+    found, loops = sail(paces_s, run=run), Loops()
+    found.world.payload = loops
+    return found, loops
+
+
+def factor(run: Run) -> float:
+    """The factor that the status gives, and that every living site has heard."""
+    told = {node.core.state.rate_factor for node in run.world.learners.values() if node.alive}
+    assert told == {run.syncer.status()["rate_factor"]}
+    return told.pop()
+
+
+@pytest.mark.parametrize(
+    ("paces_s", "expected"),
+    [
+        ((1,), 1.0),
+        ((1, 1), 1.4),
+        ((1, 1, 1, 1), 2.8),
+        ((0.5, 4, 4, 4), 1.3),
+        ((1, 10), 1.0),
+    ],
+)
+def test_factor_follows_the_effective_number_of_sites(
+    paces_s: tuple[float, ...], expected: float
+) -> None:
+    run, _ = started(*paces_s)
+    assert factor(run.go(40)) == pytest.approx(expected, rel=0.1)
+
+
+def test_sites_know_the_factor_before_their_first_step() -> None:
+    run, _ = started(1, 1, 1, 1)
+    run.until(lambda: any(node.step for node in run.world.learners.values()))
+    assert factor(run) == 2.8
+
+
+def test_site_with_a_much_larger_batch_does_most_of_the_work() -> None:
+    run, loops = started(1, 1)
+    loops.batches["a"] = 800
+    assert factor(run.go(20)) == 1.0
+
+
+def test_factor_follows_a_site_that_dies_and_returns_but_not_one_that_evaluates() -> None:
+    run, _ = started(1, 1, 1, 1)
+    run.go(20)["a"].evaluate(30)
+    assert factor(run.go(20)) == 2.8
+    run["d"].kill()
+    assert factor(run.go(15)) == 2.1
+    run["d"].revive()
+    assert factor(run.go(15)) == 2.8
+
+
+def test_guests_use_the_factor_but_do_not_change_it() -> None:
+    run, loops = started(1, 1, 1, 1)
+    loops.kinds["d"] = REWARDS
+    for name in "cd":
+        run.world.syncer.tell(ev.Invited(name, is_guest=True))
+    assert factor(run.go(20)) == 1.4
+
+
+@pytest.mark.parametrize("kind", [UNCHECKED, REWARDS, "", "from_the_future"])
+def test_one_unchecked_site_keeps_the_run_unscaled_and_is_named(kind: str) -> None:
+    run, loops = started(1, 1, 1)
+    run.go(10)["c"].kill()
+    loops.kinds["c"] = kind
+    run["c"].revive()
+    assert factor(run.go(30)) == 1.0
+    assert "because c " in run.syncer.status()["scaling"]
+
+
+def test_new_model_stays_unscaled_when_all_sites_resume_from_checkpoints() -> None:
+    run, loops = started(1, 1)
+    loops.kinds = {"a": NEW_MODEL, "b": NEW_MODEL}
+    assert factor(run.go(20)) == 1.0
+    loops.kinds = {}
+    run.world.syncer.kill()
+    run.world.syncer.start()
+    for name in "ab":
+        run[name].kill()
+        run[name].revive()
+    assert factor(run.go(40)) == 1.0 and run["a"].step
+
+
+def test_restarted_syncer_keeps_the_factor() -> None:
+    run, _ = started(1, 1, 1, 1)
+    run.go(20).world.syncer.kill()
+    run.go(5).world.syncer.start()
+    assert factor(run.go(20)) == 2.8
+
+
+def test_factor_is_halved_for_good_when_the_loss_rises_at_most_sites() -> None:
+    run, loops = started(1, 1, 1, 1, data="alike")
+    run.go(40)
+    loops.losses = {"a": 3.0, "b": 3.0}
+    assert factor(run.go(20)) == 2.8
+    loops.losses["c"] = 3.0
+    run.until(lambda: run.syncer.state.rate_factor < 2.8, 8)
+    loops.losses = {}
+    run.go(2).world.syncer.kill()
+    run.go(5).world.syncer.start()
+    assert factor(run.go(60)) == 1.4
+    assert "the loss rose" in run.syncer.status()["scaling"]
+
+
+@pytest.mark.parametrize(("setting", "expected"), [("auto", 1.0), (2.0, 2.0)])
+def test_loss_that_stays_high_ends_the_scaling_unless_it_is_fixed(
+    setting: object, expected: float
+) -> None:
+    run, loops = started(1, 1, 1, 1, rate_factor=setting)
+    run.until(lambda: all(node.step for node in run.world.learners.values()))
+    loops.losses = dict.fromkeys("abcd", 6.0)
+    assert factor(run.go(15)) == expected
+
+
+def test_noisy_loss_is_not_taken_for_a_rise() -> None:
+    run, loops = started(1, 1)
+    loops.noise = 0.4
+    assert factor(run.go(1000)) == 1.4
+
+
+@pytest.mark.parametrize(("paces_s", "expected"), [((1, 1, 1, 1), 2.8), ((1, 6), 1.0)])
+def test_unlike_data_is_scaled_by_the_weight_of_its_steps(
+    paces_s: tuple[float, ...], expected: float
+) -> None:
+    run, _ = started(*paces_s, data="unlike")
+    assert factor(run.go(40)) == expected
+
+
+@pytest.mark.parametrize(
+    ("budget", "is_short"),
+    [
+        ({"budget_tokens": 0, "budget_steps": 40}, True),
+        ({"budget_tokens": 4000}, True),
+        ({"budget_tokens": 0, "budget_steps": 100}, False),
+    ],
+)
+def test_run_that_is_too_short_for_its_sites_says_so(
+    budget: dict[str, int], is_short: bool
+) -> None:
+    run, _ = started(1, 1, 1, 1, **budget)
+    said = "too short for 4 sites: each gets about 10 steps"
+    assert (said in run.go(9).syncer.status()["remark"]) == is_short
+    assert (said in run["a"].core.state.warning) == is_short
+
+
+@pytest.mark.parametrize("fixed", [1.0, 1.05, 4.0])
+def test_run_file_turns_it_off_or_fixes_it_for_any_training(fixed: float) -> None:
+    run, loops = started(1, 1, 1, rate_factor=fixed)
+    loops.kinds = dict.fromkeys("abc", NEW_MODEL)
+    assert factor(run.go(10)) == fixed
+
+
+@pytest.mark.parametrize(
+    ("tables", "expected"),
+    [
+        ({}, "auto"),
+        ({"recipe": "paper"}, 1),
+        ({"outer": {"lr": 2.0}}, 1),
+        ({"merge": {"rule": "mean"}}, 1),
+        ({"merge": {"rule": "mean"}, "run": {"run": "reef", "rate_factor": 2}}, 2),
+    ],
+)
+def test_run_with_its_own_outer_step_is_only_scaled_on_request(
+    tables: dict[str, Any], expected: object
+) -> None:
+    assert settings_from({"run": {"run": "reef"}} | tables).run.rate_factor == expected
+
+
+@pytest.mark.parametrize("wrong", [0, 0.5, 1000, float("nan"), "off"])
+def test_impossible_factor_is_refused(wrong: object) -> None:
+    with pytest.raises(SettingsError, match="rate_factor"):
+        settings_from({"run": {"run": "reef", "rate_factor": wrong}})
