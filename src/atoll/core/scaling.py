@@ -1,4 +1,4 @@
-"""The words and the one number that the syncer and the learners share for scaling a fine-tune.
+"""What the syncer and the learners both need for scaling a fine-tune's learning rate.
 
 `syncer/scaling.py` explains the rule, and `learner/scaled_steps.py` applies it.
 """
@@ -11,6 +11,6 @@ FINE_TUNE, NEW_MODEL, UNCHECKED, REWARDS = "fine_tune", "new_model", "unchecked"
 FACTOR_PER_SITE = 0.7
 """1 minus a fine-tune's outer momentum, which carries the model the rest of the way."""
 SCALED = (
-    "the learning rate is now {:g} times the config's, which the trainer goes on logging. "
-    "[run] rate_factor sets this"
+    "the learning rate is now {factor:g} times the config's, because the sites divide the run's "
+    "steps ([run] rate_factor). The trainer's own logs still show the config's rate"
 )

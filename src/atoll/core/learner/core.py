@@ -247,11 +247,8 @@ class LearnerCore:
                 self._refuse("unasked", "already joining")
             case ev.JoinAsked():
                 state.enter(JOINING)
-                state.process, state.plan, state.training = (
-                    event.process,
-                    event.plan,
-                    event.training,
-                )
+                state.process, state.plan = event.process, event.plan
+                state.training = event.training
                 state.own = UNREAD if event.may_use_own else UNUSED
                 state.beat_at_s = state.now_s + self.settings.beat_s
                 self._out.add(CONNECT)
@@ -412,7 +409,7 @@ class LearnerCore:
         state.coding = news.coding
         if news.rate_factor != state.rate_factor:
             state.rate_factor = news.rate_factor
-            self._out.note("scaling", SCALED.format(news.rate_factor))
+            self._out.note("scaling", SCALED.format(factor=news.rate_factor))
         state.initialise = news.initialise and not state.begun
         if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
             state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps

@@ -96,6 +96,5 @@ def mean_of(values: list[float]) -> float:
 def noise_of(values: list[float]) -> float:
     """The standard deviation around a trend, estimated from the changes between neighbours."""
     changes = [abs(new - old) for old, new in pairwise(values)]
-    return (
-        0.886 * mean_of(changes) if changes else math.inf
-    )  # the factor is for a normal distribution
+    # The factor is for a normal distribution.
+    return 0.886 * mean_of(changes) if changes else math.inf

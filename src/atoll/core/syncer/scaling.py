@@ -16,8 +16,8 @@ A site's share is its part of the trusted sites' tokens. M is the *effective* nu
 With unlike data, M is 1 over the weight of a counted step (`shares.py`). That is the same for equal
 sites. Guests use the factor too, but don't change it.
 
-**If the loss rises** at most of the sites (`rising_loss.py`), the factor is halved for the
-rest of the run, and again if that isn't enough. It never falls below 1.
+**If the loss rises** at most of the sites (`rising_loss.py`), the factor is halved for the rest of
+the run, and again if that isn't enough. It never falls below 1.
 
 Only fine-tunes are scaled, and only with optimizers for which that has been measured. A new model
 has large outer steps instead (docs/decisions/0063).
@@ -41,7 +41,7 @@ NOTICEABLE = 1.1
 """The factor only changes by this ratio or more. Step times jitter, and each change is logged."""
 EVERY_S = 1.0
 FEWEST_STEPS = 12
-"""With fewer steps for each site, no factor makes up for them."""
+"""With fewer steps for each site, a fragment gets at most two rounds."""
 LEFT_ALONE = {
     UNCHECKED: "{who} doesn't train with a single Adam or SGD optimizer",
     REWARDS: "{who} seems to learn by reinforcement",
@@ -90,7 +90,7 @@ def _trusted(state: SyncerState) -> list[Member]:
 
 def _why_left_alone(state: SyncerState) -> str:
     """Why this run isn't scaled; empty if it is."""
-    if state.first_training == NEW_MODEL:
+    if state.first_training == NEW_MODEL or state.is_new_model:
         return "the model is new"
     if state.first_training == "":
         return "no trusted site has said that the run is a fine-tune"
@@ -124,14 +124,15 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
 
 def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A warning if the run is too short for its number of sites."""
-    num_sites, length = max(settings.M, len(_trusted(state))), state.length(run)
+    num_sites, length = settings.M, state.length(run)
     step_size = state.usual_step[0] if run.unit == "tokens" else 1
-    may_grow = len(state.plans) < settings.M and any(plan.epochs for plan in state.plans.values())
-    if num_sites == 1 or may_grow or not (length and step_size):
+    if num_sites == 1 or not (length and step_size):
         return ""
     steps_each = math.ceil(length / step_size / num_sites)
     if steps_each >= FEWEST_STEPS:
         return ""
+    if len(state.plans) < num_sites and any(plan.epochs for plan in state.plans.values()):
+        return ""  # the run may grow with the other sites' data
     return (
         f"this run is too short for {num_sites} sites: each gets about {steps_each} steps, so "
         "expect a weaker model than on one machine. Use fewer sites, or more steps"
