@@ -281,6 +281,9 @@ def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:
                 self._cut()
                 return
             body = self.rfile.read(length)
+            if len(body) < length:  # the learner has left in the middle of its request
+                self.close_connection = True
+                return
             if presented(self.headers["Authorization"], syncer.secret) is None:
                 self._json(401, {"code": "uninvited", "sentence": "who are you"})
             elif rule is not None and rule.status:
