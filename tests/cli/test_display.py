@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from atoll.cli.display import show_report, view
+from atoll.cli.display import RunDisplay, show_report, view
+from atoll.cli.headline import data_seen
 from atoll.core.syncer.causes import MISSING, sentence
 from atoll.demo.report import Fault, Report
 from atoll.run.progress import Progress
@@ -108,3 +109,26 @@ def test_report_lists_faults_by_kind() -> None:
     ):
         assert f"│ {line} " in said
     assert REPORT.is_good and not replace(REPORT, faults=4, healed=2).is_good
+
+
+def test_file_gets_the_time_left_at_the_start_and_at_each_tenth(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    display = RunDisplay()
+    for share, left_s in [(0.0, None), (0.01, 40.0), (0.05, 38.0), (0.24, 32.0), (0.25, 31.0)]:
+        health = {"state": "healthy", "why": "b is slow", "progress": share, "left_s": left_s}
+        health |= {"tokens_per_s": 1.0, "participation": 1.0}
+        display.show(Progress(status=STATUS | {"health": health}))
+    assert capsys.readouterr().err.splitlines() == [
+        "0% of the run is done, 40 s left: b is slow",
+        "20% of the run is done, 32 s left: b is slow",
+    ]
+
+
+def test_sites_with_the_same_data_share_a_line() -> None:
+    site = {"data": "#x", "steps": 50.0, "counted": 30.0, "passes": 0.5, "share": 0.6}
+    seen = {"a": site, "b": site, "c": site | {"data": "#y", "counted": 40.0, "passes": 0.0}}
+    assert data_seen({"seen": seen, "by_shares": True}) == [
+        "the model has seen 60 steps of the data of a, b (1.0 passes), 60% of its training",
+        "the model has seen 40 steps of the data of c, 40% of its training",
+    ]

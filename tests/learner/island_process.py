@@ -43,7 +43,8 @@ def main() -> None:
                 break
             jobs = learner._processes.jobs
             for fragment, version in enumerate(jobs.versions):
-                if held.get(fragment) != version:
+                # Until every fragment has been merged, `merged` may show the learner's own model.
+                if held.get(fragment) != version and min(jobs.versions) > 0:
                     held[fragment] = version
                     with learner.merged():
                         values = gather(jobs.model.layout, fragment, tensors_of(model))

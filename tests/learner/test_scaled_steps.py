@@ -111,6 +111,18 @@ def test_factor_never_lifts_adam_above_the_ceiling(
     assert -weight.item() == pytest.approx(went)
 
 
+def test_muon_has_the_same_ceiling() -> None:
+    def length_of_step(factor: float) -> float:
+        weight = nn.Parameter(torch.zeros(2, 2))
+        optimizer = Muon([weight], 0.2)
+        ScaledSteps(optimizer, lambda: factor, ceiling=0.5).hook()
+        weight.grad = torch.eye(2)
+        optimizer.step()
+        return weight.norm().item()
+
+    assert length_of_step(3.0) / length_of_step(1.0) == pytest.approx(0.5 / 0.2, rel=0.01)
+
+
 @pytest.mark.parametrize(
     ("shapes", "ceiling"),
     [
@@ -133,8 +145,10 @@ def test_only_checked_training_counts_as_a_fine_tune(monkeypatch: pytest.MonkeyP
     lookalikes = [type(name, (AdamW,), {})(weights) for name in ("DAdaptAdam", "Lion", "Prodigy")]
     for checked in (adam, SGD(weights), type("PagedAdamW8bit", (AdamW,), {})(weights)):
         assert kind_of_training("adapter", [checked], SitePlan()) == FINE_TUNE
+    assert kind_of_training("trained", [Muon(weights), adam], None) == FINE_TUNE
     for other in (Adafactor(weights), Muon(weights), *lookalikes):
         assert kind_of_training("trained", [other], None) == UNCHECKED
+        assert kind_of_training("trained", [Muon(weights), other], None) == UNCHECKED
     assert kind_of_training("trained", [], None) == UNCHECKED
     assert kind_of_training("trained", [adam, adam], None) == UNCHECKED
     assert kind_of_training("new", [adam], None) == NEW_MODEL

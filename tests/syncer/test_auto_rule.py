@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from atoll.core.scaling import FINE_TUNE, NEW_MODEL
 from atoll.syncer.settings import settings_from
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import MAX_ISOTROPIC_NUMEL, OUTER_FOR_RULE
@@ -44,3 +45,19 @@ def test_large_new_model_gets_its_outer_settings_unless_the_run_file_has_them() 
     assert found.ramp_merges == settings.protocol.rounds_within(ramp_steps)
     chosen = settings_from(RUN | {"merge": {"rule": "isotropic"}}).merging(large, ())
     assert chosen.settings.rule == "isotropic"
+
+
+@pytest.mark.parametrize(
+    ("start", "varied", "training", "is_bold"),
+    [
+        ("auto", (), NEW_MODEL, True),
+        ("auto", (), FINE_TUNE, False),
+        ("pretrained", (), "", False),
+        ("new", ("norm.weight",), FINE_TUNE, True),
+    ],
+)
+def test_run_file_and_first_site_overrule_the_weights(
+    start: str, varied: tuple[str, ...], training: str, is_bold: bool
+) -> None:
+    settings = settings_from({"run": RUN["run"] | {"start": start}})
+    assert settings.merging(layout_of(10**6), varied, training).is_bold == is_bold

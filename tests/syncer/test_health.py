@@ -42,6 +42,12 @@ def test_run_that_merges_is_healthy_with_the_time_left() -> None:
     assert (found["progress"], found["tokens_per_s"], found["left_s"]) == (0.2, 400.0, 200.0)
 
 
+def test_time_left_follows_the_slowest_data_if_work_counts_by_shares() -> None:
+    health = Health(PROTOCOL)
+    health.look(0.0, status(0, 0))
+    assert health.look(10.0, status(4, 20_000, shares_left_s=900.0))["left_s"] == 900.0
+
+
 def test_run_without_merges_has_no_progress_and_soon_counts_as_stopped() -> None:
     health = Health(PROTOCOL)
     health.look(0.0, status(0, 0))

@@ -12,7 +12,7 @@ import torch
 from atoll.cli.headline import data_seen
 from atoll.core.syncer.causes import CONSTANT_RATE
 from atoll.syncer.settings import settings_from
-from syncer.client import Client, Merger, begun, layout_of, serving, settings_of, tables_of, thetas
+from syncer.client import Client, Merger, begun, layout_of, serving, settings_of, tables_of
 from words import Call, Published
 
 
@@ -40,12 +40,9 @@ def test_work_that_is_opposed_makes_the_run_count_by_shares(tmp_path: Path) -> N
         b.close()
 
 
-def test_hint_makes_the_outer_steps_mild_for_good(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    new = thetas(layout_of()) | {0: thetas(layout_of())[0].zero_()}
-    monkeypatch.setattr("syncer.client.thetas", lambda _: new)
-    settings = settings_from(tables_of(settings_of()) | {"merge": {}, "outer": {}})
+def test_hint_makes_the_outer_steps_mild_for_good(tmp_path: Path) -> None:
+    new = settings_of().with_table("run", start="new")
+    settings = settings_from(tables_of(new) | {"merge": {}, "outer": {}})
     with serving(tmp_path / "run", settings, new=True) as service:
         merger = Merger(client := begun(service.address.port))
         merger.round()

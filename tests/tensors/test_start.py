@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
 
+from atoll.learner.model_files import was_loaded_by_name
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
@@ -24,12 +26,13 @@ def told(model: nn.Module, num_fragments: int = 3) -> Start:
     return start_of(layout, {name for each in stored for name in each.chain.full.varied})[0]
 
 
-def trained(model: nn.Module) -> nn.Module:
-    """Train the model for one step, which is enough to change its norms."""
+def trained(model: nn.Module, num_steps: int = 50) -> nn.Module:
     torch.manual_seed(0)
     for parameter in model.parameters():
         parameter.grad = torch.randn_like(parameter)
-    torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3).step()
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3)
+    for _ in range(num_steps):
+        optimizer.step()
     return model
 
 
@@ -62,12 +65,18 @@ MODELS = {
 @pytest.mark.parametrize("name", MODELS)
 def test_norms_show_whether_a_model_is_pretrained(name: str) -> None:
     assert told(MODELS[name]()) == "new"
+    assert told(trained(MODELS[name](), num_steps=3)) == "new", "a few trial steps"
     assert told(trained(MODELS[name]())) == "trained"
 
 
 def test_pretrained_model_with_a_new_head_is_pretrained() -> None:
     body = trained(transformer())
     assert told(nn.Sequential(body, nn.LayerNorm(8), nn.Linear(8, 2))) == "trained"
+
+
+def test_new_head_with_a_norm_on_a_frozen_backbone_is_no_new_model() -> None:
+    body = trained(transformer()).requires_grad_(False)
+    assert told(nn.Sequential(body, nn.LayerNorm(8), nn.Linear(8, 2)), 1) == "adapter"
 
 
 def test_a_new_model_may_have_frozen_tensors() -> None:
@@ -88,8 +97,20 @@ def test_adapter_without_norms_is_known_by_its_frozen_tensors() -> None:
 def test_model_without_any_sign_gets_settings_that_are_safe_for_both() -> None:
     policy = nn.Sequential(nn.Linear(4, 128), nn.ReLU(), nn.Linear(128, 2))
     assert told(policy) == "unknown"
-    nn.init.zeros_(policy[2].weight)  # a first value as one chooses it for a new model
-    assert told(policy) == "new"
+    nn.init.zeros_(policy[2].bias)  # as in a new head on a pretrained body
+    assert told(policy) == "unknown"
+
+
+@pytest.mark.heavy
+def test_only_weights_from_a_hub_count_as_loaded_by_name(tmp_path: Path) -> None:
+    transformers, name = pytest.importorskip("transformers"), "distilbert/distilgpt2"
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(name)
+    assert was_loaded_by_name(loaded) and was_loaded_by_name(nn.ModuleList([loaded.bfloat16()]))
+    config = transformers.AutoConfig.from_pretrained(name, n_layer=1, n_embd=12)
+    new = transformers.AutoModelForCausalLM.from_config(config)
+    assert not was_loaded_by_name(new)
+    new.save_pretrained(tmp_path)
+    assert not was_loaded_by_name(transformers.AutoModelForCausalLM.from_pretrained(tmp_path))
 
 
 @pytest.mark.heavy

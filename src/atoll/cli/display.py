@@ -27,7 +27,7 @@ class RunDisplay:
     def __init__(self) -> None:
         self.console = Console(stderr=True)
         self._live = Live(console=self.console, refresh_per_second=2)
-        self._seen = self._tenths = 0
+        self._seen, self._tenths = 0, -1
         self._stage = StartupStage("")
 
     def show(self, progress: Progress) -> None:
@@ -42,9 +42,21 @@ class RunDisplay:
             self.show_stage(progress.doing)
             return
         self._live.update(view(progress), refresh=True)
-        if not self.console.is_terminal and self._tenths < (tenths := int(10 * progress.share)):
-            self._tenths = tenths  # a log file gets no live display
-            self.console.print(f"{tenths}0% of the run is done")
+        if not self.console.is_terminal:
+            self._print_tenth(progress)
+
+    def _print_tenth(self, progress: Progress) -> None:
+        """A file gets no live display, but a line per tenth, from when the time left is known."""
+        tenths, left_s = int(10 * progress.share), progress.health.get("left_s")
+        if tenths <= self._tenths or (tenths == 0 and left_s is None):
+            return
+        self._tenths = tenths
+        line = f"{tenths / 10:.0%} of the run is done"
+        if left_s is not None:
+            line += f", {short_duration(left_s)} left"
+        if why := progress.health.get("why"):
+            line += f": {why}"
+        self.console.print(Text(line), soft_wrap=True)
 
     def show_stage(self, what: str) -> None:
         """Show the current startup stage, which may take a while on a slow machine."""

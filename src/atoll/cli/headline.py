@@ -10,6 +10,7 @@ from pathlib import Path
 from rich.text import Text
 
 from atoll.cli.quantities import mega, short_count, short_duration
+from atoll.core.syncer.causes import enumerated
 from atoll.observe.status import Status
 from atoll.store.places import address_of, is_bucket
 
@@ -58,15 +59,24 @@ def share_merged(status: Status) -> str:
 
 
 def data_seen(status: Status) -> list[str]:
-    """How much of each site's own data is in the model, a line for each of the first sites."""
-    seen, lines = status.get("seen", {}), []
-    whole = sum(each["counted"] for each in seen.values())
-    for name, each in [*seen.items()][:MAX_SITES] if whole and len(seen) > 1 else ():
-        passes = f" ({each['passes']:.1f} passes)" if each["passes"] else ""
-        part = f", {each['counted'] / whole:.0%} of its training" * bool(status["by_shares"])
-        lines.append(
-            f"the model has seen {each['steps']:,.0f} steps{passes} of {name}'s data{part}"
-        )
+    """How much of the sites' own data is in the model, a line for each of the first data sets."""
+    seen = status.get("seen", {})
+    all_steps = sum(site["counted"] for site in seen.values())
+    holders: dict[str, list[str]] = {}
+    if all_steps and len(seen) > 1:
+        for name, site in seen.items():
+            holders.setdefault(site.get("data", name), []).append(name)
+    lines = []
+    for names in list(holders.values())[:MAX_SITES]:
+        steps = sum(seen[name]["counted"] for name in names)
+        line = f"the model has seen {steps:,.0f} steps of the data of {enumerated(names)}"
+        if passes := sum(seen[name]["passes"] for name in names):
+            line += f" ({passes:.1f} passes)"
+        if status["by_shares"]:
+            line += f", {steps / all_steps:.0%} of its training"
+        lines.append(line)
+    if bad_fit := status.get("bad_fit"):
+        lines.append(bad_fit)
     return lines
 
 

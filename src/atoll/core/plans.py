@@ -46,6 +46,8 @@ class SitePlan:
     """The limit on the norm of the gradients."""
     is_rl: bool = False
     """Whether it trains on the model's own samples, as in reinforcement learning."""
+    step_rows: int = 0
+    """How many rows a step takes, if its loader can read them in the run's order (`leases.py`)."""
 
     def to_record(self) -> dict[str, str]:
         """The fields for the log."""
@@ -63,7 +65,8 @@ class SitePlan:
             data=record["plan_data"],
             learning_rate=float(record["plan_learning_rate"]),
             clipping=float(record["plan_clipping"]),
-            is_rl=record.get("plan_is_rl") == "True",  # older logs don't have it
+            is_rl=record.get("plan_is_rl") == "True",  # older logs don't have these two
+            step_rows=int(record.get("plan_step_rows", 0)),
         )
 
     def settings(self) -> dict[str, str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 FINE_TUNE, NEW_MODEL, UNCHECKED, REWARDS = "fine_tune", "new_model", "unchecked", "rewards"
 """What a learner says about its training when it joins. Older learners say nothing."""
+NOT_NEW = (FINE_TUNE, UNCHECKED, REWARDS)
 
 FACTOR_PER_SITE = 0.7
 """1 minus a fine-tune's outer momentum, which carries the model the rest of the way."""

@@ -35,6 +35,7 @@ def names_for_users(kind: Any) -> tuple[str, ...]:
 
 Receipt = Literal["overwrite", "keep"]
 Likeness = Literal["auto", "alike", "unlike"]
+StartSetting = Literal["auto", "new", "pretrained"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """A run file sets one of them, or neither."""
 LARGEST_BUDGET = 10**15
@@ -220,6 +221,8 @@ class RunSettings:
     """The share of each site's data, by the site's name; 1 for the others. Implies "unlike"."""
     max_held_s: float = 3600.0
     """With unlike data, the run ends if the model has had to wait this long for a site."""
+    start: StartSetting = "auto"
+    """Whether the model is new or pretrained when the run starts, see `tensors/start.py`."""
     rate_factor: float | Literal["auto"] = "auto"
     """What the sites multiply their learning rate by, see `syncer/scaling.py`. 1 turns that off."""
     initial: Literal["learner", "file"] = field(default="learner", metadata=INTERNAL)
@@ -373,6 +376,7 @@ def _check_run(s: RunSettings) -> None:
             f"rate_factor = {s.rate_factor!r} must be 'auto', or a number from 1 to "
             f"{LARGEST_FACTOR}. With 1, the sites use their configs' learning rate"
         )
+    _one_of("start", s.start, get_args(StartSetting))
     _one_of("data", s.data, get_args(Likeness))
     for name, share in s.shares.items():
         if not is_name(name) or not 1e-6 <= share <= 1e12:

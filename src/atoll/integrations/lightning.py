@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from atoll.control.access.invite import Invite
 from atoll.core.plans import SitePlan
+from atoll.integrations.shared_rows import divide_rows, restore_sampler, step_rows_of
 from atoll.integrations.trainers import (
     check_invite,
     clipping_of,
@@ -27,7 +28,6 @@ from atoll.integrations.trainers import (
     figures_of_run,
     fingerprint,
     leave_if_told,
-    shuffle_per_learner,
     step_of_run,
     with_default_checkpoint,
 )
@@ -55,6 +55,8 @@ class AtollCallback(Callback):
         self._join = partial(join, invite=check_invite(invite), name=name)
         self._name, self._options = name, options or IslandOptions()
         self._pause = ExitStack()
+        self._changes = ExitStack()
+        """Undoes what was changed in the script's own objects."""
         self._tokens = 0
         self._has_stepped = self._is_merged = False
         self._own_steps = self._own_epochs = 0
@@ -99,9 +101,11 @@ class AtollCallback(Callback):
         self._reached = checkpoint.get("epoch", 0), checkpoint.get("global_step", 0)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Make learning rates follow the run's progress, and shuffle the data with our own seed."""
-        if isinstance(trainer.train_dataloader, DataLoader):
-            shuffle_per_learner(trainer.train_dataloader, self.learner.data_seed)
+        """Make learning rates follow the run's progress, and divide the data with other sites."""
+        loader, batches_per_step = trainer.train_dataloader, trainer.accumulate_grad_batches
+        if isinstance(loader, DataLoader) and divide_rows(loader, self.learner, batches_per_step):
+            self._changes.callback(restore_sampler, loader)
+            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # its workers have begun to read
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
             lr_by_progress(config.scheduler, self._own_steps if by_step else self._own_epochs)
@@ -167,6 +171,7 @@ class AtollCallback(Callback):
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Send the remaining work, and leave."""
         self._is_merged = False
+        self._changes.close()
         close_with_merged_model(self.learner, self._pause)
 
 
@@ -176,10 +181,14 @@ def _plan_of(trainer: Trainer) -> SitePlan:
     steps = int(steps) if 0 < steps < math.inf else 0
     epochs = 0.0 if steps in (0, trainer.max_steps) else float(trainer.max_epochs)
     data = fingerprint(getattr(trainer.train_dataloader, "dataset", None))
+    step_rows = step_rows_of(trainer.train_dataloader, trainer.accumulate_grad_batches)
+    if trainer.reload_dataloaders_every_n_epochs:  # the next epoch may have other data
+        step_rows = 0
     # They have begun to read, in the same order as at every other site. Have them made again.
     trainer.fit_loop._combined_loader = None  # noqa: SLF001
     rate = trainer.optimizers[0].defaults.get("lr") if trainer.optimizers else 0.0
-    return SitePlan(steps, epochs, *data, float(rate or 0), clipping_of(trainer.gradient_clip_val))
+    settings = float(rate or 0), clipping_of(trainer.gradient_clip_val)
+    return SitePlan(steps, epochs, *data, *settings, step_rows=step_rows)
 
 
 def continue_curves(trainer: Trainer, curve: str) -> None:

@@ -1,7 +1,7 @@
 """A callback that turns the Hugging Face `Trainer` into a learner.
 
 `Trainer` decides when to take a step, evaluate and save. The run decides when it ends. The callback
-tells the run what the config says, shuffles the data with this learner's seed, and makes the
+tells the run what the config says, divides the data with the other sites, and makes the
 learning rate, the logs and the progress bar follow the run. `Trainer` evaluates and saves the
 merged model, so early stopping and `load_best_model_at_end` are also based on the merged model.
 
@@ -27,6 +27,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from atoll.control.access.invite import Invite
 from atoll.core.plans import SitePlan
+from atoll.integrations.shared_rows import divide_rows, step_rows_of
 from atoll.integrations.trainers import (
     check_invite,
     clipping_of,
@@ -34,7 +35,6 @@ from atoll.integrations.trainers import (
     figures_of_run,
     fingerprint,
     leave_if_told,
-    shuffle_per_learner,
     step_of_run,
     with_default_checkpoint,
 )
@@ -70,8 +70,10 @@ class AtollCallback(TrainerCallback):
         self._loss: Any = None
         _introduce_trainers()
 
-    def meet(self, trainer: Trainer) -> None:
+    def meet(self, trainer: Trainer, loader: DataLoader[Any]) -> None:
         """Called before training: let the Trainer's loggers and progress bar see the run's step."""
+        if step_rows_of(loader, 1):
+            trainer.args.ignore_data_skip = True  # the run knows which rows have been read
         makes_scheduler = trainer.lr_scheduler is None or trainer is self._trainer
         self._trainer = trainer if makes_scheduler else None
         if getattr(trainer.training_step, "func", None) != self._training_step:
@@ -120,13 +122,14 @@ class AtollCallback(TrainerCallback):
         settings = float(args.learning_rate), clipping_of(args.max_grad_norm)
         data = fingerprint(train_dataloader.dataset)
         is_rl = hasattr(args, "temperature")  # TRL's trainers that sample from the model have one
-        plan = SitePlan(state.max_steps, epochs, *data, *settings, is_rl=is_rl)
+        step_rows = step_rows_of(train_dataloader, args.gradient_accumulation_steps)
+        plan = SitePlan(state.max_steps, epochs, *data, *settings, is_rl=is_rl, step_rows=step_rows)
         self.learner = self._join(
             model, optimizer, tokenizer=processing_class, options=options, plan=plan
         )
         self._forwards = Forwards(self.learner)
         self._forwards.watch(model)
-        shuffle_per_learner(train_dataloader, self.learner.data_seed)
+        divide_rows(train_dataloader, self.learner, args.gradient_accumulation_steps)
         self._own_steps = self._scheduled_steps = state.max_steps
         lr_by_progress(lr_scheduler, state.max_steps)
 
@@ -210,11 +213,11 @@ def _introduce_trainers() -> None:
         raise JoinError("AtollCallback needs transformers 4.50 or newer: upgrade it")
 
     @wraps(own)
-    def values(trainer: Trainer, *args: Any, **options: Any) -> tuple[Any, ...]:
-        num_epochs, *rest = own(trainer, *args, **options)
+    def values(trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any) -> Any:
+        num_epochs, *rest = own(trainer, args, dataloader, *more, **options)
         for each in trainer.callback_handler.callbacks:
             if isinstance(each, AtollCallback):
-                each.meet(trainer)
+                each.meet(trainer, dataloader)
                 num_epochs = ENDLESS
         return (num_epochs, *rest)
 

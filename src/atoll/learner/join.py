@@ -50,7 +50,7 @@ from atoll.learner.island.zero import ZeroSteps, ZeroWeights, engine_of
 from atoll.learner.learner import Learner, Membership
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
-from atoll.learner.model_files import files_of
+from atoll.learner.model_files import files_of, was_loaded_by_name
 from atoll.learner.optimizer_watch import OptimizerWatch
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
@@ -61,7 +61,7 @@ from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
 from atoll.tensors import Layout, first_difference
 from atoll.tensors.describe import canonical_tensors, describe, digest, shape_of, tensors_of
 from atoll.tensors.settings import Start
-from atoll.tensors.start import is_norm, start_of
+from atoll.tensors.start import is_norm, start_of, varied_among
 
 LONGEST_PROCESS = 200
 """The protocol's limit on the length of a process name, in characters."""
@@ -494,12 +494,14 @@ def _trained_norms(layout: Layout, weights: Weights) -> dict[str, Tensor]:
     return {name: norm.detach().clone() for name, norm in norms.items() if (norm != norm[:1]).any()}
 
 
-def _start_of(ranks: Ranks | Alone, layout: Layout, weights: Weights) -> Start:
+def _start_of(ranks: Ranks | Alone, local: _LocalModel, run: _Run, weights: Weights) -> Start:
     """Whether this site's own weights are new or pretrained. On a slow link, the syncer only sees
     version 0 after much of the training.
     """
-    varied = [name for name, part in weights.items() if part.numel() and part.min() != part.max()]
-    return start_of(layout, set().union(*ranks.exchange(varied)))[0]
+    varied = set().union(*ranks.exchange(sorted(varied_among(weights))))
+    if run.terms.start == "auto" and was_loaded_by_name(local.model):
+        return "trained"
+    return start_of(run.layout, varied, run.terms.start)[0]
 
 
 def _make_processes(
@@ -515,7 +517,7 @@ def _make_processes(
     folder = None if path is None else path.with_name(f"{path.name}.model")
     jobs = jobs_for(ranks, run.layout, ranks.agreed(local.weights), mailbox, run.run_id, folder)
     saved = saved_versions(ranks, jobs)
-    start = _start_of(ranks, run.layout, jobs.model.tensors)
+    start = _start_of(ranks, local, run, jobs.model.tensors)
     if run.endpoint is not None:
         process = _process_name(jobs.model.device, ranks.size)
         driver_options = DriverOptions(

@@ -149,3 +149,16 @@ def _is_a(module: nn.Module, name: str) -> bool:
 
 def _num_parameters(module: nn.Module) -> int:
     return sum(1 for _ in module.parameters())
+
+
+def was_loaded_by_name(model: nn.Module | None) -> bool:
+    """Whether transformers has loaded weights from a hub into this model, or into a part of it.
+
+    A folder proves nothing: pretraining scripts often save their random weights, and load them.
+    """
+    for part in model.modules() if model is not None else ():
+        name = vars(part).get("name_or_path")
+        if name and not Path(name).exists():
+            # A model that was only built from a named config has the name too, but not this mark.
+            return any(hasattr(each, "_is_hf_initialized") for each in part.parameters())
+    return False

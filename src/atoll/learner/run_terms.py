@@ -18,7 +18,7 @@ import msgspec
 from atoll.control.wire import WireError
 from atoll.control.wire.model_files import ModelFiles, model_files_in
 from atoll.control.wire.protocol import LAYOUT, MODEL_FILES, SETTINGS
-from atoll.core.settings import ProtocolSettings, SettingsError, from_mapping
+from atoll.core.settings import ProtocolSettings, SettingsError, StartSetting, from_mapping
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Request
 from atoll.links.choice import transport_for
@@ -171,6 +171,7 @@ class RunTerms:
     """The run's `ModelFiles.conventions`. None if no learner has sent such files."""
     layout: str = ""
     """The fingerprint of the run's layout; empty until a learner has sent one."""
+    start: StartSetting = "auto"
     is_factor_fixed: bool = False
     """Whether the run file sets the factor for the learning rate. Then it has no ceiling."""
 

@@ -56,10 +56,10 @@ def kind_of_training(start: Start, optimizers: Sequence[Optimizer], plan: SitePl
         return NEW_MODEL
     if (plan and plan.is_rl) or any(package in sys.modules for package in RL_PACKAGES):
         return REWARDS
-    if len(optimizers) != 1:
-        return UNCHECKED
-    name = getattr(optimizers[0], "inner_name", type(optimizers[0]).__name__)
-    return FINE_TUNE if CHECKED.fullmatch(name) else UNCHECKED
+    names = [getattr(optimizer, "inner_name", type(optimizer).__name__) for optimizer in optimizers]
+    if len(names) == 2 and "Muon" in names:  # it leaves all but the matrices to a second optimizer
+        names.remove("Muon")
+    return FINE_TUNE if len(names) == 1 and CHECKED.fullmatch(names[0]) else UNCHECKED
 
 
 def rate_ceiling(layout: Layout) -> float:
@@ -73,6 +73,11 @@ def rate_ceiling(layout: Layout) -> float:
             shorter, longer = sorted(sides)
             widths.append(max(shorter, longer / ADAPTER_TIMES))
     return CEILING_TIMES_WIDTH / median(widths) if widths else math.inf
+
+
+def _has_ceiling(group: dict[str, Any]) -> bool:
+    """Adam's and Muon's steps follow the rate alone. SGD's also depend on the gradient's size."""
+    return "betas" in group or "ns_steps" in group
 
 
 def _scaled(rate: Any, factor: float, ceiling: float) -> Any:
@@ -137,17 +142,16 @@ class ScaledSteps:
             return
         self._tell_of_ceiling(factor)
         for group in self._optimizer.param_groups:
-            is_adam = "betas" in group
             if group.get("lr") is not None:
-                rate = _scaled(group["lr"], factor, self._ceiling if is_adam else math.inf)
-                self._change(group, "lr", rate * warmth)
-            if is_adam and factor > 1:
+                ceiling = self._ceiling if _has_ceiling(group) else math.inf
+                self._change(group, "lr", _scaled(group["lr"], factor, ceiling) * warmth)
+            if "betas" in group and factor > 1:
                 beta1, *others = group["betas"]
                 self._change(group, "betas", (beta1 ** (factor / FACTOR_PER_SITE), *others))
 
     def _tell_of_ceiling(self, factor: float) -> None:
         group = self._optimizer.param_groups[0]
-        if self._has_told or factor == 1 or "betas" not in group:
+        if self._has_told or factor == 1 or not _has_ceiling(group):
             return
         if isinstance(group["lr"], float) and group["lr"] * factor > self._ceiling:
             self._has_told = True

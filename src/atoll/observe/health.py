@@ -90,7 +90,7 @@ class Health:
         state, why = self._judge(now_s, status)
         if state != self._state:
             self._state, self._since_s = state, now_s
-        tokens_per_s, goes_on = _tokens_per_s(status), budget and state in (HEALTHY, DEGRADED)
+        tokens_per_s = _tokens_per_s(status)
         return {
             "state": state,
             "why": why,
@@ -98,7 +98,7 @@ class Health:
             "last_merge_s": now_s - self._merged_s if self._has_merged else None,
             "progress": min(1.0, merged / budget) if budget else 0.0,
             "tokens_per_s": tokens_per_s,
-            "left_s": max(0, budget - merged) / tokens_per_s if tokens_per_s and goes_on else None,
+            "left_s": _left_s(status, tokens_per_s) if state in (HEALTHY, DEGRADED) else None,
             "participation": self._participation(),
         }
 
@@ -236,6 +236,15 @@ def _lines(*texts: str) -> str:
 
 def _is_training(learner: LearnerStatus) -> bool:
     return bool(learner["state"] == LIVE and learner["step"] and learner["pace_s"] > 0)
+
+
+def _left_s(status: Status, tokens_per_s: float) -> float | None:
+    # With shares, a fast site's tokens don't shorten the run.
+    if (shares_left_s := status.get("shares_left_s")) is not None:
+        return shares_left_s
+    if not (status.get("budget") and tokens_per_s):
+        return None
+    return max(0, status["budget"] - status["merged"]) / tokens_per_s
 
 
 def _tokens_per_s(status: Status) -> float:

@@ -129,7 +129,7 @@ class GlobalParameters:
         self.settings = replace(settings, protocol=protocol)
         """The run's settings, with this layout's P."""
 
-    def merging_of(self, chains: Mapping[int, Chain]) -> Merging | None:
+    def merging_of(self, chains: Mapping[int, Chain], training: str) -> Merging | None:
         """Choose how to merge, from version 0; None if a fragment is still missing.
 
         The choice has to go into the same log entry as the last fragment of version 0.
@@ -137,7 +137,7 @@ class GlobalParameters:
         if len(chains) < self.layout.num_fragments:
             return None
         varied = {name for chain in chains.values() for name in chain.full.varied}
-        return self.settings.merging(self.layout, varied)
+        return self.settings.merging(self.layout, varied, training)
 
     def put(self, fragment: int, chain: Chain) -> None:
         """Set a fragment's files, once the log has them."""

@@ -15,6 +15,7 @@ import msgspec
 
 from atoll.control.access import AccessError
 from atoll.control.access.addresses import parse_address
+from atoll.core.scaling import NOT_NEW
 from atoll.core.settings import (
     INTERNAL,
     ProtocolSettings,
@@ -184,9 +185,14 @@ class SyncerSettings:
             (merge if name == "rule" else merge["outer"])[name] = AUTO
         return {"merge": merge, "P": self.protocol.P}
 
-    def merging(self, layout: Layout, varied: Collection[str]) -> Merging:
-        """How to merge a run that starts with this model. For `varied`, see `start_of`."""
-        start, evidence = start_of(layout, varied)
+    def merging(self, layout: Layout, varied: Collection[str], training: str = "") -> Merging:
+        """How to merge a run that starts with this model. For `varied`, see `start_of`. `training`
+        is what the first trusted site said, which may know more than the weights show.
+        """
+        start, evidence = start_of(layout, varied, self.run.start)
+        is_from_site = self.run.start == "auto" and self.run.initial == "learner"
+        if start == "new" and is_from_site and training in NOT_NEW:
+            start, evidence = "trained", "the first site has loaded it by name"
         if not self.auto_keys:
             why = "as set in the run file"
             if start in ("trained", "adapter"):
@@ -198,7 +204,7 @@ class SyncerSettings:
             "trained": "the model is already trained",
             "adapter": "an adapter is being trained",
             "unknown": "can't tell whether the model is new or pretrained; if it is new, "
-            f'[merge] rule = "{rule}" suits it better',
+            '[run] start = "new" suits it better',
         }[start]
         defaults = (rule, *OUTER_FOR_RULE[rule]) if start == "new" else FINE_TUNING
         merge = _with_defaults(self.merge, defaults, self._given_outer, self.protocol)
@@ -237,6 +243,7 @@ class SyncerSettings:
             "strategy": self.strategy,
             "tile_numel": self.tile_numel,
             "seed": self.seed,
+            "start": run.start,
             "is_factor_fixed": run.rate_factor != AUTO,
             "data": {
                 "dataset_items": run.dataset_items,

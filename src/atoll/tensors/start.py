@@ -1,44 +1,65 @@
 """Finds out what a run starts with: a new model, a pretrained one, or an adapter.
 
-The default merge settings depend on this. Large isotropic outer steps are good for random weights,
-but damage a pretrained model (docs/decisions/0026). Norm layers show the difference: every library
-initialises their weights with all ones or all zeros, and the first training steps change that.
+The defaults depend on this. Large outer steps are good for random weights, but damage a pretrained
+model (docs/decisions/0026), whose sites scale their learning rate instead (0063). The first answer
+counts:
 
-Norm weights are recognised by their name and shape: in other layers, `weight` isn't a vector. An
-adapter usually has no norms, because frozen tensors aren't merged.
+    1. `[run] start`
+    2. the first site has loaded its model by name, from a hub (`learner/join.py`)
+    3. nearly all tensors are frozen
+    4. the norm layers: every library starts their weights at 1 or 0, and training moves them
+
+Norm weights are recognised by their name and shape: in other layers, `weight` isn't a vector.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
 
+from atoll.core.settings import StartSetting
 from atoll.tensors.layout import Layout
 from atoll.tensors.pieces import Piece, TensorSpec
 from atoll.tensors.settings import Start
 
+if TYPE_CHECKING:  # reading a run file mustn't import torch
+    from torch import Tensor
+
 NORM_WEIGHTS = ("weight", "scale", "gamma")
 """What PyTorch, JAX and TensorFlow call the weights of a norm layer."""
+FEW_STEPS = 0.02
+"""How far a few trial steps may move a weight. Adam moves it by its learning rate in each."""
+FROZEN_TIMES = 4
+"""With this many times as many frozen tensors, the trained ones are a head or an adapter."""
 
 
-def start_of(layout: Layout, varied: Collection[str]) -> tuple[Start, str]:
-    """The kind of starting model, and the evidence. `varied` names the tensors whose values in
-    version 0 aren't all the same.
+def start_of(
+    layout: Layout, varied: Collection[str], setting: StartSetting = "auto"
+) -> tuple[Start, str]:
+    """The kind of starting model, and the evidence. `varied` names the tensors for which
+    `is_varied` is true.
     """
-    norms = _are_constant(layout, varied, norms=True)
-    num_constant = sum(norms)
-    if 2 * num_constant > len(norms):
-        return "new", f"{num_constant} of its {len(norms)} norm layers are untrained"
-    if norms:
-        text = f"{len(norms) - num_constant} of its {len(norms)} norm layers have changed"
-        return "trained", text
-    if layout.frozen_digests:
-        return "adapter", f"{len(layout.frozen_digests)} of its tensors are frozen"
-    if any(_are_constant(layout, varied, norms=False)):
-        return "new", "it has no norm layers, and some tensors still have their initial values"
-    # The model may be new or trained. The settings for trained models are safe for both: with them,
-    # a new model does as well as with data-parallel training. The settings for new models would
-    # damage a trained one.
-    return "unknown", "it has no norm layers to judge by"
+    if setting != "auto":
+        return "new" if setting == "new" else "trained", "as set in the run file"
+    parameters = [each for each in layout.tensors if each.numel > 1 and not each.is_buffer]
+    norms = [each.name for each in parameters if is_norm(each)]
+    num_frozen = len(layout.frozen_digests)
+    if num_frozen > FROZEN_TIMES * len(parameters) or (num_frozen and not norms):
+        return "adapter", f"{num_frozen} of its tensors are frozen"
+    if not norms:
+        # The settings for trained models are safe for both: with them, a new model does as well as
+        # with data-parallel training. The settings for new models would damage a trained one.
+        return "unknown", "it has no norm layers to judge by"
+    num_changed = len([name for name in norms if name in varied])
+    if 2 * num_changed < len(norms):
+        return "new", f"{len(norms) - num_changed} of its {len(norms)} norm layers are untrained"
+    return "trained", f"{num_changed} of its {len(norms)} norm layers have changed"
+
+
+def is_varied(lowest: float, highest: float) -> bool:
+    """Whether a norm's weights with these bounds have been trained for more than a few steps."""
+    is_near_start = any(at - FEW_STEPS < lowest and highest < at + FEW_STEPS for at in (0, 1))
+    return lowest != highest and not is_near_start
 
 
 def is_norm(tensor: TensorSpec | Piece) -> bool:
@@ -46,10 +67,9 @@ def is_norm(tensor: TensorSpec | Piece) -> bool:
     return tensor.kind == "vector" and tensor.name.rsplit(".", 1)[-1] in NORM_WEIGHTS
 
 
-def _are_constant(layout: Layout, varied: Collection[str], *, norms: bool) -> list[bool]:
-    """For each norm weight (or each other parameter, if not `norms`), whether it is constant."""
-    return [
-        each.name not in varied
-        for each in layout.tensors
-        if is_norm(each) == norms and each.numel > 1 and not each.is_buffer
-    ]
+def varied_among(tensors: Mapping[str, Tensor]) -> set[str]:
+    """The names of the vectors for which `is_varied` is true."""
+    vectors = {name: each for name, each in tensors.items() if each.dim() == 1 and each.numel()}
+    return {
+        name for name, each in vectors.items() if is_varied(*map(float, each.detach().aminmax()))
+    }

@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from atoll.core.plans import SitePlan
 from atoll.core.syncer.leases import LeaseBook
 from atoll.simulator.learner_node import ITEMS_PER_STEP
+from atoll.simulator.payload import Payload
 from pair import FAST, ROUGH, Run, sail
 
 ITEMS = 300
@@ -147,3 +149,21 @@ def _without_positions(book: LeaseBook) -> LeaseBook:
         lease.begun, lease.finished, lease.unmerged, lease.tokens = False, False, [], 0
         lease.reached = lease.safe
     return book
+
+
+class Trainers(Payload):
+    """c has another data set of the same size."""
+
+    def plan(self, learner: str) -> SitePlan:
+        return SitePlan(rows=ITEMS, data="other" if learner == "c" else "same", step_rows=5)
+
+
+def test_first_trainers_data_is_shared_without_a_setting_and_after_a_restart() -> None:
+    run = sail([1.0, 1.0, 1.0])
+    run.world.payload = Trainers()
+    run.go(0.001)["c"].kill()
+    run.go(10).world.syncer.kill()
+    run.world.syncer.start()
+    run["c"].revive()
+    run.go(30)
+    assert [run[name].core.state.lease_items for name in "abc"] == [10, 10, 0]

@@ -21,6 +21,7 @@ from atoll.core.ids import Cut, CutId
 from atoll.core.messages import Position, Standing
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.leases import MOST_AHEAD
 from atoll.core.syncer.roster import LEFT
 from atoll.simulator.invariants import check_syncer
 from pair import LAYOUT, STEP_TOKENS, HandSyncer, codes, of, said, sends
@@ -597,7 +598,8 @@ def test_repeated_request_gets_no_more_leases() -> None:
     assert want(syncer, "a", 2) == [(0, 10), (10, 20)]
     assert want(syncer, "a", 2) == []
     at(syncer, "a", 100, 1, "3")
-    assert want(syncer, "a", 9) == [(20, 30)]
+    assert want(syncer, "a", 2) == [(20, 30)]
+    assert len(want(syncer, "a", 1000)) == MOST_AHEAD - 2
 
 
 def test_lease_is_sent_only_after_it_is_durable() -> None:

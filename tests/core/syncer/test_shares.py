@@ -14,7 +14,6 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.plans import SitePlan
 from atoll.core.settings import RunSettings, SettingsError
-from atoll.core.syncer.likeness import Signs
 from atoll.simulator.payload import Payload
 from pair import Run, sail
 
@@ -161,6 +160,55 @@ def test_model_is_held_for_a_missing_site_and_then_the_run_ends(how: str) -> Non
     assert 400 < run.now_s < 450 and loops.moved["a"] <= loops.moved["b"] + 12
 
 
+def test_nothing_counts_once_a_site_is_known_to_be_away() -> None:
+    """Not even a round's lead, which grows with the rounds and would restart `max_held_s`."""
+    run, loops = started(1, 1, **UNLIKE)
+    run.go(100)["b"].kill()
+    run.until(lambda: bool(run.syncer.status()["away"]))
+    before = loops.moved["a"]
+    run.go(200)
+    assert loops.moved["a"] - before < 1
+
+
+@pytest.mark.parametrize(("run_file", "ratio"), [({}, 16), ({"shares": {"b": 1.0}}, 1)])
+def test_high_loss_gives_more_say_up_to_a_limit(run_file: dict[str, Any], ratio: float) -> None:
+    run, loops = started(1, 1, **UNLIKE, **run_file)
+    loops.loss = lambda name: {"a": 0.1, "b": 5.0}[name] + 1e-6 * run.now_s
+    run.go(50)
+    before = dict(loops.moved)
+    status = run.go(200).syncer.status()
+    a, b = (loops.moved[name] - before[name] for name in "ab")
+    assert b / a == pytest.approx(ratio, rel=0.1) and a + b == pytest.approx(200, rel=0.1)
+    assert "the data of b may not be learned: its loss is 5, but 0.1 at a" in status["remark"]
+
+
+def own_data_in_epochs() -> tuple[Run, Loops]:
+    """b has three times the data, and is twice as slow."""
+    run, loops = started(1, 2, budget_tokens=0)
+    loops.plans = {"a": SitePlan(90, 3.0, 30, "x"), "b": SitePlan(270, 3.0, 90, "y")}
+    return run, loops
+
+
+def test_epochs_over_own_data_count_by_size_from_the_start() -> None:
+    run, _ = own_data_in_epochs()
+    status = run.go(10).syncer.status()
+    assert "the config counts epochs" in status["counting"]
+    assert "the data of b sets the run's pace" in status["remark"]
+    assert status["shares_left_s"] == pytest.approx(9 * 60, rel=0.1)
+    seen = ended(run)["seen"]
+    assert run.now_s == pytest.approx(9 * 60, rel=0.1)
+    assert seen["b"]["passes"] == pytest.approx(3, rel=0.1)
+    assert seen["a"]["passes"] == pytest.approx(3, rel=0.1) and seen["a"]["steps"] > 300
+
+
+@pytest.mark.parametrize("fault", ["kill", "cut_link", "stall"])
+def test_shards_in_epochs_finish_without_a_site(fault: str) -> None:
+    run, _ = own_data_in_epochs()
+    run.go(100)
+    getattr(run["b"], fault)(*[10_000] * (fault == "stall"))
+    assert "budget" in ended(run)["why"] and run.now_s < 450
+
+
 def test_retiring_the_site_lets_the_run_go_on() -> None:
     run, _ = started(1, 1, **UNLIKE, **STEPS)
     run.go(100)
@@ -198,16 +246,6 @@ def test_with_alike_data_nothing_is_held() -> None:
     run["b"].kill()
     run.go(200)
     assert loops.moved["a"] > 240 and not run.syncer.status()["waiting"]
-
-
-def test_fast_site_gets_no_head_start_while_a_slow_one_is_compared() -> None:
-    run, loops = started(1, 6)
-    loops.cosine = 0.3
-    run.until(lambda: len(getattr(run.syncer.state.sites.get("b"), "signs", Signs()).cosines) == 15)
-    assert run.syncer.state.sites["a"].counted < 0.6 * run["a"].step
-    before = loops.moved["a"]
-    run.go(200)
-    assert loops.moved["a"] - before > 150, "the data is alike, so work counts by tokens again"
 
 
 def test_first_site_does_not_use_up_a_short_run() -> None:

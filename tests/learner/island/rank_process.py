@@ -140,7 +140,8 @@ def main() -> None:
                 with learner.merged():
                     assert (fault, dist.get_rank()) != ("evaluation", 1), "it fails alone"
                     tensors = {key: whole(each).clone() for key, each in tensors_of(model).items()}
-                if dist.get_rank() == 0:
+                # Until every fragment has been merged, that may be the learner's own model.
+                if dist.get_rank() == 0 and min(jobs.versions) > 0:
                     digest = digest_of(gather(jobs.model.layout, fragment, tensors))
                     print(json.dumps([fragment, held[fragment], digest]), file=out)
             if not is_on:

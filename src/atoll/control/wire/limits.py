@@ -50,7 +50,7 @@ _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _COUNTS = (
     "incarnation number first_token end_token steps call at_step cut version ahead tokens lease "
     "step epoch turn first stop merged merged_cut budget fragment tau base heard versions rows "
-    "up_bytes_s down_bytes_s backlog period"
+    "up_bytes_s down_bytes_s backlog period step_rows lease_items"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),

@@ -406,7 +406,7 @@ class LearnerCore:
         state = self.state
         state.begun = state.begun or news.phase != INITIAL
         state.paced_steps, state.initial_digest = news.period, news.initial_digest
-        state.coding = news.coding
+        state.coding, state.lease_items = news.coding, news.lease_items
         if news.rate_factor != state.rate_factor:
             state.rate_factor = news.rate_factor
             self._out.note("scaling", SCALED.format(factor=news.rate_factor))

@@ -208,6 +208,8 @@ class LearnerState:
     """Until this time, a leaving learner's last cuts wait for the fates of earlier cuts."""
     leave_at_s: float = NEVER
 
+    lease_items: int = 0
+    """See `News`."""
     data_ahead: int = 0
     """How many unused leases the loop wants to have."""
     leases: list[int] = field(default_factory=list)

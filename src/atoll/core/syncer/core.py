@@ -60,7 +60,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings, check_together
 from atoll.core.syncer import guests, pacing, scaling, shares
 from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
-from atoll.core.syncer.leases import LEASES_AHEAD
+from atoll.core.syncer.leases import MOST_AHEAD
 from atoll.core.syncer.members import Members
 from atoll.core.syncer.news import news_for
 from atoll.core.syncer.phases import Phases
@@ -295,7 +295,7 @@ class SyncerCore:
         if not book.offers_data:
             self._out.refuse_partly(name, "no_data", "learners in this run bring their own data")
             return
-        for _ in range(min(ahead, LEASES_AHEAD) - len(book.waiting(member.incarnation))):
+        for _ in range(min(ahead, MOST_AHEAD) - len(book.waiting(member.incarnation))):
             if guests.has_had_its_share(self.state, member, self.settings.M):
                 self._out.refuse_partly(name, "no_data", "this guest has had its share of the data")
                 return

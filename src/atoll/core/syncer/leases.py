@@ -21,6 +21,9 @@ point. An example, with a lease on the indices 0 to 99:
 That covers learners that die. The data of a live learner isn't repeated, even if its work is
 overwritten, too old, or left out of a merge as nonsense (`tensors/trust.py`).
 
+**Which data.** A run file may name the size of a data set, or a number of streams. Otherwise
+the run hands out the first trusted trainer's data set, to all sites whose plans have the same one.
+
 **After a crash** the syncer only has the positions in its last snapshot. If they are out of date, a
 piece restarts further back: data may be repeated, but is never skipped. Each grant also has a
 record in the log. Replaying that record gives the piece back to the learner, no matter where the
@@ -33,11 +36,25 @@ from bisect import insort
 from collections.abc import Container
 from dataclasses import dataclass, field
 
+from atoll.core.plans import SitePlan
+
 NO_STREAM = -1
 LEASES_AHEAD = 2
-"""How many unused leases a learner may have, so that it can continue while the next is granted."""
+"""How many unused leases a learner holds, so that it can continue while the next is granted."""
+MOST_AHEAD = 32
+"""It may ask for more, if its steps are large or fast."""
+LEASES_PER_SITE = 64
+"""In each pass. What the sites hold in reserve at the end isn't read, so leases must be small."""
+FEWEST_STEPS, MOST_STEPS = 2, 16
+"""How many steps a lease lasts. Each lease costs two records in the log."""
 MAX_UNMERGED = 64
 """The maximum number of positions kept per lease. Without merges they pile up, maybe for hours."""
+
+
+def lease_size(plan: SitePlan, num_sites: int) -> int:
+    """How many rows of a trainer's data set to hand out at a time."""
+    num_steps = plan.rows // (plan.step_rows * num_sites * LEASES_PER_SITE)
+    return plan.step_rows * min(MOST_STEPS, max(FEWEST_STEPS, num_steps))
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -120,6 +137,8 @@ class LeaseBook:
     next_number: int = 1
     repeats: int = 0
     stream_repeats: int = 0
+    data: str = ""
+    """The data set's fingerprint, if it is from a trainer's plan and not from the run file."""
 
     @staticmethod
     def of_streams(num_streams: int) -> LeaseBook:
@@ -131,6 +150,12 @@ class LeaseBook:
     def offers_data(self) -> bool:
         """False when learners bring their own data."""
         return self.items > 0 or self.num_streams > 0
+
+    def is_for(self, plan: SitePlan | None) -> bool:
+        """Whether these are leases on the data set in a trainer's plan."""
+        if plan is None or not plan.step_rows:
+            return False
+        return plan.rows == self.items and self.data in ("", plan.data)
 
     @property
     def turn(self) -> int:

@@ -54,11 +54,6 @@ class Signs:
         """Its recent mean loss; infinite until there are a few."""
         return mean_of(self.losses[-8:]) if self.num_losses >= min(MARGINS) else math.inf
 
-    @property
-    def seems_opposed(self) -> bool:
-        """Whether its work has been opposed so far, although that may still be chance."""
-        return 0 < len(self.cosines) < MAX_COSINES and mean_of(self.cosines) < OPPOSED
-
     def add_loss(self, loss: float, lowest: float) -> None:
         """Note a reported loss. A loop that doesn't report one in every step repeats the last."""
         if loss not in self.losses[-1:]:

@@ -30,6 +30,7 @@ from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.syncer import scaling, shares
 from atoll.core.syncer.causes import DISPUTED, sentence
 from atoll.core.syncer.guests import has_trusted
+from atoll.core.syncer.leases import lease_size
 from atoll.core.syncer.phases import Phases
 from atoll.core.syncer.roster import AWAY, LEFT, Member
 from atoll.core.syncer.rounds import Rounds
@@ -118,6 +119,8 @@ class Members:
             fields |= said.plan.to_record()
             if said.plan.steps and name not in state.guests and state.phase != ENDED:
                 fields["sets_length"] = "yes"
+            if said.plan.rows and said.plan.step_rows and name not in state.guests:
+                fields["lease_items"] = str(lease_size(said.plan, self.settings.M))
         self.out.record("incarnation", fields, Reason("hello", f"{name} joins"), wait=True)
 
     def _refusal(self, said: msg.Standing) -> Reason:
@@ -200,7 +203,7 @@ class Members:
             self._tell_refused(name, old.process, old.incarnation, reason)
             self.out.add(fx.Close(name, old.process, reason))
         plan_before, length_before = state.plans.get(name), state.length(self.run)
-        is_new = name not in state.processes
+        is_new, had_shares = name not in state.processes, bool(shares.sharing(state, self.run))
         self.out.apply(record.kind, fields)
         member = state.roster.current(name, incarnation)
         if member is None:  # another process was faster
@@ -213,6 +216,8 @@ class Members:
         scaling.update(state, self.settings, self.run, self.out)  # in time for its first step
         if (length := state.length(self.run)) != length_before:
             self.out.note("length", f"with {name}'s config and data, the run has {length:,} steps")
+        if shares.sharing(state, self.run) and not had_shares:
+            self.out.note("unlike", shares.choice(state, self.run))
         is_expected = is_new and not member.in_place_of and len(state.processes) <= self.settings.M
         if is_expected and shares.are_in_force(state, self.run):
             self._rounds.make_up_for_shares(state.unlike_why)

@@ -89,6 +89,7 @@ def news_for(
         is_too_slow=member.name in state.pace.too_slow,
         coding=state.pace.up_coding(member.name),
         rate_factor=state.rate_factor,
+        lease_items=state.leases.size if state.leases.is_for(member.plan) else 0,
     )
 
 

@@ -43,6 +43,11 @@ class LossWatch:
             self.limit = min(self.limit, mean + allowed)
 
     @property
+    def recent(self) -> float:
+        """The mean of the latest losses; 0 until there are a few."""
+        return mean_of(self.losses[-MOST:]) if len(self.losses) >= FEWEST else 0.0
+
+    @property
     def has_risen(self) -> bool:
         """Whether the latest losses are above the limit."""
-        return len(self.losses) >= FEWEST and mean_of(self.losses[-MOST:]) > self.limit
+        return len(self.losses) >= FEWEST and self.recent > self.limit

@@ -380,7 +380,7 @@ class Rounds:
         self._tally_round(round, cuts)
         counted = guests.counted_cuts(self.state, fragment, cuts)
         contributions = guests.contributions(self.state, self.settings, fragment, cuts, counted)
-        if shares.are_in_force(self.state, self.run) or shares.are_on_trial(self.state, self.run):
+        if shares.sharing(self.state, self.run):
             scaled, leads = shares.counted(
                 self.state, self.settings, self.run, fragment, contributions
             )
@@ -516,7 +516,8 @@ class Rounds:
         is_held = not any(each.counts for each in merge.contributions if not each.is_guest)
         state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
         if self._now >= state.held_since_s + run.max_held_s and not state.stop_why:
-            who = enumerated(shares.behind(state, run, self.state.fragments[merge.fragment]))
+            behind = shares.behind(state, run, state.fragments[merge.fragment])
+            who = enumerated(shares.absent(state, self.settings, run) or behind)
             state.stop_why = f"the data of {who} was missing for {run.max_held_s:g} s"
 
     def make_up_for_shares(self, why: str) -> None:

@@ -43,7 +43,7 @@ EVERY_S = 1.0
 FEWEST_STEPS = 12
 """With fewer steps for each site, a fragment gets at most two rounds."""
 LEFT_ALONE = {
-    UNCHECKED: "{who} doesn't train with a single Adam or SGD optimizer",
+    UNCHECKED: "{who} doesn't train with one Adam or SGD optimizer, or one beside Muon",
     REWARDS: "{who} seems to learn by reinforcement",
     "": "{who} has an older version of Atoll",
 }
@@ -101,7 +101,7 @@ def _why_left_alone(state: SyncerState) -> str:
 
 
 def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
-    if shares.are_in_force(state, run) and shares.expected(state):
+    if shares.sharing(state, run):
         return 1 / shares.step_weight(state, settings, run)
     # A site that evaluates will soon be back. One that can't keep up with its downloads won't.
     members = [
@@ -135,7 +135,7 @@ def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         return ""  # the run may grow with the other sites' data
     return (
         f"this run is too short for {num_sites} sites: each gets about {steps_each} steps, so "
-        "expect a weaker model than on one machine. Use fewer sites, or more steps"
+        "it will hardly be faster than one machine. Use fewer sites, or more steps"
     )
 
 

@@ -8,7 +8,7 @@ cats. So if the data is unlike (`likeness.py`, or `data` in the run file), there
 
 Steps beyond that don't count: the work is scaled by counted steps / steps. Every counted step has
 the same weight, whatever its batch size, and only counted steps use up the budget. An example with
-equal shares and H = 24, in which a is already a round ahead:
+equal shares, equal losses and H = 24, in which a is already a round ahead:
 
     steps of a, b   counted   the merge takes
     24, 24          24, 24    1/2 of a's work + 1/2 of b's    equal speeds: the plain mean
@@ -28,13 +28,20 @@ missing. Guests have none: they get the same part of a merge as otherwise (`gues
 **Data that is behind** when the rule comes into force, or when the last of the M sites joins, still
 gets its share of the budget. If a has used 200 of 400 steps alone, the run grows to 600.
 
-**If the model is held** for `max_held_s`, the run ends with the model that it has.
+**While some data is away**, nobody may gain a lead: one round that nobody opposes can undo a site's
+classes. If the model is held like that for `max_held_s`, the run ends with the model that it has.
+
+**Data that the model fits badly gets more say.** Adam makes all sites' steps equally long, so a
+merge is a vote, and the largest share wins every conflict. A site's work is therefore also weighted
+by the square of its recent loss, up to `MOST_BOOST` times. Shares from the run file stay exact.
+
+**A length in epochs** asks for each site's own data to be read that often. So if the fingerprints
+differ, the rule applies from the start. But the data may be shards of one corpus, so until it turns
+out to be unlike, only the sites whose work is arriving have shares, and nothing is held.
 
 **Before a site has shown its data**, nobody knows whether it is alike. Then nothing is held for a
 site that is away. But the others may use only half of the budget, for up to `max_away_s` after the
-last new site has joined, or they could finish a short run while it is loading its model. And while
-a slow site's first work is being compared, the rule applies on trial: a short run would never make
-up for the head start of the others.
+last new site has joined, or they could finish a short run while it is loading its model.
 """
 
 from __future__ import annotations
@@ -43,21 +50,30 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from typing import TypedDict
 
 from atoll.core.arithmetic import total
 from atoll.core.effects import Contribution, Merge
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.likeness import MIN_COSINES
+from atoll.core.syncer.causes import enumerated
+from atoll.core.syncer.likeness import mean_of
+from atoll.core.syncer.rising_loss import NOISE_LOSSES
+from atoll.core.syncer.roster import BUSY, LIVE
 from atoll.core.syncer.state import TRAINING, Fragment, SyncerState, TrustedSite
 
 NOT_JOINED = ""
 """Stands for the data of sites that the run file expects, but that haven't joined."""
 SHOWN_STEPS = 8
 """After this many steps, the losses show if a site's data is very different."""
-SLOW = 2.0
-"""A site is slow if its steps take this many times as long as those of the fastest."""
+MOST_BOOST = 16.0
+"""Work with the highest loss counts at most this many times as much as other work. A high loss may
+also mean wrong labels."""
+BAD_FIT_TIMES, BAD_FIT_GAP = 2.0, 0.4
+"""The status mentions a site whose loss exceeds the lowest one by both of these."""
 NEGLIGIBLE = 0.05
 """The run doesn't grow by less than this share of its length."""
+WORTH_TELLING = 1.5
+"""The status names the slowest data if shares make the run this many times as long."""
 HALF_KEPT = (
     "half of the budget is kept for up to {:g} s, for a site that hasn't shown its data yet. If no "
     'such site will come, start runs with a lower M, or with [run] data = "alike"'
@@ -85,25 +101,29 @@ def are_in_force(state: SyncerState, run: RunSettings) -> bool:
     return run.likeness == "unlike" or (run.likeness == "auto" and bool(state.unlike_why))
 
 
-def are_on_trial(state: SyncerState, run: RunSettings) -> bool:
-    """Whether work counts by shares for now, until a slow site's first work has been compared."""
-    if not is_open(state, run):
-        return False
-    sites, live = expected(state), {each.name: each.pace_s for each in state.roster.live()}
-    if not all(live.get(name) for name in sites):
-        return False  # nothing is held for a site that is away
-    fastest_s = min((live[name] for name in sites), default=0.0)
-    is_early = state.now_s < state.new_site_s + run.max_away_s
-    return any(
-        site.signs.seems_opposed or (is_early and 0 < len(site.signs.cosines) < MIN_COSINES)
-        for name, site in sites.items()
-        if live[name] >= SLOW * fastest_s
-    )
+def sharing(state: SyncerState, run: RunSettings) -> dict[str, TrustedSite]:
+    """The sites whose data counts by shares now. Empty if work counts by tokens."""
+    if are_in_force(state, run):
+        return expected(state)
+    sites = {
+        member.name: state.sites[member.name]
+        for member in state.roster.live()
+        if member.name in state.sites and member.name not in state.pace.too_slow
+        if state.now_s < member.merged_s + run.max_away_s
+    }
+    counts_epochs = all(name in state.plans and state.plans[name].epochs for name in sites)
+    has_own_data = len({site.data for site in sites.values()}) > 1
+    return sites if is_open(state, run) and counts_epochs and has_own_data else {}
 
 
 def shares_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> dict[str, float]:
-    """The share of each expected data set. They add up to 1."""
-    sites = expected(state)
+    """The share of each data set that has one. They add up to 1."""
+    return _shares_among(sharing(state, run), state, settings, run)
+
+
+def _shares_among(
+    sites: dict[str, TrustedSite], state: SyncerState, settings: ProtocolSettings, run: RunSettings
+) -> dict[str, float]:
     by_size = not run.shares and all(each.rows for each in sites.values())
     sizes = {
         data_of(name, each, run): each.rows if by_size else run.shares.get(name, 1.0)
@@ -113,6 +133,14 @@ def shares_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         sizes[NOT_JOINED] = max(sizes.values(), default=1.0)
     whole = math.fsum(sizes.values())
     return {data: size / whole for data, size in sizes.items()}
+
+
+def absent(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    """The sites whose data has a share, although nobody who has that data is here."""
+    data = {name: data_of(name, site, run) for name, site in sharing(state, run).items()}
+    here = {data.get(name) for name in (*state.roster.names(LIVE), *state.roster.names(BUSY))}
+    names = [name for name in data if data[name] not in here]
+    return names + ["a site that hasn't joined"] * (NOT_JOINED in shares_of(state, settings, run))
 
 
 def counted(
@@ -128,7 +156,7 @@ def counted(
     share. In that unit it stays within a round when sites come and go.
     """
     shares = shares_of(state, settings, run)
-    data = {name: data_of(name, site, run) for name, site in expected(state).items()}
+    data = {name: data_of(name, site, run) for name, site in sharing(state, run).items()}
     ours = [each for each in contributions if each.cut.id.learner in data]
     if not ours:
         return tuple(contributions), tuple(fragment.leads.items())
@@ -138,10 +166,11 @@ def counted(
         source = data[each.cut.id.learner]
         offered[source] += each.cut.steps * each.scale * largest / shares[source]
     last = min(before[each] + offered[each] for each in shares)
-    limit = last + settings.period_steps(fragment.version, fragment.paced_steps)
+    longest_lead = settings.period_steps(fragment.version, fragment.paced_steps)
+    limit = last + (0 if absent(state, settings, run) else longest_lead)
     gained = {each: min(offered[each], max(0.0, limit - before[each])) for each in shares}
 
-    per_step = step_weight(state, settings, run)
+    per_step, boosts = step_weight(state, settings, run), _boosts(state, run, shares)
     # Together the trusted ones keep their weight, so the guests' share of the merge is unchanged.
     weight = math.fsum(each.weight for each in ours) / len(ours)
 
@@ -149,11 +178,25 @@ def counted(
         if (source := data.get(each.cut.id.learner)) is None:
             return each
         counts = gained[source] / offered[source]
-        scale = each.scale * counts * per_step * len(ours)
+        scale = each.scale * min(1.0, counts * per_step * boosts[source]) * len(ours)
         return replace(each, weight=weight, scale=scale, counts=counts)
 
     leads = tuple((each, max(0.0, before[each] + gained[each] - last)) for each in shares)
     return tuple(map(scaled, contributions)), leads
+
+
+def _boosts(state: SyncerState, run: RunSettings, shares: dict[str, float]) -> dict[str, float]:
+    """A factor for each data's work, from its recent loss. Over the shares, they average 1."""
+    losses = {
+        data_of(name, site, run): site.losses.recent for name, site in expected(state).items()
+    }
+    are_known = all(0 < losses.get(data, 0) < math.inf for data in shares)
+    if run.shares or not (are_known and are_in_force(state, run)):
+        return dict.fromkeys(shares, 1.0)
+    highest = max(losses.values())
+    boosts = {data: max(1 / MOST_BOOST, (losses[data] / highest) ** 2) for data in shares}
+    mean = math.fsum(shares[data] * boosts[data] for data in shares)
+    return {data: boost / mean for data, boost in boosts.items()}
 
 
 def step_weight(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
@@ -163,14 +206,22 @@ def step_weight(state: SyncerState, settings: ProtocolSettings, run: RunSettings
     But no data ever gets more than the mean of its sites' work, which would amplify their noise.
     """
     shares = shares_of(state, settings, run)
-    data = {name: data_of(name, site, run) for name, site in expected(state).items()}
-    speeds = dict.fromkeys(shares, 0.0)
-    for member in state.roster.live():
-        if member.name in data and member.pace_s:
-            speeds[data[member.name]] += 1 / member.pace_s
-    slowest = min(speeds[each] / share for each, share in shares.items())
+    data = {name: data_of(name, site, run) for name, site in sharing(state, run).items()}
+    speeds = _speeds(state, run)
+    slowest = min(speeds.get(each, 0.0) / share for each, share in shares.items())
     faster = math.fsum(speeds.values()) / slowest if slowest else 1.0
     return min(max(shares.values()) * faster, 1 / max(Counter(data.values()).values()))
+
+
+def _speeds(state: SyncerState, run: RunSettings) -> dict[str, float]:
+    """The steps per second on each data that has a share, and is being trained on."""
+    sites = sharing(state, run)
+    speeds: dict[str, float] = {}
+    for member in state.roster.live():
+        if member.name in sites and member.pace_s:
+            data = data_of(member.name, sites[member.name], run)
+            speeds[data] = speeds.get(data, 0.0) + 1 / member.pace_s
+    return speeds
 
 
 def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
@@ -187,7 +238,8 @@ def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
 
 def extra(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> int:
     """How much longer than its budget the run has to be, for all data to get its share."""
-    shares, steps = shares_of(state, settings, run), _by_data(state, run, lambda site: site.counted)
+    shares = _shares_among(expected(state), state, settings, run)
+    steps = _by_data(state, run, lambda site: site.counted)
     whole = math.fsum(steps.values())
     if state.phase != TRAINING or state.proposed or not whole:
         return state.extra
@@ -248,6 +300,11 @@ def choice(state: SyncerState, run: RunSettings) -> str:
         why = state.unlike_why + ' ([run] data = "alike" overrules this)'
         why = why if run.likeness == "auto" else "as set in the run file"
         return f"the sites' data is unlike, so each counts by its share, whatever its speed: {why}"
+    if sharing(state, run):
+        return (
+            "the config counts epochs over each site's own data, so each counts by its size, "
+            'whatever its speed ([run] data = "alike" overrules this)'
+        )
     if run.likeness == "alike":
         why = "as set in the run file" if run.data == "alike" else "the run hands it out"
     elif len(expected(state)) > len(_by_data(state, run, lambda site: 0.0)) == 1:
@@ -257,31 +314,92 @@ def choice(state: SyncerState, run: RunSettings) -> str:
     return f"the sites' data is alike, so work counts by tokens: {why}"
 
 
+def _step_times_s(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings
+) -> dict[str, float]:
+    """For each data, the time of its part of one step of the run. Empty unless all are known."""
+    shares, speeds = shares_of(state, settings, run), _speeds(state, run)
+    if speeds.keys() != shares.keys() or state.phase != TRAINING:
+        return {}
+    return {data: shares[data] / speeds[data] for data in shares}
+
+
+def left_s(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float | None:
+    """How long the slowest data still needs, if work counts by shares and the budget by steps."""
+    times_s = _step_times_s(state, settings, run)
+    if not times_s or run.unit != "steps":
+        return None
+    return max(0, state.length(run) - state.spent) * max(times_s.values())
+
+
+def slowed_by(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """Whose data makes the run much longer than its sites' speeds would, if anybody's does."""
+    times_s = _step_times_s(state, settings, run)
+    if not times_s:
+        return ""
+    slowest = max(times_s, key=times_s.__getitem__)
+    if times_s[slowest] * math.fsum(_speeds(state, run).values()) < WORTH_TELLING:
+        return ""
+    sites = sharing(state, run)
+    who = enumerated([name for name in sites if data_of(name, sites[name], run) == slowest])
+    share = shares_of(state, settings, run)[slowest]
+    return f"the data of {who} sets the run's pace: its share of {share:.0%} takes longest to read"
+
+
+def bad_fit(state: SyncerState, run: RunSettings) -> str:
+    """A warning if the model fits one site's own data much worse than another's."""
+    sites = {name: s for name, s in expected(state).items() if len(s.losses.losses) == NOISE_LOSSES}
+    if run.likeness == "alike" or len({data_of(name, sites[name], run) for name in sites}) < 2:
+        return ""
+    losses = {name: mean_of(site.losses.losses) for name, site in sites.items()}
+    best, worst = min(losses, key=losses.__getitem__), max(losses, key=losses.__getitem__)
+    low, high = losses[best], losses[worst]
+    if high < max(BAD_FIT_TIMES * low, low + BAD_FIT_GAP):
+        return ""
+    fix = "train for longer" if are_in_force(state, run) else 'set [run] data = "unlike"'
+    return (
+        f"the data of {worst} may not be learned: its loss is {high:.2g}, but {low:.2g} at {best}. "
+        f"Check the model on that data, and if it is weak, {fix}"
+    )
+
+
 def behind(state: SyncerState, run: RunSettings, fragment: Fragment) -> list[str]:
     """The sites whose data the others may not run far ahead of."""
     last = min(fragment.leads.values(), default=0.0)
-    names = [
+    return [
         name
-        for name, site in expected(state).items()
+        for name, site in sharing(state, run).items()
         if fragment.leads.get(data_of(name, site, run), last) <= last
     ]
-    return names + ["a site that hasn't joined"] * (fragment.leads.get(NOT_JOINED) == last)
 
 
-def seen(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings
-) -> dict[str, dict[str, float]]:
-    """For each site with its own data: its `steps` in the model, how many are `counted`, the
-    `passes` over its data that they make, and its data's `share`. 0 means unknown, or none.
-    """
-    shares = shares_of(state, settings, run) if are_in_force(state, run) else {}
+class Seen(TypedDict):
+    """How much of a site's work is in the model."""
+
+    data: str
+    """The same for sites that have the same data set."""
+    steps: float
+    counted: float
+    """The steps, less the part that ran too far ahead."""
+    passes: float
+    """Over the data set, by the counted steps. 0 if that is unknown."""
+    share: float
+    """That of the data set. 0 if work counts by tokens."""
+
+
+def seen(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> dict[str, Seen]:
+    """For each site, unless the run hands out the data."""
+    if run.dataset_items or run.num_streams:
+        return {}
+    shares = shares_of(state, settings, run)
     found = {}
-    for name, site in () if run.dataset_items or run.num_streams else sorted(state.sites.items()):
-        plan = state.plans.get(name)
-        found[name] = {
-            "steps": site.steps,
-            "counted": site.counted,
-            "passes": site.steps * plan.epochs / plan.steps if plan else 0.0,
-            "share": shares.get(data_of(name, site, run), 0.0),
-        }
+    for name, site in sorted(state.sites.items()):
+        data, plan = data_of(name, site, run), state.plans.get(name)
+        found[name] = Seen(
+            data=data,
+            steps=site.steps,
+            counted=site.counted,
+            passes=site.counted * plan.epochs / plan.steps if plan else 0.0,
+            share=shares.get(data, 0.0),
+        )
     return found

@@ -452,6 +452,9 @@ class SyncerState:
         if member.plan and "sets_length" in fields:
             remember(self.plans, name, member.plan)
             self.planned_steps = length_of(self.plans.values())
+        if member.plan and "lease_items" in fields and not self.leases.offers_data:
+            size = int(fields["lease_items"])
+            self.leases = LeaseBook(member.plan.rows, size, data=member.plan.data)
         self.roster.members[name] = member
         self.schedule.add(name, 0, settings)
 
@@ -501,7 +504,7 @@ def new_state(settings: ProtocolSettings, run: RunSettings, epoch: int = 1) -> S
 
 def check_restored(settings: ProtocolSettings, run: RunSettings, state: SyncerState) -> None:
     """Refuse to resume a run if P or the data settings have changed."""
-    book = state.leases
+    book = LeaseBook() if state.leases.data else state.leases  # only what a run file has set
     for name, now, kept in (
         ("P", settings.P, len(state.fragments)),
         ("dataset_items", run.dataset_items, book.items),

@@ -43,11 +43,14 @@ class CoreStatus(TypedDict, total=False):
     counting: str
     """Whether work counts by tokens or by shares, and why."""
     by_shares: bool
+    bad_fit: str
+    """See `shares.bad_fit`."""
     rate_factor: float
     scaling: str
     """What the sites multiply their learning rate by, and why."""
-    seen: dict[str, dict[str, float]]
-    """See `shares.seen`."""
+    seen: dict[str, shares.Seen]
+    shares_left_s: float | None
+    """See `shares.left_s`."""
     leases_held: int
     repeated_items: int
     repeated_streams: int
@@ -58,6 +61,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     """What a person or a status page wants to know, as plain values."""
     roster, book = state.roster, state.leases
     pause, pace = _pause(state, settings), pacing.explained(state.pace, settings.H)
+    bad_fit = shares.bad_fit(state, run)
     # If fewer than M sites have joined, that may be intended, so it is only mentioned.
     joined, too_few = len(state.processes), ""
     if joined < settings.M:
@@ -69,7 +73,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     if state.spent >= state.length(run) // 2 > 0 and shares.keeps_half(state, settings, run):
         left_s = state.new_site_s + run.max_away_s - state.now_s
         too_few = shares.HALF_KEPT.format(math.ceil(left_s))
-    waiting = _why_stalled(state, settings, run) or _why_held(state, run)
+    waiting = _why_stalled(state, settings, run) or _why_held(state, settings, run)
     if not (pause or waiting) and pacing.is_paused(state):
         pause = "merging pauses until every link has been measured"
     waiting = "" if pause else waiting or _why_delayed(state, settings)
@@ -87,6 +91,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or scaling.too_short(state, settings, run)
         or too_few
         or _downloading(state)
+        or bad_fit
+        or shares.slowed_by(state, settings, run)
         or pace,
         "period": max(settings.H, state.paced_steps),
         "pace": pace,
@@ -106,9 +112,11 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "budget_steps": 0 if run.budget_tokens else state.length(run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
+        "bad_fit": bad_fit,
         "rate_factor": state.rate_factor,
         "scaling": scaling.explained(state, run),
         "seen": shares.seen(state, settings, run),
+        "shares_left_s": shares.left_s(state, settings, run),
         "leases_held": len(book.leases()),
         "repeated_items": book.repeats,
         "repeated_streams": book.stream_repeats,
@@ -180,14 +188,13 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     return ""
 
 
-def _why_held(state: SyncerState, run: RunSettings) -> str:
+def _why_held(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """Whose data the model is waiting for, unless that is just a slow site's next contribution."""
     if state.held_since_s == NEVER:
         return ""
     newest = max(state.fragments, key=lambda each: each.published_s)
     names, held_s = shares.behind(state, run, newest), state.now_s - state.held_since_s
-    here = (*state.roster.names(LIVE), *state.roster.names(BUSY))
-    gone = [name for name in names if name not in here]
+    gone = shares.absent(state, settings, run)
     if not gone and held_s < run.max_away_s:
         return ""
     fix = f"; to go on without it: atoll retire RUN {gone[0]}" if {*gone} & {*state.sites} else ""

@@ -5,7 +5,10 @@ still tell which batches the loop received before a step. Only those count as us
 
 The loop waits only for the first lease, up to a deadline. After that, if it has no lease, it
 repeats items in its own order: that is better than an idle GPU. Atoll counts the repeated items,
-and logs when the repetition starts and stops.
+and logs when the repetition starts and stops. Each time, it doubles its reserve of leases.
+
+A trainer keeps its own DataLoader, and only its sampler draws from here (`open_for_sampler`). Then
+items count as used once they are drawn, so a crash skips the few that were prefetched.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from atoll.core import events as ev
 from atoll.core.learner.lease_reader import LeaseReader, Span
 from atoll.core.order import EpochOrder
-from atoll.core.syncer.leases import LEASES_AHEAD
+from atoll.core.syncer.leases import LEASES_AHEAD, MOST_AHEAD
 from atoll.learner.driver import Mailbox
 from atoll.learner.errors import DataError
 from atoll.learner.run_terms import DataTerms
@@ -86,6 +89,9 @@ class Batches:
         """The run's item order, which leases refer to, and this learner's own."""
         self._drawn: deque[Drawn] = deque()
         self._own_drawn = self._own_given = 0
+        self._num_ahead = LEASES_AHEAD
+        self.has_leases = False
+        """Whether the run shares this data set."""
         self._reading = self._is_repeating = False
         self.repeats = 0
 
@@ -93,11 +99,6 @@ class Batches:
     def wants(self) -> bool:
         """Whether to ask for the next lease."""
         return self.has_leases and self._reader.wants
-
-    @property
-    def has_leases(self) -> bool:
-        """Whether the run shares this data set."""
-        return self._loop.terms.dataset_items == self._run_order.size
 
     def open(
         self, data: Any, batch_size: int, options: Mapping[str, Any], run_seed: int, own_seed: int
@@ -113,6 +114,7 @@ class Batches:
         self._refuse_if_reading()
         self._run_order = EpochOrder(num_items, run_seed)
         self._own_order = EpochOrder(num_items, own_seed)
+        self.has_leases = terms.dataset_items == num_items
         if not self.has_leases:
             log.log(
                 logging.WARNING if terms.dataset_items else logging.INFO,
@@ -124,6 +126,18 @@ class Batches:
                 num_items,
             )
         return self._read(loader)
+
+    def open_for_sampler(self, num_items: int, run_seed: int, own_seed: int) -> None:
+        """Prepare for `take`. The run must be sharing this data set."""
+        self._run_order = EpochOrder(num_items, run_seed)
+        self._own_order = EpochOrder(num_items, own_seed)
+        self.has_leases = True
+
+    def wait_for_leases(self, num_leases: int) -> None:
+        """Keep this many leases in reserve from now on, and wait for them."""
+        self._num_ahead = num_leases = min(MOST_AHEAD, max(LEASES_AHEAD, num_leases))
+        self.ask()
+        self._loop.wait(lambda: self.has(1) and len(self._reader.held) >= num_leases, FIRST_LEASE_S)
 
     def _refuse_if_reading(self) -> None:
         if self._reading:
@@ -160,7 +174,7 @@ class Batches:
     def ask(self) -> None:
         """Ask for more leases."""
         self._reader.wants = False
-        self._loop.mailbox.inbox.put(ev.DataLow(LEASES_AHEAD))
+        self._loop.mailbox.inbox.put(ev.DataLow(self._num_ahead))
 
     # ------------------------------------------------------------ the sampler's side
 
@@ -170,30 +184,37 @@ class Batches:
         `_read` restarts the loader only when the loop has used all prefetched batches. If the
         loader wants more than is leased, prefetching just pauses and no items are repeated.
         """
-        num_items = batch_size * self._loop.data_group.num_groups
-        yield self._draw(num_items)
-        while not self.has_leases or self.has(num_items):
-            yield self._draw(num_items)
+        group = self._loop.data_group
+        yield self._draw(batch_size, group)
+        while not self.has_leases or self.has(batch_size * group.num_groups):
+            yield self._draw(batch_size, group)
+
+    def take(self, batch_size: int, group: DataGroup) -> list[int]:
+        """The next batch of indices, for a trainer's sampler."""
+        items = self._draw(batch_size, group)
+        self._give()
+        return items
 
     def has(self, num_items: int) -> bool:
         """Whether at least this many leased items are left."""
         self._take_new_leases()
         return self._reader.num_items >= num_items
 
-    def _draw(self, num_items: int) -> list[int]:
+    def _draw(self, batch_size: int, group: DataGroup) -> list[int]:
         self._take_new_leases()
+        num_items = batch_size * group.num_groups
         spans = self._reader.draw(num_items) if self.has_leases else ()
         run, own = self._run_order, self._own_order
-        items = [
-            run.at(span.turn * run.size + index)
+        places = [
+            (run, span.turn * run.size + index)
             for span in spans
             for index in range(span.first, span.stop)
         ]
-        num_own = num_items - len(items)
-        items += [own.at(self._own_drawn + offset) for offset in range(num_own)]
+        num_own = num_items - len(places)
+        places += [(own, self._own_drawn + offset) for offset in range(num_own)]
         self._own_drawn += num_own
         self._drawn.append(Drawn(spans, num_own, self._own_drawn))
-        return items[self._loop.data_group.group :: self._loop.data_group.num_groups]
+        return [order.at(place) for order, place in places[group.group :: group.num_groups]]
 
     def _take_new_leases(self) -> None:
         """Take new leases, and drop those from an earlier life."""
@@ -214,9 +235,17 @@ class Batches:
             return
         num_own = drawn.num_own
         self.repeats += num_own
+        run = self._loop.mailbox.progress
+        if 0 < run.budget <= run.merged:
+            return  # a run that is ending grants no leases
         if num_own and not self._is_repeating:
-            why = self._loop.mailbox.trouble or "the syncer has none left"
-            log.warning("no shared data left for now (%s): repeating some items", why)
+            self._num_ahead, self._reader.wants = min(MOST_AHEAD, 2 * self._num_ahead), True
+            trouble = self._loop.mailbox.trouble
+            log.log(
+                logging.WARNING if trouble else logging.INFO,
+                "no shared data left for now (%s): repeating some items",
+                trouble or "the syncer's answer is slower than the steps",
+            )
         elif self._is_repeating and not num_own:
             log.info("got new shared data; %d items repeated so far", self.repeats)
         self._is_repeating = num_own > 0

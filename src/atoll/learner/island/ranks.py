@@ -73,6 +73,7 @@ class Row(NamedTuple):
     period: int = 0
     has_begun: bool = False
     rate_factor: float = 1.0
+    lease_items: int = 0
     end: int = 0
     """How the learner ended; 0 while it is running."""
     code: str = ""
@@ -85,7 +86,7 @@ class Row(NamedTuple):
         _ROW.pack_into(into, 0, *self[:-2], self.code.encode(), text)
 
 
-_ROW = struct.Struct(f"<qqqd???dqqqq??q?dq32s{TEXT_BYTES}s")
+_ROW = struct.Struct(f"<qqqd???dqqqq??q?dqq32s{TEXT_BYTES}s")
 
 
 class Alone:

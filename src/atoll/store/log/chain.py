@@ -41,7 +41,7 @@ class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
     checksum: int = 0
     """For a full copy: `tile_files.checksum` of the values. Readers check their own copy by it."""
     varied: tuple[str, ...] = ()
-    """For version 0: the tensors whose values aren't all the same (`tensors/start.py`)."""
+    """For version 0: the tensors whose values look trained (`tensors/start.py`)."""
 
     @property
     def version(self) -> int:

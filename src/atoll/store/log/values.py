@@ -39,6 +39,7 @@ from atoll.tensors.kernels import Kernels, kernels
 from atoll.tensors.merge import Measured, measured
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.start import is_varied
 from atoll.tensors.tile_files import TileFile, checksum, codec_in
 from atoll.tensors.tiles import HEADER_BYTES, Tile, bytes_of, file_bytes
 
@@ -256,7 +257,7 @@ class TileWriter:
         self._create(tile_name(self._name, tile.number), file.body)
         values = file.values()
         bounds = ((span.piece.name, *values[span.in_tile].aminmax()) for span in tile.spans)
-        varied = tuple(name for name, low, high in bounds if low != high)
+        varied = tuple(name for name, low, high in bounds if is_varied(float(low), float(high)))
         self._note(tile, measured(self._use, tile, file), checksum(tile, values), varied)
 
     def _create(self, name: str, body: memoryview) -> None:
