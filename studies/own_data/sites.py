@@ -27,11 +27,11 @@ from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
-from atoll.tensors.start import start_of
+from atoll.tensors.start import start_of, varied_among
 from in_memory import Displacement, FragmentState, mergers_of
 from own_data.tasks import NUM_PARTS, Task
 
-Case = Literal["equal", "slow", "batch", "late", "away"]
+Case = Literal["equal", "slow", "batch", "late", "away", "later"]
 SLOWER, LARGER = 6, 8
 LINK = Link(delay_s=0.05, bulk_s=0.4)
 """A step takes a second, and sending a fragment 0.4 s."""
@@ -115,7 +115,7 @@ class Sites(Payload):
         run |= tables.pop("run", {})
         self.settings = settings = settings_from({"run": run, "protocol": protocol, **tables})
         self.layout = Layout.from_module(self.first, settings.protocol.P)
-        varied = {n for n, each in tensors_of(self.first).items() if each.min() != each.max()}
+        varied = varied_among(tensors_of(self.first))
         self.merging = merging = settings.merging(self.layout, varied)
         self.start_kind = start_of(self.layout, varied)[0]
         self.mergers = mergers_of(self.layout.fragments, merging.settings)
@@ -130,6 +130,9 @@ class Sites(Payload):
             islands[-1] = replace(islands[-1], step_s=SLOWER)
         elif cell.case == "late":  # when the others have used half of the budget
             at_s = task.budget_steps / 2 / (cell.num_sites - 1)
+            islands[-1] = replace(islands[-1], joins_at_s=at_s)
+        elif cell.case == "later":  # when they could have used all of it
+            at_s = 1.1 * task.budget_steps / (cell.num_sites - 1)
             islands[-1] = replace(islands[-1], joins_at_s=at_s)
         sizes = tuple(each.numel for each in self.layout.fragments)
         self.world = World(
@@ -148,11 +151,15 @@ class Sites(Payload):
             world.clock.at(2 * self.planned_s / 3, last.revive)
         has_ended = world.run_until(lambda: world.syncer.core.state.phase == ENDED, 1e5)
         assert has_ended, world.syncer.core.status()
+        with torch.no_grad():
+            return self.task.score(self.model())
+
+    def model(self) -> nn.Module:
+        """The run's model as it is now."""
         model = copy.deepcopy(self.first).eval()
         for fragment, state in self.states.items():
             scatter_(self.layout, fragment, state.published.values, tensors_of(model))
-        with torch.no_grad():
-            return self.task.score(model)
+        return model
 
     # ------------------------------------------------------------ a learner's side
 

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from statistics import fmean
-from typing import Any, get_args
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -28,7 +28,7 @@ from own_data.sites import Case, Cell, Sites, alone
 from own_data.tasks import TASKS, Task
 
 RESULTS = Path(__file__).resolve().parents[1] / "results" / "own_data.jsonl"
-CASES: tuple[Case, ...] = get_args(Case)
+CASES: tuple[Case, ...] = ("equal", "slow", "batch", "late", "away")
 HEADS = ("equal speeds", "6 x slower", "8 x the batch", "starts halfway", "away for a third")
 ROWS: tuple[tuple[str, int, bool, tuple[Case, ...], int], ...] = (
     ("classifier", 2, False, CASES, 3),

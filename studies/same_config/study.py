@@ -26,6 +26,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import numpy as np
 import torch
 
 from atoll.simulator.network import Link
@@ -77,7 +78,8 @@ CONFIGS = (
     Config(LORA, 2e-4, 32, sites=(4,), num_seeds=1),
     # Other optimizers, and a new model.
     Config(f"{ENCODER}, SGD", 1e-2, 200, sites=(4,), num_seeds=1),
-    Config(f"{ENCODER}, Muon", 5e-5, 200, sites=(4,), num_seeds=1, is_forced=True),
+    Config(f"{ENCODER}, Muon", 5e-5, 200, sites=(4,), num_seeds=1),
+    Config(f"{ENCODER}, Muon", 1.5e-4, 200, sites=(4,), num_seeds=1),
     Config("new tiny model", 3e-3, 800, is_forced=True),
 )
 
@@ -98,14 +100,19 @@ class Run:
         return f"{self.config}: {alone if self.num_sites == 1 else how}, seed {self.seed}"
 
 
+def on_one_machine(config: Config, seed: int) -> list[Run]:
+    """No training, and the config at a quarter, half and all of its length."""
+    lengths = (0, config.steps // 4, config.steps // 2, config.steps)
+    return [Run(config, seed, 1, steps) for steps in lengths]
+
+
 def planned() -> Iterator[Run]:
     """Every run. All first seeds come first."""
     for seed in range(max(config.num_seeds for config in CONFIGS)):
         for config in CONFIGS:
             if seed >= config.num_seeds:
                 continue
-            yield Run(config, seed, 1, 0)
-            yield Run(config, seed, 1, config.steps)
+            yield from on_one_machine(config, seed)
             for num_sites in config.sites:
                 yield Run(config, seed, num_sites, config.steps, is_scaled=True)
                 yield Run(config, seed, num_sites, config.steps)
@@ -143,33 +150,47 @@ def stored() -> dict[str, Result]:
 
 
 def table() -> str:
-    """Each cell has the share of one machine's gain without and with scaling, and the scaled run's
-    time as a share of one machine's. Several figures are for several seeds.
+    """Each cell has the share of one machine's gain without and with scaling, for each seed. Then
+    comes the scaled run's time, as a share of what one machine needs for the same score.
     """
     results = stored()
 
-    def kept(run: Run) -> str:
-        first, last = (Run(run.config, run.seed, 1, steps) for steps in (0, run.steps))
+    def kept(run: Run) -> float | None:
+        first, *_, last = on_one_machine(run.config, run.seed)
         if not all(str(each) in results for each in (first, last, run)):
-            return ""
+            return None
         before, goal, score = (results[str(each)]["score"] for each in (first, last, run))
-        return f"{100 * (score - before) / (goal - before):.0f}"
+        return float((score - before) / (goal - before))
+
+    def time_share(run: Run) -> float:
+        """One machine's time is interpolated, and is never more than the config's."""
+        alone = [each for each in on_one_machine(run.config, run.seed) if kept(each) is not None]
+        best_so_far = np.maximum.accumulate([kept(each) or 0.0 for each in alone])
+        steps = np.interp(kept(run) or 0.0, best_so_far, [each.steps for each in alone])
+        return float(results[str(run)]["seconds"] / steps)
+
+    def percents(runs: list[Run]) -> str:
+        return ", ".join(f"{100 * each:.0f}" for each in map(kept, runs) if each is not None)
 
     def cell(config: Config, num_sites: int) -> str:
-        seeds = range(config.num_seeds)
-        unscaled = [Run(config, seed, num_sites, config.steps) for seed in seeds]
+        unscaled = [Run(config, seed, num_sites, config.steps) for seed in range(config.num_seeds)]
         scaled = [replace(run, is_scaled=True) for run in unscaled]
-        old, new = (", ".join(filter(None, map(kept, runs))) for runs in (unscaled, scaled))
-        if not new:
+        usual, other = (unscaled, scaled) if config.is_forced else (scaled, unscaled)
+        if not percents(usual):
             return ""
-        time = fmean(results[str(run)]["seconds"] for run in scaled if kept(run)) / config.steps
-        return f"{old and f'{old} → '}**{new}%** in {time:.2f}"
+        time = fmean(time_share(run) for run in usual if kept(run) is not None)
+        text = f"**{percents(usual)}%** in {time:.2f}"
+        if not percents(other):
+            return text
+        if config.is_forced:
+            return f"{text} ({percents(other)}% if scaled)"
+        return f"{percents(other)} → {text}"
 
     lines = [["model, rate, length", "2 sites", "4 sites", "8 sites"], ["---"] * 4]
     for config in CONFIGS:
         cells = [cell(config, num_sites) for num_sites in (2, 4, 8)]
         if any(cells):
-            lines.append([str(config) + ", factor set by hand" * config.is_forced, *cells])
+            lines.append([str(config), *cells])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import copy
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -157,7 +158,8 @@ class EncoderWithMuon(Encoder):
     def step(self, model: Any, optimizers: list[Optimizer], rows: Tensor) -> dict[str, float]:
         optimizers[1].zero_grad()
         figures = super().step(model, optimizers, rows)
-        optimizers[1].step()
+        with patch.object(Tensor, "bfloat16", Tensor.float):  # many processors are slow at bf16
+            optimizers[1].step()
         return figures
 
 
