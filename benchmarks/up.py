@@ -70,7 +70,7 @@ def with_up(machines: Lab) -> float:
     laptop.write("reef/train.py", TRAIN)
     sites = "--site ssh://a --site ssh://b"
     laptop.run(f"{atoll} up {STEPS} --setup '{ACTIVATE}' {sites} --detach -- python train.py")
-    found = tokens_per_s(machines, laptop.path("/home/u/reef/runs/reef/run.invite"))
+    found = tokens_per_s(machines, laptop.path("/home/u/reef/.atoll/runs/reef/run.invite"))
     laptop.run(f"{atoll} down reef --discard")
     return found
 

@@ -32,7 +32,7 @@ def user(machines: Lab) -> User:
 def assert_nothing_is_left(user: User) -> None:
     assert_clean(*(each for each in user.lab.machines.values() if each.name != "bucket"))
     assert not user.lab["login"].run("squeue -h")
-    assert not user.laptop.path("/home/u/reef/runs/reef").exists()
+    assert not user.laptop.path("/home/u/reef/.atoll/runs/reef").exists()
 
 
 def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: User) -> None:
@@ -81,7 +81,7 @@ def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: 
     wait_until(lambda: user.status()["health"]["state"] == "healthy", "a run that doesn't miss b")
 
     # The syncer's place is all that it takes.
-    user.laptop.run("rm -r reef/runs")
+    user.laptop.run("rm -r reef/.atoll/runs")
     said = user.atoll("down reef --site ssh://a")
     assert "the model is in reef-model, and verified" in said and "can't switch off ssh://" in said
     assert user.has_learned()
@@ -127,7 +127,7 @@ def test_ctrl_c_only_detaches_and_a_site_without_its_syncer_ends(user: User) -> 
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         assert any("b has joined" in line for line in process.stderr)
-        assert "run 'reef'" in user.atoll("watch runs/reef --once")
+        assert "run 'reef'" in user.atoll("watch reef --once")
         user.laptop.run("pkill -INT -x atoll")
         assert "goes on at the other sites" in process.stderr.read()
     assert_clean(user.laptop)

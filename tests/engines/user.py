@@ -96,7 +96,7 @@ class User:
         return self.atoll("up reef.toml --detach", code)
 
     def status(self) -> dict[str, Any]:
-        path = self.laptop.path("/home/u/reef/runs/reef/run.invite")
+        path = self.laptop.path("/home/u/reef/.atoll/runs/reef/run.invite")
         machine, host = self.syncer()
         invite = read_invite(path)
         invite = replace(invite, addresses=(Address(host, invite.addresses[0].port),))
@@ -109,7 +109,7 @@ class User:
         """Do something, and wait until the work of new processes of these sites is merged.
         Without names, wait until a new syncer merges.
         """
-        has_run = self.laptop.path("/home/u/reef/runs/reef/up/has-run").exists()
+        has_run = self.laptop.path("/home/u/reef/.atoll/runs/reef/up/has-run").exists()
         before = wait_until(self.status, "the syncer") if has_run else {}
         known = {each["process"] for each in before.get("learners", {}).values()}
         began_s = time.monotonic()
@@ -144,7 +144,7 @@ class User:
 
         def is_merged() -> bool:
             time.sleep(3)
-            look = json.loads(self.atoll("watch runs/reef --once --json"))
+            look = json.loads(self.atoll("watch reef --once --json"))
             return bool(look["learners"].get(name, {}).get("merged_in"))
 
         wait_until(is_merged, "a merge")

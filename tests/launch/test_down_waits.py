@@ -11,9 +11,8 @@ import pytest
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING
 from atoll.launch import down
-from atoll.launch.part import PartState
+from atoll.launch.found_run import FoundRun
 from atoll.run.run_folder import RunFolder
-from atoll.run.sites import SYNCER
 from syncer.client import operators_invite
 
 
@@ -42,9 +41,9 @@ def test_down_waits_while_the_last_round_moves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fragment_s: float, waits_s: float
 ) -> None:
     last_round = LastRound(fragment_s)
-    teardown = down.Teardown("reef", RunFolder(tmp_path), known=[])
-    teardown.found[""] = {SYNCER: PartState("running")}
+    run = FoundRun("reef", RunFolder(tmp_path))
     monkeypatch.setattr(down, "time", last_round)
-    monkeypatch.setattr(teardown, "_reaching", lambda _: nullcontext(last_round))
-    teardown._end_in_order(operators_invite(1))
+    monkeypatch.setattr(run, "reaching", lambda _: nullcontext(last_round))
+    has_ended = down.Teardown(run)._await_last_round(operators_invite(1))
+    assert has_ended == (waits_s != down.END_S)
     assert last_round.now_s == pytest.approx(waits_s, abs=5)

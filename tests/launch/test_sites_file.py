@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from atoll.core.settings import SettingsError
-from atoll.launch.engines import EngineError, label_of, share_gpus
+from atoll.launch.engines import label_of, share_gpus
+from atoll.launch.engines.calls import EngineError
 from atoll.launch.part import Part
 from atoll.launch.work import pack_work
 from atoll.run.plan import predict
@@ -60,7 +61,7 @@ def test_mistake_is_refused_with_its_fix(
     assert command("up", "reef.toml") == 2
     said = " ".join(capsys.readouterr().err.split())
     assert says in said and "hf_1" not in said
-    assert not Path("runs").exists()
+    assert not Path(".atoll").exists()
 
 
 def test_print_shows_every_engine_without_secrets(
@@ -80,7 +81,7 @@ def test_print_shows_every_engine_without_secrets(
     assert "#SBATCH --gres=gpu:A100:8" in parts[2]
     job = json.loads(parts[5].split("---\n")[-1])
     assert job["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
-    assert "hf_secret" not in said and not Path("runs").exists()
+    assert "hf_secret" not in said and not Path(".atoll").exists()
 
 
 def test_plan_reads_the_same_file() -> None:
@@ -129,12 +130,30 @@ def test_names_stay_different_in_a_form_that_any_engine_takes() -> None:
     assert labels[0] == "site-a" and len({*labels}) == 5 and max(map(len, labels)) <= 63
 
 
-def test_working_folder_travels_without_keys_environments_and_ignored_files() -> None:
+def packed_names(commands: str = "") -> set[str]:
+    with tarfile.open(fileobj=io.BytesIO(pack_work(Path.cwd(), commands).packed)) as tar:
+        return {*tar.getnames()}
+
+
+@pytest.mark.parametrize("is_repository", [True, False])
+def test_working_folder_travels_without_keys_environments_and_ignored_files(
+    is_repository: bool,
+) -> None:
     kept = {".gitignore", "train.py", "conf/sft.yaml"}
     left = {"data/big", "runs/a/run.invite", "runs/a/keys/secret", "b.invite", "env/pyvenv.cfg"}
-    for name in kept | left | {"env/bin/python", "a-model/atoll.json"}:
+    for name in kept | left | {"env/bin/python", "a-model/atoll.json", "conf/a.log"}:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
-        Path(name).write_text("data/")
-    subprocess.run(["git", "init", "-q"], check=True)
-    with tarfile.open(fileobj=io.BytesIO(pack_work(Path.cwd()))) as tar:
-        assert {*tar.getnames()} == kept
+        Path(name).write_text("data/\n*.log")
+    if is_repository:
+        subprocess.run(["git", "init", "-q"], check=True)
+    assert packed_names() == kept
+    assert Path(".git").exists() == is_repository
+
+
+def test_env_files_only_travel_if_they_are_named() -> None:
+    for name in (".env", ".env.prod", "train.py"):
+        Path(name).touch()
+    Path(".gitignore").write_text(".env")
+    assert packed_names("python train.py") == {".gitignore", "train.py"}
+    assert packed_names("set -a; . ./.env; python train.py") == {".gitignore", "train.py", ".env"}
+    assert pack_work(Path.cwd(), "source .env").withheld == [Path(".env.prod")]

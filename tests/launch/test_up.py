@@ -13,14 +13,16 @@ import torch
 from safetensors.torch import load_file
 
 from atoll.run import export
-from atoll.run.run_folder import invite_at
+from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.watcher import fetch_status
 from cli.served import command
 from docs.test_pages import blocks
 from engines.user import TRAIN
 from examples.test_examples import wait_until
+from launch.sites import Run, run
 from leftovers import processes_of
 
+__all__ = ["run"]  # a fixture
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 FILE = """
 [run]
@@ -29,7 +31,7 @@ budget_steps = 1_000_000
 command = "python train.py"
 """
 SITE = '[[site]]\nname = "{}"\non = "here"\nprice_per_hour = 3600\n'
-RUN = Path("runs/reef")
+RUN = Path(".atoll/runs/reef")
 
 
 @pytest.fixture(autouse=True)
@@ -100,3 +102,32 @@ def test_script_that_fails_is_shown_and_leaves_nothing(capsys: pytest.CaptureFix
     said = " ".join(capsys.readouterr().err.split())
     assert "| ModuleNotFoundError: No module named 'numpi'" in said
     assert "atoll: here (here): the command exited with code 1, and has failed 3 times" in said
+
+
+def test_files_of_the_user_survive_even_in_the_runs_folder() -> None:
+    up = ("up", "--name", "reef", "--dir", "runs/reef", "--steps", 20, "--site", "here")
+    saves = "import os; os.makedirs('runs/reef/logs/board', exist_ok=True)"
+    Path("train.py").write_text(saves + Path("train.py").read_text())
+    assert command(*up, "--", "python", "train.py") == 0
+    assert command("export", "reef", "--out", "runs/reef/model") == 0
+    assert command("down", "reef") == 0
+    assert sorted(path.name for path in Path("runs/reef").iterdir()) == ["logs", "model"]
+    assert [path.name for path in Path("runs/reef/logs").iterdir()] == ["board"]
+    assert "here joined run" in Path("reef-output/here.log").read_text()
+    assert "reef" in Path("reef-output/page.html").read_text()
+
+
+def test_only_one_command_changes_a_run_at_a_time() -> None:
+    up = ("up", "--name", "reef", "--steps", 20, "--site", "here", "--", "python", "train.py")
+    with RunFolder(RUN).locked():
+        assert command(*up) == 1
+        assert not list(RUN.iterdir())
+
+
+def test_down_ends_a_run_that_was_started_by_hand(run: Run) -> None:
+    run.begin("--steps", 1_000_000)
+    site = run.site("ann", *run.script(Path("train.py").read_text()))
+    site.is_merged()
+    assert command("down", "reef") == 0
+    site.exits_with(0)
+    assert Path("reef-model/model.safetensors").exists() and not run.folder.root.exists()

@@ -263,7 +263,10 @@ class Rig:
 
     def _keep_logs(self) -> None:
         """`atoll down` deletes them."""
-        here, remote = self.home.glob("work/runs/*/logs/*"), self.home.glob("boxes/*/.*/*/*/log")
+        here, remote = (
+            self.home.glob("work/.atoll/runs/*/logs/*"),
+            self.home.glob("boxes/*/.*/*/*/log"),
+        )
         for log in (*here, *remote):
             shutil.copy(log, self.home / "logs" / f"{log.parent.name}-{log.name}")
 
@@ -275,7 +278,7 @@ class Rig:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(60)
             process.kill()
-        if (self.home / "work/runs" / RUN / "up").exists():
+        if (self.home / "work/.atoll/runs" / RUN / "up").exists():
             self._start("down", "down", RUN, "--discard").wait(LIMIT_S)
         for log in sorted((self.home / "logs").iterdir()):
             print(f"======== {log.name}\n{log.read_text(errors='replace')[-6000:]}")

@@ -28,7 +28,7 @@ from atoll.core.settings import SettingsError
 from atoll.demo import report
 from atoll.demo.file import DemoFile
 from atoll.demo.session import Session
-from atoll.launch.engines import EngineError
+from atoll.launch.engines.calls import EngineError
 from atoll.launch.part import Part
 from atoll.launch.up import Launch
 from atoll.observe.status import Status

@@ -42,7 +42,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "up": "Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.",
         "watch": "Show how a run is doing, and what to do if something is wrong.",
         "logs": "Show what a site or the syncer of `atoll up` has printed.",
-        "down": "End a run, fetch its model, and remove everything that `atoll up` has made.",
+        "down": "End a run, fetch its model and files, and remove what Atoll has made.",
     },
     "Start each part yourself": {
         "init": "Prepare a run: run file, certificates, invite.",

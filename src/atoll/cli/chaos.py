@@ -13,12 +13,13 @@ from atoll.cli.demo import finish
 from atoll.cli.output import JsonLines
 from atoll.cli.up import show_run
 from atoll.demo.file import read_demo_file
+from atoll.run.run_folder import RUNS
 
 
 def chaos(
     plan: Annotated[Path, typer.Argument(help="A fault plan, or a demo file for random faults.")],
     directory: Annotated[
-        Path | None, typer.Option("--dir", help="Run folder. Default: runs/NAME-chaos.")
+        Path | None, typer.Option("--dir", help="Run folder. Default: .atoll/runs/NAME-chaos.")
     ] = None,
     faults_per_hour: Annotated[
         float | None, typer.Option(help="Random faults per hour. Default: as in the plan, or 125.")
@@ -49,7 +50,7 @@ def chaos(
     if seed is not None:
         chosen = replace(chosen, seed=seed)
     faults = faults_of(chosen, run.names)
-    folder = directory or Path("runs") / f"{run.syncer.name}-chaos"
+    folder = directory or RUNS / f"{run.syncer.name}-chaos"
     campaign = Campaign(folder, run, faults, chosen.minutes)
     show_run(campaign.run(), as_json)
     finish(campaign.report(), as_json)

@@ -17,7 +17,7 @@ from atoll.demo.file import read_demo_file
 from atoll.demo.report import Report
 from atoll.demo.session import Session
 from atoll.launch.up import Launch
-from atoll.run.run_folder import RunFolder
+from atoll.run.run_folder import RUNS, RunFolder
 
 
 def demo(
@@ -25,7 +25,7 @@ def demo(
         Path | None, typer.Argument(help="Settings of your own: see docs/contributing/demo.md.")
     ] = None,
     directory: Annotated[
-        Path | None, typer.Option("--dir", help="Run folder. Default: a new one in runs/.")
+        Path | None, typer.Option("--dir", help="Run folder. Default: new, in .atoll/runs.")
     ] = None,
     as_json: JsonLines = False,
     opens: Opens = False,
@@ -37,7 +37,7 @@ def demo(
     """
     settings = read_demo_file(file or Path(str(resources.files("atoll.demo") / "demo.toml")))
     name = f"{settings.syncer.name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    folder = RunFolder(directory or Path("runs") / name)
+    folder = RunFolder(directory or RUNS / name)
     session = Session(settings, Launch(settings.sites(folder), folder), _kill_one)
     show_run(session.run(), as_json, lambda: session.launch.page * opens)
     finish(session.report(), as_json)

@@ -1,4 +1,4 @@
-"""`atoll down`: end a run that `atoll up` has started, fetch its model, and remove everything."""
+"""`atoll down`: end a run, fetch its model and files, and remove everything that Atoll has made."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
-from atoll.cli.up import RUNS, file_of_run, read_sites
+from atoll.cli.up import file_of_run, read_sites
 from atoll.core.settings import SettingsError
-from atoll.launch.down import FETCH_ERRORS, Teardown, WantedExport, found_run
+from atoll.launch.down import Teardown, WantedExport
 from atoll.launch.engines import engine_at
-from atoll.run.run_folder import RunFolder, invite_at
+from atoll.launch.found_run import FoundRun, found_run
+from atoll.run.run_folder import RunFolder, folder_named, invite_at
 from atoll.run.sites import HERE
 from atoll.store.log.entries import checked_name
 from atoll.store.places import checked_place
@@ -30,79 +31,89 @@ def down(
     partial: Annotated[bool, typer.Option("--partial", help="As in `atoll export`.")] = False,
     fp32: Annotated[bool, typer.Option("--fp32", help="As in `atoll export`.")] = False,
     discard: Annotated[
-        bool, typer.Option("--discard", help="Don't fetch the model. It is lost for good.")
+        bool, typer.Option("--discard", help="Fetch nothing. The model is lost for good.")
     ] = False,
     sites: Sites = None,
     directory: RunDir = None,
     as_json: AsJson = False,
 ) -> None:
-    """End a run, fetch its model, and remove everything that `atoll up` has made.
+    """End a run, fetch its model and files, and remove everything that Atoll has made.
 
-    That includes what the sites have written into their copies of the working folder. Nothing is
-    deleted until the model is on this machine and verified. If a place can't be reached, the exit
-    code is 1, and you are told what may still cost money.
+    NAME-output gets the run's page, the logs, and what the command has written at each site.
+    Nothing is deleted until all that is on this machine and verified. Files that aren't fetched,
+    such as optimizer states, stay on their machines, and you are told where. If a place can't be
+    reached, the exit code is 1, and you are told what may still cost money.
     """
-    why = ""
-    with launched_run(run, sites, directory) as found:
+    with launched_run(run, sites, directory) as found, found.folder.locked():
+        teardown = Teardown(found, say=bound(print, file=sys.stderr))
         if out is not None:
-            found.check_out(out)
-        try:
-            found.end(WantedExport(out, base, partial, fp32), discard)
-        except FETCH_ERRORS as error:
-            why = str(error)
-    left = {on: {"parts": found.names_at(on), "why": each} for on, each in found.left.items()}
+            teardown.check_out(out)
+        teardown.end(WantedExport(out, base, partial, fp32), discard)
     rented = [on for on, parts in found.found.items() if parts and on.startswith("ssh:")]
     if as_json:
-        model = str(found.model or "")
+        left = {on: {"parts": found.names_at(on), "why": why} for on, why in found.left.items()}
         print_json(
-            {"command": "down", "model": model, "why": why, "left": left, "still_on": rented}
+            {
+                "command": "down",
+                "model": str(teardown.model or ""),
+                "output": str(teardown.output or ""),
+                "kept": teardown.kept,
+                "why": "; ".join(teardown.problems),
+                "left": left,
+                "still_on": rented,
+            }
         )
     else:
-        if found.model:
-            print(f"the model is in {found.model}, and verified")
-        if why:
-            kept = (
-                "" if found.model else "Nothing was deleted: repeat this command, or add --discard"
-            )
-            print(f"atoll: {why}. {kept}", file=sys.stderr)
-        for on, error_text in found.left.items():
-            names = ", ".join(found.names_at(on)) or "anything"
-            print(f"atoll: {names} on {on} may still cost money: {error_text}", file=sys.stderr)
-        if left and found.folder.root.exists():
-            print(
-                f"if those machines are gone for good, delete {found.folder.root}", file=sys.stderr
-            )
-        if not (why or left):
-            print(f"run {found.name!r} is down")
+        _print_results(teardown)
         if rented:
-            print(
-                f"Atoll can't switch off {', '.join(rented)}: if you rent them, end that yourself"
-            )
-    if why or left:
+            names = ", ".join(rented)
+            print(f"Atoll can't switch off {names}: if you rent them, end that yourself")
+    if teardown.problems or found.left:
         raise typer.Exit(1)
+
+
+def _print_results(teardown: Teardown) -> None:
+    found, warn = teardown.run, bound(print, file=sys.stderr)
+    if teardown.model:
+        print(f"the model is in {teardown.model}, and verified")
+    if teardown.output:
+        print(f"the logs and other files are in {teardown.output}")
+    for sentence in teardown.kept:
+        print(sentence)
+    for problem in teardown.problems:
+        warn(f"atoll: {problem}")
+    if teardown.problems:
+        warn("Nothing was deleted: repeat this command, or give up the model with --discard")
+    for on, why in found.left.items():
+        names = ", ".join(found.names_at(on)) or "anything"
+        warn(f"atoll: {names} on {on} may still cost money: {why}")
+    if found.left and found.folder.root.exists():
+        warn(f"if those machines are gone for good, delete {found.folder.root}")
+    if not (teardown.problems or found.left):
+        print(f"run {found.name!r} is down")
 
 
 def launched_run(
     run: str, sites: list[str] | None, directory: Path | None
-) -> AbstractContextManager[Teardown]:
+) -> AbstractContextManager[FoundRun]:
     """Find a run by its file, its name or its folder."""
     name, known, store = run, list(sites or ()), ""
-    folders = [directory] if directory else [RUNS / run, Path(run)]
-    root = next((each for each in folders if RunFolder(each).places.exists()), None)
+    folders = [directory] if directory else [folder_named(run).root, Path(run)]
+    root = next((each for each in folders if RunFolder(each).invite.exists()), None)
     if (root is None or Path(run).is_file()) and (path := file_of_run(run, directory)):
         file = read_sites(path)
         name = file.name
         store = f"{checked_place(file.launch.at)}/{name}" if file.launch.at else ""
-        if not RunFolder(directory or RUNS / name).places.exists():
+        if not RunFolder(directory or folder_named(name).root).places.exists():
             known += [each.on for each in (file.syncer, *file.sites) if each.on]
     elif root == Path(run):
         name = invite_at(root).run
     try:
-        folder = RunFolder(root or directory or RUNS / checked_name(name))
+        folder = RunFolder(root or directory or folder_named(checked_name(name)).root)
     except ValueError:
         raise SettingsError(f"there is no file {run}: pass the run's file or name") from None
     if folder.invite.exists() and invite_at(folder.invite).run != name:
         raise SettingsError(f"{folder.root} isn't the folder of run {name!r}: correct --dir")
     # A cluster's syncer may be on its login node.
     known += [on for each in known if (on := engine_at(each, name, folder).syncer_on) != HERE]
-    return found_run(name, folder, known, store, bound(print, file=sys.stderr))
+    return found_run(name, folder, known, store)

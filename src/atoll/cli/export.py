@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from dataclasses import asdict
+from functools import partial as bound
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated
@@ -11,14 +13,18 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
+from atoll.cli.down import launched_run
 from atoll.cli.output import AsJson, Watched, page, print_json
 from atoll.cli.quantities import mega
 from atoll.core.settings import SettingsError
-from atoll.run.run_folder import RunFolder, refuse_taken
+from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
+from atoll.run.watcher import fetch_status
+from atoll.store.log.reader import has_begun
 from atoll.store.places import address_of, copy_folder, is_bucket
 
 if TYPE_CHECKING:
-    from atoll.run.parameters import KeptSnapshot
+    from atoll.run.export import Exported
+    from atoll.run.parameters import KeptSnapshot, Parameters
 
 
 def export(
@@ -57,8 +63,7 @@ def export(
     sentence-transformers are saved as safetensors, under their original tensor names. Their frozen
     tensors are only included with --base.
     """
-    from atoll.run.export import export_run  # deferred: importing torch takes seconds
-    from atoll.run.parameters import snapshots_of
+    from atoll.run.parameters import snapshots_of  # deferred: importing torch takes seconds
 
     if only_list:
         _show(run, snapshots_of(RunFolder(run)), as_json)
@@ -73,10 +78,10 @@ def export(
     if bucket:
         with TemporaryDirectory() as temporary:
             folder = Path(temporary) / "model"
-            parameters, exported = export_run(run, snapshot, folder, base, partial, fp32)
+            parameters, exported = _write(run, snapshot, folder, base, partial, fp32)
             copy_folder(folder, bucket)
     else:
-        parameters, exported = export_run(run, snapshot, out, base, partial, fp32)
+        parameters, exported = _write(run, snapshot, out, base, partial, fp32)
     count, loader = parameters.layout.numel, exported.loader
     if as_json:
         document = {"command": "export", "run": parameters.run, "out": bucket or str(out)}
@@ -95,6 +100,32 @@ def export(
         print("  this isn't the whole model: the frozen tensors are missing; see its README.md")
     else:
         print("  it uses your own model's tensor names; see its README.md")
+
+
+def _write(
+    run: Path, snapshot: int | None, out: Path, base: str, partial: bool, fp32: bool
+) -> tuple[Parameters, Exported]:
+    """Write the model to `out`. If it isn't at hand, search the places of `atoll up`."""
+    from atoll.launch.model_search import found_model
+    from atoll.run.export import export_run, write_model
+    from atoll.run.parameters import NotPublishedError
+
+    if snapshot is not None or not _is_out_of_reach(RunFolder(run)):
+        return export_run(run, snapshot, out, base, partial, fp32)
+    with (
+        launched_run(str(run), None, None) as found,
+        found_model(found, fp32, may_restart=False, say=bound(print, file=sys.stderr)) as model,
+    ):
+        if model.parameters is None:
+            raise NotPublishedError(f"run {found.name!r} has no model yet: try again later")
+        return model.parameters, write_model(out, model.parameters, base, partial)
+
+
+def _is_out_of_reach(folder: RunFolder) -> bool:
+    """Whether this is a run of `atoll up` whose log isn't here, and whose syncer doesn't answer."""
+    if not folder.places.exists() or has_begun(folder.blobs()):
+        return False
+    return not fetch_status(invite_at(folder.root))
 
 
 def _show(run: Path, kept: list[KeptSnapshot], as_json: bool) -> None:

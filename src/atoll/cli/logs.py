@@ -9,7 +9,7 @@ import typer
 from atoll.cli.down import launched_run
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
 from atoll.core.settings import SettingsError
-from atoll.launch.engines import EngineError
+from atoll.launch.engines.calls import EngineError
 
 
 def logs(

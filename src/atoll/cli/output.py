@@ -12,11 +12,30 @@ from typing import Annotated, Any, Final
 import typer
 from rich.console import Console
 
-OwnFolder = Annotated[Path, typer.Argument(help="The run's folder, made by `atoll init`.")]
-Operated = Annotated[Path, typer.Argument(help="The run's folder, or an operator's invite.")]
-Watched = Annotated[Path, typer.Argument(help="The run's folder, invite or bucket.")]
+
+def _run_argument(text: str) -> Any:
+    """An argument that is a path, or else the name of a run that `atoll up` has started."""
+
+    def resolve(path: Path) -> Path:
+        from atoll.run.run_folder import RunFolder, folder_named  # deferred: --help must be quick
+
+        is_name = (
+            len(path.parts) == 1 and not path.is_file() and not RunFolder(path).invite.exists()
+        )
+        if is_name and folder_named(path.name).invite.exists():
+            return folder_named(path.name).root
+        return path
+
+    return typer.Argument(help=text, callback=resolve)
+
+
+OwnFolder = Annotated[Path, _run_argument("The run's name or its own folder.")]
+Operated = Annotated[Path, _run_argument("The run's name or folder, or an operator's invite.")]
+Watched = Annotated[Path, _run_argument("The run's name, folder, invite or bucket.")]
 Launched = Annotated[str, typer.Argument(help="The run's name, file or folder.")]
-RunDir = Annotated[Path | None, typer.Option("--dir", help="Run folder. Default: runs/NAME.")]
+RunDir = Annotated[
+    Path | None, typer.Option("--dir", help="Run folder. Default: .atoll/runs/NAME.")
+]
 Sites = Annotated[
     list[str] | None,
     typer.Option("--site", metavar="PLACE", help="Without the run's folder: look for it here."),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from typing import Annotated
 
 import typer
@@ -12,9 +11,8 @@ from atoll.core.settings import SettingsError
 from atoll.launch.up import recorded_places
 from atoll.run.run_folder import RunFolder, invite_at
 from atoll.run.sites import HERE
-from atoll.run.watcher import ENTRY_S, fetch_status
+from atoll.run.watcher import has_syncer
 from atoll.store.log.identity import delete_run
-from atoll.store.log.reader import is_being_written
 
 
 def rm(
@@ -24,7 +22,7 @@ def rm(
 ) -> None:
     """Delete a run: its folder, and its files in a bucket.
 
-    Exported models are kept. Stop the run first.
+    Exported models and any other files of yours are kept. Stop the run first.
     """
     folder = RunFolder(run)
     folder.own_secret()  # only the run's owner may delete it
@@ -32,8 +30,7 @@ def rm(
     if any(on != HERE for _, on in recorded_places(folder)):
         raise SettingsError(f"run {invite.run!r} has parts on other machines: use `atoll down`")
     blobs, where = folder.blobs(), f"{folder.place}/{invite.run}"
-    # A syncer that is slow to answer letters still writes its log.
-    if fetch_status(invite) or (folder.is_shared and is_being_written(blobs, ENTRY_S)):
+    if has_syncer(invite):
         raise SettingsError(f"run {invite.run!r} is still running: stop its syncer first")
     names = blobs.names("") if folder.is_shared else []
     if not yes:
@@ -41,8 +38,10 @@ def rm(
         typer.confirm(f"Delete {run}{also}?", abort=True)
     if names:
         delete_run(blobs)
-    shutil.rmtree(run)
+    others = folder.delete()
     if as_json:
-        print_json({"removed": str(run), "names": len(names)})
+        print_json({"removed": str(run), "names": len(names), "kept": others})
         return
     print(f"run {invite.run!r} is deleted")
+    if others:
+        print(f"{run} still has what isn't Atoll's: {', '.join(others)}")

@@ -23,10 +23,8 @@ from atoll.core.settings import SettingsError
 from atoll.launch.up import Launch
 from atoll.run.progress import Progress
 from atoll.run.run_file import dump, read_toml
-from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.run_folder import RunFolder, folder_named, invite_at
 from atoll.run.sites import SYNCER, SitesFile, names_of, sites_in
-
-RUNS = Path("runs")
 
 
 def up(
@@ -81,7 +79,7 @@ def up(
     This checks every site, copies the working folder, runs the setup, starts the syncer and the
     sites, and shows the run. Repeating it only starts what is missing, and removes sites that you
     have left out. Ctrl-C stops the sites on this machine; all others go on, and heal by themselves.
-    `atoll down` fetches the model.
+    `atoll down` fetches the model, and the files that the sites have written.
     """
     launch = {"setup": setup, "secrets": secrets, "image": image, "at": at}
     if sites and words:
@@ -91,7 +89,7 @@ def up(
             name, steps, {key: each for key, each in launch.items() if each}, sites, gpus
         )
         file = sites_in(tomllib.loads(text))
-        folder = RunFolder(directory or RUNS / file.name)
+        folder = RunFolder(directory) if directory else folder_named(file.name)
     elif sites or len(words or ()) != 1:
         raise SettingsError(
             "pass a run file, or sites and a command: atoll up --site here -- python train.py"
@@ -102,9 +100,7 @@ def up(
         assert words is not None
         path = file_of_run(words[0], directory) or Path(words[0])
         file, text = read_sites(path), path.read_text(encoding="utf-8")
-        folder = (
-            RunFolder(directory) if directory else _folder_of(path) or RunFolder(RUNS / file.name)
-        )
+        folder = RunFolder(directory) if directory else _folder_of(path) or folder_named(file.name)
     launched = Launch(file, folder, text, detach)
     if only_print:
         print(f"# ======== the run file\n{text}\n" * bool(sites) + launched.render())
@@ -129,7 +125,7 @@ def up(
 
 def _down(launched: Launch) -> str:
     name, root = launched.file.name, launched.folder.root
-    return f"atoll down {name}" + ("" if root == RUNS / name else f" --dir {root}")
+    return f"atoll down {name}" + ("" if root == folder_named(name).root else f" --dir {root}")
 
 
 def _next(launched: Launch) -> str:
@@ -155,7 +151,7 @@ def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], g
 
 def file_of_run(run: str, directory: Path | None) -> Path | None:
     """The run file for what the user typed: a file, a run's name, or its folder."""
-    folders = (directory or RUNS / run, Path(run))
+    folders = (directory or folder_named(run).root, Path(run))
     paths = (Path(run), Path(f"{run}.toml"), *(RunFolder(each).sites_file for each in folders))
     return next((path for path in paths if path.is_file()), None)
 

@@ -2,7 +2,7 @@
 
 `up.py` turns a run file into parts (`parts.py`), and has an engine start each at its place
 (`engines/`). On every node a script (`part.py`) then keeps the syncer running, or `atoll run` with
-its tunnel (`keeper.py`). `down.py` undoes all that.
+its tunnel (`keeper.py`). `down.py` undoes all that, and brings the results home.
 
 `atoll run -- COMMAND` makes a training command one site of a run, without changing it:
 

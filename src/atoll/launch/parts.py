@@ -22,7 +22,8 @@ from atoll.control.access.invite import Invite, read_invite, text_of, write_invi
 from atoll.control.access.passes import Role
 from atoll.control.access.private import write_private
 from atoll.core.settings import SettingsError
-from atoll.launch.engines import USE_BUCKET, Engine, EngineError, engine_at
+from atoll.launch.engines import USE_BUCKET, Engine, engine_at
+from atoll.launch.engines.calls import EngineError
 from atoll.launch.part import SETTINGS, Part, SshTunnel
 from atoll.launch.tunnel import new_key, public_key
 from atoll.run.run_file import dump, read_run_file, to_plain

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import math
-import shutil
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, suppress
@@ -31,16 +30,18 @@ from atoll.control.access.tls import make_certificate, write_credentials
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.launch import parts as making
-from atoll.launch.engines import USE_BUCKET, EngineError, last_line
+from atoll.launch.engines import USE_BUCKET
+from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.here import Here
 from atoll.launch.keeper import CANT_REACH
+from atoll.launch.outputs import remove_part
 from atoll.launch.part import Part, PartState
 from atoll.launch.parts import Places, about, at_once
 from atoll.launch.work import pack_work
 from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
 from atoll.run.progress import Incident, Progress
 from atoll.run.run_file import read_run_file
-from atoll.run.run_folder import LOOPBACK, RunFolder, free_port, invite_at, refuse_taken
+from atoll.run.run_folder import LOOPBACK, RUNS, RunFolder, free_port, invite_at, refuse_taken
 from atoll.run.sites import HERE, SYNCER, SitesFile
 from atoll.run.watcher import (
     RefusedHereError,
@@ -65,6 +66,7 @@ CUT_OFF_S = 10.0
 """How long a new site may say that it can't reach the syncer. New routes take a moment."""
 LISTENS = ("is being served at", "its page is at")
 SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
+LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
 NUM_LINES = 30
 """How much of a failed part's log is shown."""
 
@@ -96,14 +98,17 @@ class Launch:
 
     def __post_init__(self) -> None:
         self.places = Places(self.file.name, self.folder)
-        self._recorded = recorded_places(self.folder)
-        self._is_new = not self.folder.invite.exists()
+        self._read_folder()
         self._prepared: list[Part] = []
         self._started: list[Part] = []
         self._looked_s: dict[str, float] = {}
         self._last_event_at = math.inf
         self._stack = ExitStack()
         self._watcher: Watcher | None = None
+
+    def _read_folder(self) -> None:
+        self._recorded = recorded_places(self.folder)
+        self._is_new = not self.folder.invite.exists()
 
     def say(self, name: str, what: str) -> None:
         """Add an incident."""
@@ -121,12 +126,14 @@ class Launch:
         """Start what is missing, and yield the progress until the run is over."""
         with self._stack:
             self._stack.callback(self.places.close)
-            try:
-                yield from self._start()
-                yield from self._await_sites()
-            except Exception:
-                yield from self._take_back()
-                raise
+            with self.folder.locked():
+                self._read_folder()  # again, now that no other command can change it
+                try:
+                    yield from self._start()
+                    yield from self._await_sites()
+                except Exception:
+                    yield from self._take_back()
+                    raise
             if not self.detaches:
                 yield from self._follow()
 
@@ -185,7 +192,7 @@ class Launch:
         yield self._doing("checking the sites")
         at_once(self._check, dict.fromkeys(each.table.on for each in parts))
         ways = making.ways_of(parts, self.places)
-        work = pack_work(Path.cwd()) if self.has_remote_parts else None
+        work = self._pack_work() if self.has_remote_parts else None
         self._write_folder(run)
         parts = making.with_keys(list(self.parts.values()), ways, self.folder)
         self.parts = {each.name: self.adapt(each) for each in parts}
@@ -225,6 +232,15 @@ class Launch:
         if not due:
             self.say("run", "is already up, as the file describes it")
 
+    def _pack_work(self) -> bytes:
+        tables = [part.table for part in self.parts.values()]
+        work = pack_work(Path.cwd(), " ".join(f"{table.setup} {table.command}" for table in tables))
+        for path in work.withheld:
+            self.say(
+                "run", f"keeps {path} here: pass on its values with --secret, or name it in --setup"
+            )
+        return work.packed
+
     def _check(self, on: str) -> None:
         """Check a place, and look at what runs there."""
         parts = [each for each in self.parts.values() if each.table.on == on]
@@ -242,8 +258,8 @@ class Launch:
             has_lost_log = (SYNCER, on) in self._recorded and SYNCER not in found
             if has_lost_log and not self._store and on != HERE and self.folder.has_run.exists():
                 raise EngineError(
-                    "the syncer's folder is gone, and the run's log with it. To start again, run "
-                    f"`atoll down {self.file.name}` first"
+                    "the syncer's folder is gone, and the run's log with it. `atoll down "
+                    f"{self.file.name}` fetches the model from a site's copy. Then start a new run"
                 )
         self.states.update({each.name: found[each.name] for each in parts if each.name in found})
 
@@ -266,6 +282,9 @@ class Launch:
             invite = read_invite(folder.invite)
             folder.replace_invite(replace(invite, addresses=tuple(addresses), ca_pem=pem))
         folder.places.parent.mkdir(exist_ok=True)
+        folder.was_fetched.unlink(missing_ok=True)
+        if folder.root.parent == RUNS:
+            write_whole(folder.root / ".gitignore", "*\n")  # it has the run's keys
         if self.text:
             write_whole(folder.sites_file, self.text)
 
@@ -277,7 +296,7 @@ class Launch:
             yield self._doing(f"removing {name}")
             try:
                 self.places[on].stop(name)
-                self.places[on].remove(name)
+                self._remove(name, on)
                 self.states.pop(name, None)
                 self.say(name, f"is removed from {on}")
             except EngineError as error:
@@ -286,6 +305,10 @@ class Launch:
         places = tuple(dict.fromkeys(on for _, on in (*left, *wanted)))
         self.parts[SYNCER] = msgspec.structs.replace(self.parts[SYNCER], places=places)
         write_whole(self.folder.places, json.dumps([*left, *wanted]))
+
+    def _remove(self, name: str, on: str) -> None:
+        for sentence in remove_part(self.places[on], name):
+            self.say(name, sentence)
 
     def _forget_old_sites(self) -> None:
         """Cancel the invites of removed sites, and tell the run that they won't come back."""
@@ -323,6 +346,8 @@ class Launch:
         self.states[part.name] = PartState("running", part.stamp)
         if engine.on != HERE:
             self.say(part.name, f"is starting on {engine.on}")
+        if engine.loses_files and not part.is_syncer:
+            self.say(part.name, LOSES_FILES)
 
     def _await_syncer(self) -> Iterator[Progress]:
         syncer, invite = self.parts[SYNCER], invite_at(self.folder.root)
@@ -360,9 +385,8 @@ class Launch:
         if page := page_address(invite):
             self.page = page
             # With TLS the address contains a pass, which mustn't end up in a log.
-            how = (
-                f"with `atoll watch {self.folder.root} --open`" if invite.has_tls else f"at {page}"
-            )
+            run = self.file.name if self.folder.root.parent == RUNS else self.folder.root
+            how = f"with `atoll watch {run} --open`" if invite.has_tls else f"at {page}"
             self.say("run", f"can be viewed {how}")
 
     def _await_sites(self) -> Iterator[Progress]:
@@ -410,22 +434,25 @@ class Launch:
         if self._started:
             yield self._doing("stopping what was started")
 
-        def attempt(verb: str, part: Part) -> bool:
+        def stop(name: str, on: str) -> None:
+            self.places[on].stop(name)
+
+        def attempt(action: Callable[[str, str], None], part: Part) -> bool:
             try:
-                getattr(self.places[part.table.on], verb)(part.name)
+                action(part.name, part.table.on)
             except EngineError as error:
                 self.say(part.name, f"may be left on {part.table.on}: {error}")
                 return False
             return True
 
         sites = [each for each in self._started if not each.is_syncer]
-        done = at_once(lambda part: attempt("stop", part), sites)
+        done = at_once(lambda part: attempt(stop, part), sites)
         look = self._watcher.look() if sites and self._watcher else None
         has_merged = look is not None and (not look.answers or look.status.get("merged", 0) > 0)
-        done += [attempt("stop", each) for each in self._started if each.is_syncer]
+        done += [attempt(stop, each) for each in self._started if each.is_syncer]
         if self._is_new and self.folder.invite.exists():
             if not has_merged and all(done):
-                done = [attempt("remove", each) for each in self._prepared]
+                done = [attempt(self._remove, each) for each in self._prepared]
             if has_merged or not all(done):
                 self.say(
                     "run", f"is stopped. Repeat this command, or `atoll down {self.file.name}`"
@@ -433,7 +460,7 @@ class Launch:
             else:
                 if self._store:
                     delete_run(self.folder.blobs())
-                shutil.rmtree(self.folder.root)
+                self.folder.delete()
         yield self.progress
 
     # ------------------------------------------------------------ parts on this machine

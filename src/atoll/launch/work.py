@@ -1,30 +1,52 @@
 """Packs the working folder, to be copied to the sites.
 
-In a Git repository that means all files that Git doesn't ignore. Python environments, the folders
-of runs, and exported models are always left out: they are large, or contain a run's keys.
+That means all files that Git doesn't ignore, or wouldn't if this were a repository. Python
+environments, the folders of runs, and what `atoll down` has fetched are always left out: they are
+large, or contain a run's keys. So are `.env` files, unless a command or the setup names them.
 """
 
 from __future__ import annotations
 
 import io
 import os
+import re
+import shutil
 import subprocess
 import tarfile
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 from atoll.control.access.invite import INVITE
 from atoll.core.settings import SettingsError
 
 MAX_BYTES = 500 * 10**6
-MARKERS = (INVITE, "pyvenv.cfg", "conda-meta", "atoll.json")
+ORIGIN = "atoll.json"
+"""Says which run a model or an output folder is from."""
+ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")
+MARKERS = (INVITE, ORIGIN, *ENVIRONMENTS)
 """A folder that contains one of these is left out."""
+ENV_FILE = re.compile(r"\.env(\..+)?")
 
 
-def pack_work(folder: Path) -> bytes:
-    """The folder as a .tgz file. Raises SettingsError if it is too large."""
-    sizes = {path: (folder / path).lstat().st_size for path in _files_in(folder)}
+class Work(NamedTuple):
+    """The working folder as a .tgz file, and the `.env` files that aren't in it."""
+
+    packed: bytes
+    withheld: list[Path]
+
+
+def pack_work(folder: Path, commands: str = "") -> Work:
+    """Pack the folder for sites that run `commands`. Raises SettingsError if it is too large."""
+    ignored, words = _ignored_in(folder), re.findall(r"[\w./-]+", commands)
+    named = {Path(word) for word in words}
+    sizes, withheld = {}, []
+    for path in _files_in(folder, ignored):
+        if ENV_FILE.fullmatch(path.name) and path not in named:
+            withheld.append(path)
+        elif folder / path not in ignored or ENV_FILE.fullmatch(path.name):
+            sizes[path] = (folder / path).lstat().st_size
     if sum(sizes.values()) > MAX_BYTES:
         raise SettingsError(
             f"the working folder {folder} has over {MAX_BYTES // 10**6} MB, and its largest file "
@@ -35,7 +57,7 @@ def pack_work(folder: Path) -> bytes:
     with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=3) as tar:
         for path in sorted(sizes):
             tar.add(folder / path, str(path), recursive=False, filter=_without_owner)
-    return packed.getvalue()
+    return Work(packed.getvalue(), withheld)
 
 
 def pack_private(files: Mapping[str, bytes]) -> bytes:
@@ -49,31 +71,34 @@ def pack_private(files: Mapping[str, bytes]) -> bytes:
     return packed.getvalue()
 
 
-def _files_in(root: Path) -> Iterator[Path]:
-    ignored = set()
-    with suppress(OSError):  # there may be no git
-        git = [
-            "git",
-            "ls-files",
-            "-z",
-            "--others",
-            "--ignored",
-            "--exclude-standard",
-            "--directory",
-        ]
-        listed = subprocess.run(git, cwd=root, capture_output=True, check=False).stdout
-        ignored = {root / os.fsdecode(each) for each in listed.split(b"\0") if each} - {root}
+def _ignored_in(root: Path) -> set[Path]:
+    """The files and folders that Git ignores. Raises SettingsError if only Git could tell."""
+    if shutil.which("git") is None:
+        if (root / ".gitignore").exists():
+            raise SettingsError("this machine has no `git`, which reads .gitignore: install it")
+        return set()
+    ask = ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
+    done = subprocess.run(["git", *ask], cwd=root, capture_output=True, check=False)
+    if done.returncode:  # this isn't a repository, so lend it an empty one
+        with TemporaryDirectory() as lent:
+            subprocess.run(["git", "init", "--bare", lent], capture_output=True, check=True)
+            git = ["git", f"--git-dir={lent}", "--work-tree=."]
+            done = subprocess.run([*git, *ask], cwd=root, capture_output=True, check=True)
+    return {root / os.fsdecode(name) for name in done.stdout.split(b"\0") if name} - {root}
+
+
+def _files_in(root: Path, skipped: Collection[Path]) -> Iterator[Path]:
+    """All files, except in the `skipped` folders and in those that are always left out."""
     for folder, folders, files in os.walk(root):
         paths = [Path(folder, name) for name in (*folders, *files)]
         kept = [
             path
             for path in paths
-            if path not in ignored
-            and path.name not in (".git", ".atoll", "__pycache__")
+            if path.name not in (".git", ".atoll", "__pycache__")
             and path.suffix != ".invite"
             and not any(os.path.lexists(path / marker) for marker in MARKERS)
         ]
-        folders[:] = [path.name for path in kept if path.name in folders]
+        folders[:] = [path.name for path in kept if path.name in folders and path not in skipped]
         yield from (path.relative_to(root) for path in kept if path.is_symlink() or path.is_file())
 
 

@@ -33,6 +33,7 @@ from torch import Tensor, nn
 
 from atoll.control.access import AccessError, site
 from atoll.control.access.invite import Invite
+from atoll.control.wire.model_files import ModelFiles
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import SitePlan
 from atoll.core.settings import LEAVE_S
@@ -43,6 +44,7 @@ from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
 from atoll.learner.errors import JoinError, short_traceback
 from atoll.learner.island.one_process import OneProcess
 from atoll.learner.island.ranks import Alone, Ranks
+from atoll.learner.island.saved_shard import ShardDescription
 from atoll.learner.island.setup import jobs_for, saved_versions
 from atoll.learner.island.together import Together
 from atoll.learner.island.weights import Weights, reshard
@@ -389,13 +391,14 @@ def _refuse_different_model(
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """The run to join. Only the first process has an `endpoint`."""
+    """The run to join. Only the first process has an `endpoint`, and the model's `files`."""
 
     name: str
     run_id: str
     endpoint: Endpoint | None
     terms: RunTerms
     layout: Layout
+    files: ModelFiles
 
 
 def _agree_on_run(
@@ -424,9 +427,9 @@ def _agree_on_run(
                 )
         return replace(local.layout(terms, embeddings), tile_numel=terms.tile_numel)
 
-    def send_layout() -> dict[str, str]:
+    def send_layout() -> tuple[dict[str, str], ModelFiles]:
         if endpoint is None:
-            return {}
+            return {}, ModelFiles()
         with _contact(endpoint, until_s) as syncer:
             theirs = syncer.agree(layout)
             files = files_of(local.model, local.tensors(), local.tokenizer)
@@ -435,7 +438,7 @@ def _agree_on_run(
                 syncer.send_model_files(files)
             if wrong:  # raise even if the syncer didn't refuse the files
                 raise LinkError(wrong, retryable=False)
-        return dict(theirs.frozen_digests)
+        return dict(theirs.frozen_digests), files
 
     answer = ranks.exchange(ranks.agreed(ask_for_terms))[0]
     name, run_id, terms, embeddings = msgspec.convert(answer, tuple[str, str, RunTerms, list[str]])
@@ -446,8 +449,9 @@ def _agree_on_run(
         first_layout = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
         ranks.agreed(lambda: _refuse_different_model(layout, dtypes, first_layout, described[0][1]))
     layout = replace(layout, frozen_digests=_digests(ranks, local.frozen()))
-    frozen = ranks.exchange(ranks.agreed(send_layout))[0]
-    return _Run(name, run_id, endpoint, terms, replace(layout, frozen_digests=frozen))
+    frozen, files = ranks.agreed(send_layout)
+    layout = replace(layout, frozen_digests=ranks.exchange(frozen)[0])
+    return _Run(name, run_id, endpoint, terms, layout, files)
 
 
 def _digests(ranks: Ranks | Alone, frozen: Mapping[str, Tensor]) -> dict[str, str]:
@@ -517,6 +521,15 @@ def _make_processes(
     folder = None if path is None else path.with_name(f"{path.name}.model")
     jobs = jobs_for(ranks, run.layout, ranks.agreed(local.weights), mailbox, run.run_id, folder)
     saved = saved_versions(ranks, jobs)
+    jobs.saved.description = ShardDescription(
+        run=run.name,
+        run_id=run.run_id,
+        rank=ranks.rank,
+        num_processes=ranks.size,
+        boxes=dict(jobs.model.division.boxes[ranks.rank]),
+        layout=run.layout.to_dict(),
+        files=run.files,
+    )
     start = _start_of(ranks, local, run, jobs.model.tensors)
     if run.endpoint is not None:
         process = _process_name(jobs.model.device, ranks.size)

@@ -44,7 +44,7 @@ from atoll.tensors import Layout
 from atoll.tensors.tiles import Tile, TileSpan
 
 FOLLOW_S = 60.0
-Source = Literal["syncer", "store", "snapshot"]
+Source = Literal["syncer", "store", "snapshot", "site's copy"]
 
 
 class NotPublishedError(ValueError):

@@ -9,10 +9,13 @@ learners/NAME/  a learner's metrics.jsonl, its optimizer's state, and perhaps it
 logs/           what the processes printed
 report.json     how the run went
 up/             what `atoll up` keeps: its run file, where the parts are, and those on this machine
+
+`atoll up` puts it in `.atoll/runs/NAME`, where no trainer writes.
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
 import secrets
 import shutil
@@ -61,6 +64,16 @@ MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
 RUN_MAY_CHANGE = ("data", "shares", "max_held_s")
 """The same for [run]."""
 LOOPBACK = "127.0.0.1"
+RUNS = Path(".atoll", "runs")
+OWN_FILES = (
+    *("keys", "state", "tapes", "learners", "up", "logs/*.log"),
+    *("run.toml", "report.json", "page.html", "published.jsonl", ".gitignore", "*.invite"),
+)
+"""What Atoll writes in a run's folder. The invite is last, so that deleting can be repeated."""
+
+
+class FolderBusyError(ValueError):
+    """Another command is changing the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +126,11 @@ class RunFolder:
     def has_run(self) -> Path:
         """A file that exists once `atoll up` has seen the syncer answer."""
         return self.root / "up" / "has-run"
+
+    @property
+    def was_fetched(self) -> Path:
+        """A file that exists once `atoll down` has the model, so that the syncer may be gone."""
+        return self.root / "up" / "was-fetched"
 
     @property
     def run_id(self) -> str:
@@ -307,6 +325,57 @@ class RunFolder:
     def address(self) -> Address:
         """Where this run's syncer listens."""
         return read_invite(self.invite).addresses[0]
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other commands from starting or ending this run. Raises FolderBusyError."""
+        new_folders = [path for path in (self.root, *self.root.parents) if not path.exists()]
+        self.root.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(self.root, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(descriptor)
+            raise FolderBusyError(
+                f"another `atoll up` or `atoll down` is changing the run in {self.root}: wait for "
+                "it or interrupt it, then repeat this command"
+            ) from None
+        except OSError:  # some network file systems can't lock a folder
+            pass
+        try:
+            yield
+        finally:
+            _remove_if_empty(new_folders)
+            os.close(descriptor)
+
+    def delete(self) -> list[str]:
+        """Delete what Atoll has written here. Returns the names of whatever else there is."""
+        written_by_init = self.root / f"{read_invite(self.invite).run}.toml"
+        written_by_init.unlink(missing_ok=True)
+        for pattern in OWN_FILES:
+            for path in self.root.glob(pattern):
+                if path.is_dir() and not path.is_symlink():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
+        _remove_if_empty([self.root / "logs"])
+        others = sorted(path.name for path in self.root.iterdir())
+        _remove_if_empty([self.root])
+        if self.root.parent == RUNS:
+            _remove_if_empty([RUNS, RUNS.parent])
+        return others
+
+
+def _remove_if_empty(folders: Sequence[Path]) -> None:
+    for folder in folders:
+        with suppress(OSError):
+            folder.rmdir()
+
+
+def folder_named(name: str) -> RunFolder:
+    """The folder of the run with this name. Atoll 0.3 kept it in `runs/`."""
+    older = RunFolder(Path("runs", name))
+    return older if older.invite.exists() else RunFolder(RUNS / name)
 
 
 def invite_at(path: Path) -> Invite:

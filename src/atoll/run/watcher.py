@@ -257,6 +257,13 @@ def fetch_status(invite: Invite) -> Status:
         return status
 
 
+def has_syncer(invite: Invite) -> bool:
+    """Whether a syncer is running. One that is slow to answer letters still writes its log."""
+    if fetch_status(invite):
+        return True
+    return bool(invite.store) and is_being_written(store_at(invite.store), ENTRY_S)
+
+
 def _ask(invite: Invite, method: str, path: str, limit_s: float = STATUS_S) -> tuple[Any, str]:
     """Try each address in turn. If none answers, returns an empty document and the reasons."""
     endpoint, request, whys = endpoint_of(invite), Request(method, path), []

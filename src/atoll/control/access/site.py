@@ -28,6 +28,8 @@ from atoll.threads import exit_on_crash, new_thread
 INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
 EVENTS, LEAVE_S, CURVE = "ATOLL_EVENTS", "ATOLL_LEAVE_S", "ATOLL_CURVE"
 """Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
+KEEPS_COPY = "ATOLL_KEEPS_COPY"
+"""Set under `atoll up`: keep the model's copy after the run, in case the syncer's disk is lost."""
 MISTAKE, TOLD_TO_STOP = 2, 75
 """Exit codes. Schedulers know 75 as "try again later"."""
 

@@ -15,8 +15,6 @@ from __future__ import annotations
 
 import importlib
 import re
-import shutil
-import subprocess
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -28,6 +26,8 @@ import msgspec
 
 from atoll.control.access.addresses import Address
 from atoll.core.settings import SettingsError
+from atoll.launch.engines.calls import EngineError
+from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.part import Part, PartState, SshTunnel
 from atoll.run.run_folder import RunFolder
 
@@ -40,19 +40,7 @@ ENGINES = {
     "sky": "Sky",
 }
 """The class in each engine's module."""
-CALL_S = 120.0
-"""The time limit of a call that neither copies nor sets up anything."""
 USE_BUCKET = 'keep the run in a bucket, with --at s3://NAME or [launch] at = "s3://NAME"'
-
-
-class EngineError(ValueError):
-    """An engine can't do what was asked. `output` has the last lines that a command printed."""
-
-    retryable = False
-
-    def __init__(self, message: str, output: str = "") -> None:
-        super().__init__(message)
-        self.output = output
 
 
 class Engine(ABC):
@@ -62,6 +50,8 @@ class Engine(ABC):
     """The least time between two calls of `look`, so that we don't burden a shared cluster."""
     is_always_paid: ClassVar[bool] = False
     """Whether its machines cost money even while no part runs on them."""
+    loses_files: ClassVar[bool] = True
+    """Whether the files that a site writes in its working folder end with its job."""
     keys: ClassVar[tuple[str, ...]] = ()
     """Which of `folder`, `image` and `options` mean something here."""
 
@@ -96,13 +86,17 @@ class Engine(ABC):
     def logs(self, name: str, num_lines: int) -> str:
         """The end of what a part has printed."""
 
+    def files(self, name: str) -> list[PartFiles]:
+        """A part's folder on each of its machines, if that has to be downloaded, and can be."""
+        return []
+
     @abstractmethod
     def stop(self, name: str) -> None:
         """Tell a part to stop, and wait until it has. Its files stay."""
 
     @abstractmethod
     def remove(self, name: str) -> None:
-        """Remove everything that is left of a stopped part."""
+        """Remove everything that is left of a stopped part. Use `outputs.remove_part` instead."""
 
     # ------------------------------------------------------------ hosting the syncer
 
@@ -138,30 +132,6 @@ def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
     module = importlib.import_module(f"{__name__}.{kind}")
     engine: Engine = getattr(module, ENGINES[kind])(on, run, folder)
     return engine
-
-
-def call(
-    command: Sequence[str], stdin: bytes = b"", limit_s: float | None = CALL_S
-) -> subprocess.CompletedProcess[str]:
-    """Run one of the user's tools, and return what it printed."""
-    if shutil.which(command[0]) is None:
-        raise EngineError(f"this machine has no `{command[0]}`: install it, or add it to PATH")
-    try:
-        done = subprocess.run(
-            command, input=stdin, capture_output=True, timeout=limit_s, check=False
-        )
-    except subprocess.TimeoutExpired:
-        raise EngineError(f"`{command[0]}` hasn't answered in {limit_s:g} s: try again") from None
-    out, errors = (each.decode(errors="replace") for each in (done.stdout, done.stderr))
-    return subprocess.CompletedProcess(command, done.returncode, out, errors)
-
-
-def last_line(text: str) -> str:
-    """The last line that isn't empty, without Atoll's prefix."""
-    lines = text.strip().splitlines()
-    if len(lines) > 1 and lines[-1].startswith("  fix: "):
-        lines[-2:] = [f"{lines[-2]};{lines[-1][1:]}"]
-    return lines[-1].strip().removeprefix("atoll: ") if lines else ""
 
 
 def label_of(text: str, longest: int = 63) -> str:

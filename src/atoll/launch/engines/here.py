@@ -20,7 +20,8 @@ from pathlib import Path
 
 from atoll.control.access.addresses import Address
 from atoll.control.access.private import replace_private
-from atoll.launch.engines import LIST_GPUS, Engine, EngineError, call, last_line, share_gpus
+from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
+from atoll.launch.engines.calls import EngineError, call, last_line
 from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, part_in, script_of
 from atoll.run.run_folder import LOOPBACK, RunFolder
 from atoll.run.sites import SYNCER
@@ -35,6 +36,7 @@ class Here(Engine):
 
     look_s = 0.0
     is_always_paid = True
+    loses_files = False
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)

@@ -15,7 +15,8 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from atoll.control.access.addresses import Address
-from atoll.launch.engines import USE_BUCKET, Engine, EngineError, call, label_of, last_line
+from atoll.launch.engines import USE_BUCKET, Engine, label_of
+from atoll.launch.engines.calls import EngineError, call, last_line
 from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, SshTunnel, part_in
 from atoll.launch.tunnel import Forward
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port

@@ -18,7 +18,8 @@ from typing import Any
 
 from atoll import threads
 from atoll.control.access.addresses import Address
-from atoll.launch.engines import CALL_S, Engine, EngineError, last_line, ray_actors
+from atoll.launch.engines import Engine, ray_actors
+from atoll.launch.engines.calls import CALL_S, EngineError, last_line
 from atoll.launch.part import PART, STOP_S, Part, PartState, part_in, script_of
 from atoll.launch.tunnel import CONNECT_S
 from atoll.run.run_folder import RunFolder

@@ -7,10 +7,15 @@ and so that it doesn't matter which shell the user logs in with.
 from __future__ import annotations
 
 import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from shlex import quote
+from tempfile import TemporaryFile
+from typing import IO
 
 from atoll.core.settings import SettingsError
-from atoll.launch.engines import CALL_S, EngineError, call, last_line
+from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
 from atoll.launch.part import PART, Part, PartState, part_in
 from atoll.launch.tunnel import SSH
 from atoll.launch.work import pack_private
@@ -20,6 +25,8 @@ READ_CODE = 'IFS= read -rd "" code; eval "$code"'
 BEGIN = "--- atoll ---"
 """What comes before this line was printed by the user's login scripts."""
 SSH_FAILED = 255
+SET_UP = "set-up"
+"""An empty file in a part's folder. Whatever is older was copied there or made by the setup."""
 _LOGIN = re.compile(r"(?P<login>([\w.][\w.@-]*@)?\w[\w.-]*)(:(?P<port>[0-9]{1,5}))?")
 
 
@@ -37,21 +44,47 @@ class Shell:
 
     def run(self, code: str, name: str = "", data: bytes = b"", is_slow: bool = False) -> str:
         """Run Bash code, and return its output. `$run` and `$part` are the folders."""
-        folders = f"run=$HOME/.atoll/{quote(self._run)}; part=$run/{quote(name)}"
-        text = f"echo; echo {quote(BEGIN)}; {folders}\n{code}\0"
+        done = call(self._command, self._input(code, name, data), None if is_slow else CALL_S)
+        _, has_begun, output = done.stdout.partition(f"{BEGIN}\n")
+        self._check(done.returncode if has_begun else SSH_FAILED, output, done.stderr)
+        return output
+
+    @contextmanager
+    def stream(self, code: str, name: str, data: bytes = b"") -> Iterator[IO[bytes]]:
+        """Like `run`, for output that is large or isn't text. Errors are raised after the block."""
+        # Pipes would block the code while we only read its output.
+        with TemporaryFile() as given, TemporaryFile() as errors:
+            given.write(self._input(code, name, data))
+            given.seek(0)
+            with subprocess.Popen(
+                self._command, stdin=given, stdout=subprocess.PIPE, stderr=errors
+            ) as process:
+                assert process.stdout is not None
+                has_begun = f"{BEGIN}\n".encode() in process.stdout  # this reads up to that line
+                yield process.stdout
+            errors.seek(0)
+            said = errors.read().decode(errors="replace")
+        self._check(process.returncode if has_begun else SSH_FAILED, "", said)
+
+    @property
+    def _command(self) -> list[str]:
         # A login shell sets up the PATH as the user knows it.
         remote = [*SSH, *self.to, f"bash -lc {quote(READ_CODE)}"]
-        command = remote if self.to else ["bash", "-c", READ_CODE]
-        done = call(command, text.encode() + data, None if is_slow else CALL_S)
-        _, has_begun, output = done.stdout.partition(f"{BEGIN}\n")
-        if not has_begun or done.returncode == SSH_FAILED:
+        return remote if self.to else ["bash", "-c", READ_CODE]
+
+    def _input(self, code: str, name: str, data: bytes) -> bytes:
+        folders = f"run=$HOME/.atoll/{quote(self._run)}; part=$run/{quote(name)}"
+        return f"echo; echo {quote(BEGIN)}; {folders}\n{code}\0".encode() + data
+
+    def _check(self, exit_code: int, output: str, errors: str) -> None:
+        if exit_code == SSH_FAILED:
             raise EngineError(
-                f"can't log in to {self.login} ({last_line(done.stderr)}): make `ssh "
+                f"can't log in to {self.login} ({last_line(errors)}): make `ssh "
                 f"{' '.join(self.to)}` work without a password or a question"
             )
-        if done.returncode:
-            raise EngineError(last_line(done.stderr or output), output + done.stderr)
-        return output
+        if exit_code:
+            why = last_line(errors or output) or f"a command has failed with code {exit_code}"
+            raise EngineError(why, output + errors)
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         """Copy a part's files, and run its setup."""
@@ -60,7 +93,9 @@ class Shell:
             real = quote(f"{part.table.folder.removeprefix('~/')}/atoll-{part.run}-{part.name}")
             make = f'mkdir -p "$run" {real}; [ -e "$part" ] || ln -sfn "$(realpath {real})" "$part"'
         unpack = f'cd; umask 077; {make}; chmod 700 "$part"; tar -xmf - --no-same-owner -C "$part"'
-        code = f'(set -e; {unpack}); [ $? = 0 ] && bash "$part/start.sh" check'
+        code = f"""(set -e; {unpack}); [ $? = 0 ] || exit
+            bash "$part/start.sh" check; code=$?
+            [ -e "$part/stamp" ] || touch "$part/{SET_UP}"; exit $code"""
         self.run(code, part.name, pack_private(part.to_files(work)), is_slow=True)
 
     def probe(self, name: str) -> None:

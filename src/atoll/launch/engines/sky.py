@@ -16,7 +16,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from atoll.control.access.private import replace_private
-from atoll.launch.engines import CALL_S, Engine, EngineError, call, label_of, last_line
+from atoll.launch.engines import Engine, label_of
+from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
 from atoll.launch.part import Part, PartState, script_of
 from atoll.run.run_folder import RunFolder
 

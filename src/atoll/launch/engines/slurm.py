@@ -9,7 +9,9 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from atoll.launch.engines import Engine, EngineError
+from atoll.launch.engines import Engine
+from atoll.launch.engines.calls import EngineError
+from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.shell import Shell
 from atoll.launch.part import STOP_S, Part, PartState, script_of
 from atoll.run.run_folder import RunFolder
@@ -41,6 +43,7 @@ QUEUE = 'squeue --noheader --user "$(id -un)"'
 class Slurm(Engine):
     """See `Engine`."""
 
+    loses_files = False
     keys = ("folder", "options")
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -118,6 +121,9 @@ class Slurm(Engine):
 
     def logs(self, name: str, num_lines: int) -> str:
         return self._shell.logs(name, num_lines)
+
+    def files(self, name: str) -> list[PartFiles]:
+        return [PartFiles(self._shell, name)]
 
     def stop(self, name: str) -> None:
         job = f"--name {shlex.quote(self._job_name(name))}"

@@ -12,7 +12,9 @@ from functools import cached_property
 from shlex import quote
 
 from atoll.control.access.addresses import Address, is_loopback
-from atoll.launch.engines import LIST_GPUS, Engine, EngineError, call, share_gpus
+from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
+from atoll.launch.engines.calls import EngineError, call
+from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.shell import Shell
 from atoll.launch.part import STOP_S, Part, PartState, SshTunnel, script_of
 from atoll.launch.tunnel import SSH, WAIT_FOR_STDIN, Forward, authorized_line, forwarding
@@ -29,6 +31,7 @@ class Ssh(Engine):
     """See `Engine`."""
 
     is_always_paid = True
+    loses_files = False
     keys = ("folder",)
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -83,6 +86,9 @@ class Ssh(Engine):
 
     def logs(self, name: str, num_lines: int) -> str:
         return "".join(node.logs(name, num_lines) for node in reversed(self._nodes))
+
+    def files(self, name: str) -> list[PartFiles]:
+        return [PartFiles(node, name) for node in self._nodes]
 
     def stop(self, name: str) -> None:
         tell = f"for pid in $({MAIN}); do kill -- -$pid || kill $pid; done 2>/dev/null; true"

@@ -7,6 +7,8 @@ from another run, or from a model that was sharded differently.
 
 The rate limit means that the files may be a few versions old. That only happens with a link that is
 about as fast as that rate, and then downloading is quick too.
+
+With the folders of all processes, the model can be read without the syncer (`run/site_copy.py`).
 """
 
 from __future__ import annotations
@@ -21,19 +23,65 @@ import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
+import msgspec
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from atoll.control.wire.model_files import ModelFiles
 from atoll.learner.checkpoint import WRITTEN_PER_S, begin_file
+from atoll.learner.island.division import Box, Division
+from atoll.store.disk import write_whole
 from atoll.tensors.published import Version
 from atoll.tensors.raw_bytes import byte_view
 from atoll.threads import log_crash, new_thread
 
 EVERY_S = 5.0
 """A fragment is saved at most this often."""
+DESCRIPTION = "shard.json"
+READ_ERRORS = (OSError, SafetensorError, LookupError, ValueError, RuntimeError, msgspec.DecodeError)
 
 log = logging.getLogger("atoll.learner")
+
+
+class ShardDescription(msgspec.Struct, frozen=True):
+    """What a reader needs to know about a folder, if it has neither the model nor the syncer."""
+
+    run: str
+    run_id: str
+    rank: int
+    num_processes: int
+    boxes: dict[str, Box]
+    layout: dict[str, Any]
+    files: ModelFiles
+
+
+def about_shard(run_id: str, division: Division, rank: int) -> str:
+    """Identifies a run and a process's shard of its model."""
+    return f"{run_id} {division.fingerprint(rank)}"
+
+
+def fragment_file(folder: Path, fragment: int) -> Path:
+    """The file with a shard of one fragment."""
+    return folder / f"{fragment}.safetensors"
+
+
+def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
+    """A file's values, and their version and digest. Raises one of `READ_ERRORS`."""
+    with safe_open(path, "pt") as file:
+        said = file.metadata() or {}
+        if said.get("about") != about:
+            raise ValueError("it is from another run, or another number of processes")
+        values = file.get_tensor("values")
+    if said["crc32"] != _crc(values, said["version"]):
+        raise ValueError("it is damaged")
+    version, digest = json.loads(said["version"])
+    return values, (version, digest)
+
+
+def _crc(values: Tensor, version: str) -> str:
+    return str(zlib.crc32(byte_view(values), zlib.crc32(version.encode())))
 
 
 class SavedShard:
@@ -43,6 +91,9 @@ class SavedShard:
         self._folder, self._about, self._values = folder, about, values
         self._saved_s = [-math.inf] * len(values)
         self._current: list[Version | None] = [None] * len(values)
+        self._written: list[Version | None] = [None] * len(values)
+        self._is_stopped = self._has_warned = False
+        self.description: ShardDescription | None = None
         self._wanted = queue.SimpleQueue[tuple[int, Version] | None]()
         self._thread = new_thread("shard", self._run, on_crash=log_crash)
 
@@ -50,25 +101,16 @@ class SavedShard:
         """Read a fragment into the shard. Returns its version and digest, if the file is usable."""
         if self._folder is None:
             return None
-        path = self._folder / f"{fragment}.safetensors"
+        path = fragment_file(self._folder, fragment)
         try:
-            with safe_open(path, "pt") as file:
-                said = file.metadata() or {}
-                if said.get("about") != self._about:
-                    raise ValueError("it is from another run, or another number of processes")
-                self._values[fragment].copy_(file.get_tensor("values"))
-            version, digest = json.loads(said["version"])
-            if said["crc32"] != self._crc(fragment, said["version"]):
-                raise ValueError("it is damaged")
+            values, version = read_fragment(path, self._about)
+            self._values[fragment].copy_(values)
         except FileNotFoundError:
             return None
-        except (OSError, SafetensorError, LookupError, ValueError, RuntimeError) as error:
+        except READ_ERRORS as error:
             log.warning("downloading fragment %d instead of reading %s: %s", fragment, path, error)
             return None
-        return version, digest
-
-    def _crc(self, fragment: int, version: str) -> str:
-        return str(zlib.crc32(byte_view(self._values[fragment]), zlib.crc32(version.encode())))
+        return version
 
     def is_due(self, fragment: int) -> bool:
         """Whether to save the version that is installed next."""
@@ -94,36 +136,51 @@ class SavedShard:
         self._wanted.put(None)
         if self._thread.is_alive():
             self._thread.join(limit_s)
-        self._current = [None] * len(self._values)
+        self._is_stopped = True
 
-    def remove(self) -> None:
-        """Delete the files: the run is over."""
-        if self._folder is not None:
+    def finish(self, keeps: bool) -> None:
+        """After `stop`, if the run is over: save the final model, or else delete the files."""
+        if self._folder is None:
+            return
+        if not keeps:
             shutil.rmtree(self._folder, ignore_errors=True)
+            return
+        if self._thread.is_alive():
+            self._thread.join()
+        for fragment, version in enumerate(self._current):
+            if version is not None and version is not self._written[fragment]:
+                self._save(self._folder, fragment, version)
 
     def _run(self) -> None:
         assert self._folder is not None
-        has_warned = False
-        while (item := self._wanted.get()) is not None:
-            new = self._folder / "new"
-            try:
-                self._write(new, *item)
-            except OSError as error:
-                if not has_warned:
-                    log.warning("a restart will download the whole model again: %s", error)
-                has_warned = True
-            finally:
-                with suppress(OSError):
-                    new.unlink(missing_ok=True)
+        while (item := self._wanted.get()) is not None and not self._is_stopped:
+            self._save(self._folder, *item)
+
+    def _save(self, folder: Path, fragment: int, version: Version) -> None:
+        new = folder / "new"
+        try:
+            self._write(new, fragment, version)
+        except OSError as error:
+            if not self._has_warned:
+                log.warning("a restart will download the whole model again: %s", error)
+            self._has_warned = True
+        finally:
+            with suppress(OSError):
+                new.unlink(missing_ok=True)
 
     def _write(self, new: Path, fragment: int, version: Version) -> None:
         if self._current[fragment] is not version:
             return
+        values, folder = self._values[fragment], new.parent
+        folder.mkdir(parents=True, exist_ok=True)
+        is_described = any(self._written) and (folder / DESCRIPTION).exists()
+        if self.description is not None and not is_described:
+            write_whole(folder / DESCRIPTION, msgspec.json.encode(self.description).decode())
         text = json.dumps([version.version, version.digest])
-        said = {"about": self._about, "version": text, "crc32": self._crc(fragment, text)}
-        new.parent.mkdir(parents=True, exist_ok=True)
+        said = {"about": self._about, "version": text, "crc32": _crc(values, text)}
         with new.open("wb") as file:
-            begin_file(file, new, {"values": self._values[fragment]}, said)
-            file.write(byte_view(self._values[fragment]))
+            begin_file(file, new, {"values": values}, said)
+            file.write(byte_view(values))
         if self._current[fragment] is version:  # otherwise it changed while we read it
-            new.replace(new.with_name(f"{fragment}.safetensors"))
+            new.replace(fragment_file(folder, fragment))
+            self._written[fragment] = version

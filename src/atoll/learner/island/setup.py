@@ -12,7 +12,7 @@ from atoll.learner.island.division import Box, Division
 from atoll.learner.island.jobs import Jobs
 from atoll.learner.island.model_access import ModelAccess
 from atoll.learner.island.ranks import Alone, Ranks
-from atoll.learner.island.saved_shard import SavedShard
+from atoll.learner.island.saved_shard import SavedShard, about_shard
 from atoll.learner.island.shard import ModelShard
 from atoll.learner.island.weights import Weights
 from atoll.merger.machine import free_memory_bytes
@@ -48,7 +48,7 @@ def jobs_for(
     ranks.agreed(lambda: _check_memory(sum(here), len(here)))
     ranks.agreed(model.allocate)
     shard = ModelShard(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
-    saved = SavedShard(folder, f"{run_id} {division.fingerprint(ranks.rank)}", shard.values)
+    saved = SavedShard(folder, about_shard(run_id, division, ranks.rank), shard.values)
     return Jobs(ranks, model, shard, saved, mailbox.wake.set, mailbox.die)
 
 

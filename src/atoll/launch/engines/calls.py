@@ -1,0 +1,44 @@
+"""Calls the user's own tools, such as ssh and kubectl, and turns their failures into errors."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Sequence
+
+CALL_S = 120.0
+"""The time limit of a call that neither copies nor sets up anything."""
+
+
+class EngineError(ValueError):
+    """An engine can't do what was asked. `output` has the last lines that a command printed."""
+
+    retryable = False
+
+    def __init__(self, message: str, output: str = "") -> None:
+        super().__init__(message)
+        self.output = output
+
+
+def call(
+    command: Sequence[str], stdin: bytes = b"", limit_s: float | None = CALL_S
+) -> subprocess.CompletedProcess[str]:
+    """Run one of the user's tools, and return what it printed."""
+    if shutil.which(command[0]) is None:
+        raise EngineError(f"this machine has no `{command[0]}`: install it, or add it to PATH")
+    try:
+        done = subprocess.run(
+            command, input=stdin, capture_output=True, timeout=limit_s, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise EngineError(f"`{command[0]}` hasn't answered in {limit_s:g} s: try again") from None
+    out, errors = (each.decode(errors="replace") for each in (done.stdout, done.stderr))
+    return subprocess.CompletedProcess(command, done.returncode, out, errors)
+
+
+def last_line(text: str) -> str:
+    """The last line that isn't empty, without Atoll's prefix."""
+    lines = text.strip().splitlines()
+    if len(lines) > 1 and lines[-1].startswith("  fix: "):
+        lines[-2:] = [f"{lines[-2]};{lines[-1][1:]}"]
+    return lines[-1].strip().removeprefix("atoll: ") if lines else ""

@@ -1,0 +1,129 @@
+"""Which of a site's files come home, and what becomes of the others. The sites' folders are real,
+and so is the shell that reads them: that of a Slurm login node which is this machine.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from atoll.launch import outputs
+from atoll.launch.engines import Engine, engine_at
+from atoll.launch.engines.calls import EngineError
+from atoll.launch.outputs import OutputFolder, nodes_of, remove_part
+from atoll.launch.part import Part
+from atoll.launch.work import pack_work
+from atoll.run.run_folder import RunFolder
+from atoll.run.sites import SiteTable
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")
+LARGE = "x" * 1000
+SETUP = "mkdir -p data; echo rows >data/downloaded; sleep 0.02"
+
+
+@pytest.fixture
+def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Engine:
+    for name in ("laptop", "box"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "laptop")
+    monkeypatch.setenv("HOME", str(tmp_path / "box"))
+    monkeypatch.setattr(outputs, "LARGE_BYTES", len(LARGE))
+    Path("train.py").write_text("train()")
+    return engine_at("slurm:///gpu", "reef", RunFolder(Path("unused")))
+
+
+def prepare(engine: Engine, name: str, setup: str = SETUP, folder: str = "") -> None:
+    part = Part("reef", SiteTable(name, setup=setup, folder=folder), atoll=("true",))
+    engine.prepare(part, pack_work(Path.cwd()).packed)
+
+
+def train(engine: Engine, name: str, files: dict[str, str], folder: str = "") -> None:
+    """Prepare a site, and write its files one after the other, as its command would."""
+    prepare(engine, name, folder=folder)
+    part = Path.home() / ".atoll/reef" / name
+    (part / "stamp").touch()
+    for number, (path, text) in enumerate({"../log": f"{name} said", **files}.items()):
+        (part / "work" / path).parent.mkdir(parents=True, exist_ok=True)
+        (part / "work" / path).write_text(text)
+        os.utime(part / "work" / path, (number, number))
+
+
+def down(engine: Engine, *names: str) -> list[str]:
+    nodes = {name: nodes_of(engine, name) for name in names}
+    OutputFolder("reef", "id", print).fetch(list(nodes.values()))
+    return [sentence for name in names for sentence in remove_part(engine, name, nodes[name])]
+
+
+def texts_in(folder: Path) -> dict[str, str]:
+    files = (path for path in folder.rglob("*") if path.is_file() and path.name != "atoll.json")
+    return {str(path.relative_to(folder)): path.read_text() for path in files}
+
+
+def checkpoints(best: str | None) -> dict[str, str]:
+    files = {"out/runs/events.out.tfevents.1": "curve"}
+    for folder in ("out/checkpoint-10", "out/checkpoint-20", "out/checkpoint-30"):
+        files[f"{folder}/model.safetensors"] = LARGE + folder
+        files[f"{folder}/optimizer.pt"] = "moments"
+        files[f"{folder}/trainer_state.json"] = json.dumps({"best_model_checkpoint": best})
+    return files
+
+
+@pytest.mark.parametrize(("best", "wanted"), [("./out/checkpoint-20", 20), (None, 30)])
+def test_one_large_checkpoint_comes_home_and_no_file_is_lost(
+    engine: Engine, best: str | None, wanted: int
+) -> None:
+    written = {"a": checkpoints(best), "b": checkpoints(best) | {"out/model.safetensors": LARGE}}
+    for name, files in written.items():
+        train(engine, name, files)
+    said = down(engine, "a", "b")
+
+    home = texts_in(Path("reef-output"))
+    large = {path for path, text in home.items() if text.startswith(LARGE)}
+    assert large == {"b/out/model.safetensors", f"b/out/checkpoint-{wanted}/model.safetensors"}
+    assert not [path for path in home if "optimizer" in path]
+    for name, files in written.items():
+        (left,) = Path.home().glob(f"reef-{name}-*")
+        assert str(left) in " ".join(said) and home[f"{name}.log"] == f"{name} said"
+        assert texts_in(Path("reef-output", name)) | texts_in(left) == files
+    assert not (Path.home() / ".atoll").exists()
+
+
+def test_inputs_stay_out_and_odd_names_and_places_come_home(engine: Engine) -> None:
+    odd = {"-rf": "1", "it's $(odd)\n\\x": "2", os.fsdecode(b"\xff"): "3", "empty": ""}
+    made = {"env/pyvenv.cfg": "", "env/lib/torch.py": "", "__pycache__/a.pyc": ""}
+    train(engine, "a", odd | made | {"../out/result": "4", "../learners/a/optimizer": ""})
+    prepare(engine, "a", setup="")  # a repeated `atoll up` copies train.py again
+    assert not down(engine, "a")
+    assert texts_in(Path("reef-output/a")) == odd | {"outside/out/result": "4"}
+    assert not list(Path.home().iterdir())
+
+
+def test_files_that_are_not_fetched_stay_on_the_disk_that_was_chosen(engine: Engine) -> None:
+    train(engine, "a", {"out/metrics.json": "{}"}, folder="scratch")
+    remove_part(engine, "a")
+    (left,) = (Path.home() / "scratch").iterdir()
+    assert texts_in(left) == {"out/metrics.json": "{}"}
+
+
+def test_file_that_changes_on_its_way_is_not_accepted(engine: Engine) -> None:
+    train(engine, "a", {"metrics.json": "{}"})
+    nodes = nodes_of(engine, "a")
+    (Path.home() / ".atoll/reef/a/work/metrics.json").write_text('{"loss": 1}')
+    with pytest.raises(EngineError, match="has changed"):
+        OutputFolder("reef", "id", print).fetch([nodes])
+    assert not nodes[0].fetched and not Path("reef-output/a/metrics.json").exists()
+    down(engine, "a")
+    assert texts_in(Path("reef-output/a")) == {"metrics.json": '{"loss": 1}'}
+
+
+def test_each_run_has_its_own_output_folder_which_is_not_sent_to_sites(engine: Engine) -> None:
+    for run_id in ("first", "first", "second"):
+        OutputFolder("reef", run_id, print).save("a.log", run_id)
+    assert texts_in(Path("reef-output")) == {"a.log": "first"}
+    assert texts_in(Path("reef-output-2")) == {"a.log": "second"}
+    prepare(engine, "a", setup="")
+    assert texts_in(Path.home() / ".atoll/reef/a/work") == {"train.py": "train()"}
