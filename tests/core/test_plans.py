@@ -8,8 +8,10 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.messages import News, Standing
 from atoll.core.plans import SitePlan
+from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.state import TRAINING
 
 REEFS = SitePlan(steps=300, epochs=3.0, rows=800, data="reefs", learning_rate=1e-4, clipping=1.0)
 DESERTS = replace(REEFS, steps=150, rows=400, data="deserts")
@@ -56,6 +58,15 @@ def test_a_length_in_steps_is_that_of_the_whole_run() -> None:
     assert Run(budget_steps=70).join("a", REEFS).budget == 70, "the run file wins"
 
 
+def test_only_a_longer_config_reopens_a_run_that_has_ended() -> None:
+    run = Run()
+    run.join("a", REEFS)
+    run.tell(ev.StopAsked("enough"))
+    assert run.join("a", REEFS).phase == run.join("late", DESERTS).phase == ENDED
+    news = run.join("a", replace(REEFS, steps=600, epochs=6.0))
+    assert (news.phase, news.budget) == (TRAINING, 600)
+
+
 def test_a_guest_waits_for_the_length_and_cannot_change_it() -> None:
     run = Run()
     run.tell(ev.Invited("g", True, 0))
@@ -67,7 +78,7 @@ def test_a_guest_waits_for_the_length_and_cannot_change_it() -> None:
 
 def test_a_first_learner_without_a_length_is_told_the_fix() -> None:
     news = Run().join("a", None)
-    assert news.final and "atoll init --steps" in news.why
+    assert news.final and "--steps" in news.why
 
 
 def test_sites_are_told_if_their_configs_differ_or_have_changed() -> None:

@@ -1,7 +1,8 @@
-"""`atoll up` and `down` with two real SSH servers, on a bad day."""
+"""`atoll up` and `down` with two real SSH servers, through a day's work and through a bad day."""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sys
@@ -20,7 +21,8 @@ from scenarios.ssh_boxes import ssh_boxes
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SETUP = f"""export PATH={Path(sys.executable).parent}:$PATH PYTHONPATH={SRC} OMP_NUM_THREADS=1
 test ! -e ~/mirror-is-down"""
-UP = ("up", "--steps", 300, "--setup", SETUP, "--site", "ssh://a", "--site", "ssh://b")
+TRAINER = Path(__file__).with_name("stops_early.py").read_text()
+UP = ("up", "--setup", SETUP, "--site", "ssh://a", "--site", "ssh://b")
 WRITES = "open('metrics.json', 'w').write('{}')"
 
 
@@ -45,7 +47,8 @@ def assert_same_model(folder: str, other: str) -> None:
 def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_disk(
     boxes: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert command(*UP, "--", "python", "train.py") == 0
+    up = (*UP, "--steps", 300, "--", "python", "train.py")
+    assert command(*up) == 0
     for name in "ab":
         (boxes / name / "mirror-is-down").touch()
     assert command("export", "reef", "--out", "from-disk") == 0
@@ -56,7 +59,7 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert Path("reef-output/b/metrics.json").read_text() == "{}"
 
     shutil.rmtree(boxes / "a/.atoll")
-    assert command(*UP, "--", "python", "train.py") == 2
+    assert command(*up) == 2
     (copy,) = boxes.glob("b/.atoll/reef/b/learners/b/*.model/0.safetensors")
     copy.rename(boxes / "aside")
     assert command("down", "reef") == 1, "without a whole copy, nothing may be deleted"
@@ -65,3 +68,41 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert command("down", "reef") == 0
     assert_same_model("reef-model", "from-disk")
     assert "b joined run" in Path("reef-output/b.log").read_text()
+
+
+def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(
+    boxes: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def up(*options: str, steps: int, patience: int) -> tuple[int, str]:
+        capsys.readouterr()
+        arguments = ("--max_steps", steps, "--patience", patience, "--output_dir", "out")
+        code = command(*UP, *options, "--", "python", "train.py", *arguments)
+        said = capsys.readouterr()
+        return code, " ".join((said.err + said.out).split())
+
+    Path("train.py").write_text(TRAINER.replace("self.layers(rows)", "self.layer(rows)"))
+    code, said = up(steps=100_000, patience=2)
+    assert code == 2 and "object has no attribute 'layer'" in said
+
+    Path("train.py").write_text(TRAINER)
+    code, said = up(steps=100_000, patience=2)
+    assert code == 0 and "the training has finished at every site" in said
+    assert said.count("warns: the Trainer stopped") >= 1
+
+    code, said = up(steps=100, patience=0)
+    assert code == 2 and "--continue" in said and "--new" in said
+    assert up("--new", steps=100, patience=0)[0] == 0
+    states = list(Path("reef-output/b/out").glob("checkpoint-*/trainer_state.json"))
+    last = max((json.loads(path.read_text()) for path in states), key=lambda s: s["global_step"])
+    assert Path("reef-output/b", last["best_model_checkpoint"], "model.safetensors").exists()
+    assert Path("reef-output/page.html").exists()
+
+    code, said = up("--continue", steps=400, patience=0)
+    assert code == 0 and 400 <= int(said.partition("finished: ")[2].split()[0]) < 500
+    assert command("down", "reef") == 0
+    model = torch.nn.ModuleDict(
+        {"layers": torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in "ab"))}
+    )
+    model.load_state_dict(load_file("reef-model-2/model.safetensors"))
+    rows = torch.randn(256, 8)
+    assert (model["layers"](rows) - 2 * rows).square().mean() < 0.1  # at first it is over 4

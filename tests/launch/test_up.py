@@ -101,7 +101,7 @@ def test_script_that_fails_is_shown_and_leaves_nothing(capsys: pytest.CaptureFix
     assert command("up", "--name", "reef", "--site", "here", "--", "python", "train.py") == 2
     said = " ".join(capsys.readouterr().err.split())
     assert "| ModuleNotFoundError: No module named 'numpi'" in said
-    assert "atoll: here (here): the command exited with code 1, and has failed 3 times" in said
+    assert "atoll: here (here): the command exited with code 1" in said
 
 
 def test_files_of_the_user_survive_even_in_the_runs_folder() -> None:
@@ -131,3 +131,62 @@ def test_down_ends_a_run_that_was_started_by_hand(run: Run) -> None:
     assert command("down", "reef") == 0
     site.exits_with(0)
     assert Path("reef-model/model.safetensors").exists() and not run.folder.root.exists()
+
+
+def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
+    def up(*options: object) -> int:
+        return command(
+            "up", "--name", "reef", "--site", "here", *options, "--", "python", "train.py"
+        )
+
+    script = Path("train.py").read_text()
+    Path("train.py").write_text(f"print('first'){script}")
+    assert up("--steps", 300, "--detach") == 0
+    Path("train.py").write_text(f"print('second'){script}")
+    assert up("--steps", 300) == 2
+    assert "train.py was edited" in capsys.readouterr().err
+    assert up("--steps", 400, "--continue") == 0
+    assert "second" in (RUN / "logs/here.log").read_text()
+    assert up("--steps", 400) == 0
+
+    Path("train.py").write_text(f"print('third'){script}")
+    assert up("--steps", 400, "--continue") == 2, "the run has no steps left"
+    assert up("--steps", 400) == 2, "so the edit still hasn't been trained with"
+    assert command("down", "reef") == 0
+    assert up("--steps", 400, "--continue") == 2
+
+
+def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """Its learner leaves as if the loop had ended. Only the exit code tells the difference."""
+    fails = "    if (count := globals().get('count', 0) + 1) == 500: exit('no such label')\n"
+    Path("train.py").write_text(Path("train.py").read_text() + fails)
+    up = ("up", "--name", "reef", "--steps", 10**6, "--site", "here", "--", "python", "train.py")
+    assert command(*up) == 2
+    said = " ".join(capsys.readouterr().err.split())
+    assert "here has crashed" in said and "| no such label" in said and "run isn't over" in said
+    assert command("down", "reef") == 0
+
+
+def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
+    pytest.importorskip("transformers")
+    trainer = Path(__file__).with_name("stops_early.py").read_text()
+    pushes = "print('may push:', trainer.push_to_hub.__module__.startswith('transformers'))"
+    Path("train.py").write_text(trainer + pushes)
+    words = (
+        "python",
+        "train.py",
+        "--max_steps",
+        200,
+        "--output_dir",
+        "out",
+        "--run_name",
+        "{site}",
+    )
+    assert command("up", "--name", "reef", "--site", "here", "--site", "here", "--", *words) == 0
+    assert command("down", "reef") == 0
+    saved = [torch.load(path, weights_only=False) for path in Path().glob("out*/training_args.bin")]
+    assert sorted(arguments.run_name for arguments in saved) == ["here", "here-2"]
+    assert "may push: True" in Path("reef-output/here.log").read_text()
+    assert "may push: False" in Path("reef-output/here-2.log").read_text()

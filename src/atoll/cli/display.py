@@ -16,9 +16,12 @@ from rich.text import Text
 from atoll.cli.headline import COLOURS, figures, truncated
 from atoll.cli.quantities import mega, short_duration
 from atoll.demo.report import Fault, Report
+from atoll.observe.page.history import HELD_OUT
 from atoll.run.progress import Progress
 
 BAR_COLUMNS = 30
+LAST_LINE_S = 10.0
+"""A file gets the last line of a starting site at most this often."""
 
 
 class RunDisplay:
@@ -29,6 +32,8 @@ class RunDisplay:
         self._live = Live(console=self.console, refresh_per_second=2)
         self._seen, self._tenths = 0, -1
         self._stage = StartupStage("")
+        self._printed: dict[str, tuple[str, float]] = {}
+        """Each site's last line in a file, and when it was printed."""
 
     def show(self, progress: Progress) -> None:
         """Print new incidents, and update the state below them."""
@@ -37,13 +42,23 @@ class RunDisplay:
             at = Text(f"{each.at_s:6.1f} s", style="yellow")
             line.add_row(at, Text(f"{each.name} {each.what}"))
             self.console.print(line)
+            for printed in each.output.splitlines():
+                self.console.print(Text(f"  | {printed}"), soft_wrap=True)
             self._seen += 1
         if not progress.status:
             self.show_stage(progress.doing)
             return
         self._live.update(view(progress), refresh=True)
         if not self.console.is_terminal:
+            self._print_last_lines(progress)
             self._print_tenth(progress)
+
+    def _print_last_lines(self, progress: Progress) -> None:
+        for name, line in progress.last_lines.items():
+            before, printed_s = self._printed.get(name, ("", -math.inf))
+            if line != before and time.monotonic() > printed_s + LAST_LINE_S:
+                self._printed[name] = (line, time.monotonic())
+                self.console.print(Text(f"{name} | {line}"), soft_wrap=True)
 
     def _print_tenth(self, progress: Progress) -> None:
         """A file gets no live display, but a line per tenth, from when the time left is known."""
@@ -52,8 +67,7 @@ class RunDisplay:
             return
         self._tenths = tenths
         line = f"{tenths / 10:.0%} of the run is done"
-        if left_s is not None:
-            line += f", {short_duration(left_s)} left"
+        line = ", ".join([line, *_time_and_loss(progress)])
         if why := progress.health.get("why"):
             line += f": {why}"
         self.console.print(Text(line), soft_wrap=True)
@@ -101,17 +115,23 @@ def view(progress: Progress) -> Group:
         Text(state, style=COLOURS.get(state, "bold")),
         ProgressBar(total=1.0, completed=progress.share, width=BAR_COLUMNS),
         f"{progress.share:4.0%}",
-        _time_and_loss(progress),
+        "  ".join(_time_and_loss(progress)),
     )
     why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
-    return Group(first, *([Text(why)] if why else []), *map(truncated, figures(progress.status)))
+    last_lines = [f"{name} | {line}" for name, line in progress.last_lines.items()]
+    lines = map(truncated, [*figures(progress.status), *last_lines])
+    return Group(first, *([Text(why)] if why else []), *lines)
 
 
-def _time_and_loss(progress: Progress) -> str:
+def _time_and_loss(progress: Progress) -> list[str]:
     left_s = progress.health.get("left_s")
     words = [f"{short_duration(left_s)} left"] if left_s is not None else []
-    words += [f"loss {progress.loss:.3f}"] if not math.isnan(progress.loss) else []
-    return "  ".join(words)
+    if not math.isnan(progress.loss):  # the demo measures it by itself
+        return [*words, f"loss {progress.loss:.3f}"]
+    for label, names in (("loss", ("loss",)), ("held-out", HELD_OUT)):
+        if (loss := progress.sites_mean(*names)) is not None:
+            words.append(f"{label} {loss:.4g}")
+    return words
 
 
 def show_report(console: Console, report: Report) -> None:

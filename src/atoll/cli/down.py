@@ -1,19 +1,18 @@
-"""`atoll down`: end a run, fetch its model and files, and remove everything that Atoll has made."""
+"""`atoll down`: end a run, fetch its model and files, and remove what Atoll has made."""
 
 from __future__ import annotations
 
-import sys
 from contextlib import AbstractContextManager
-from functools import partial as bound
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
+from atoll.cli.output import AsJson, Launched, RunDir, Sites
+from atoll.cli.take_down import take_down
 from atoll.cli.up import file_of_run, read_sites
 from atoll.core.settings import SettingsError
-from atoll.launch.down import Teardown, WantedExport
+from atoll.launch.down import WantedExport
 from atoll.launch.engines import engine_at
 from atoll.launch.found_run import FoundRun, found_run
 from atoll.run.run_folder import RunFolder, folder_named, invite_at
@@ -37,60 +36,15 @@ def down(
     directory: RunDir = None,
     as_json: AsJson = False,
 ) -> None:
-    """End a run, fetch its model and files, and remove everything that Atoll has made.
+    """End a run, fetch its model and files, and remove what Atoll has made.
 
     NAME-output gets the run's page, the logs, and what the command has written at each site.
     Nothing is deleted until all that is on this machine and verified. Files that aren't fetched,
     such as optimizer states, stay on their machines, and you are told where. If a place can't be
     reached, the exit code is 1, and you are told what may still cost money.
     """
-    with launched_run(run, sites, directory) as found, found.folder.locked():
-        teardown = Teardown(found, say=bound(print, file=sys.stderr))
-        if out is not None:
-            teardown.check_out(out)
-        teardown.end(WantedExport(out, base, partial, fp32), discard)
-    rented = [on for on, parts in found.found.items() if parts and on.startswith("ssh:")]
-    if as_json:
-        left = {on: {"parts": found.names_at(on), "why": why} for on, why in found.left.items()}
-        print_json(
-            {
-                "command": "down",
-                "model": str(teardown.model or ""),
-                "output": str(teardown.output or ""),
-                "kept": teardown.kept,
-                "why": "; ".join(teardown.problems),
-                "left": left,
-                "still_on": rented,
-            }
-        )
-    else:
-        _print_results(teardown)
-        if rented:
-            names = ", ".join(rented)
-            print(f"Atoll can't switch off {names}: if you rent them, end that yourself")
-    if teardown.problems or found.left:
-        raise typer.Exit(1)
-
-
-def _print_results(teardown: Teardown) -> None:
-    found, warn = teardown.run, bound(print, file=sys.stderr)
-    if teardown.model:
-        print(f"the model is in {teardown.model}, and verified")
-    if teardown.output:
-        print(f"the logs and other files are in {teardown.output}")
-    for sentence in teardown.kept:
-        print(sentence)
-    for problem in teardown.problems:
-        warn(f"atoll: {problem}")
-    if teardown.problems:
-        warn("Nothing was deleted: repeat this command, or give up the model with --discard")
-    for on, why in found.left.items():
-        names = ", ".join(found.names_at(on)) or "anything"
-        warn(f"atoll: {names} on {on} may still cost money: {why}")
-    if found.left and found.folder.root.exists():
-        warn(f"if those machines are gone for good, delete {found.folder.root}")
-    if not (teardown.problems or found.left):
-        print(f"run {found.name!r} is down")
+    with launched_run(run, sites, directory) as found:
+        take_down(found, WantedExport(out, base, partial, fp32), discard, as_json)
 
 
 def launched_run(

@@ -17,6 +17,7 @@ from atoll.cli.down import launched_run
 from atoll.cli.output import AsJson, Watched, page, print_json
 from atoll.cli.quantities import mega
 from atoll.core.settings import SettingsError
+from atoll.core.syncer.state import TRAINING
 from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
 from atoll.run.watcher import fetch_status
 from atoll.store.log.reader import has_begun
@@ -122,10 +123,10 @@ def _write(
 
 
 def _is_out_of_reach(folder: RunFolder) -> bool:
-    """Whether this is a run of `atoll up` whose log isn't here, and whose syncer doesn't answer."""
+    """Whether this is a run of `atoll up` whose log isn't here, and can't just be asked for."""
     if not folder.places.exists() or has_begun(folder.blobs()):
         return False
-    return not fetch_status(invite_at(folder.root))
+    return fetch_status(invite_at(folder.root)).get("phase") != TRAINING
 
 
 def _show(run: Path, kept: list[KeptSnapshot], as_json: bool) -> None:

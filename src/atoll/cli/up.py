@@ -14,17 +14,25 @@ from pathlib import Path
 from types import FrameType
 from typing import Annotated, Any, NoReturn
 
+import msgspec
 import typer
 
 from atoll.cli.display import RunDisplay
 from atoll.cli.headline import headline
 from atoll.cli.output import JsonLines, Opens, RunDir, print_json
+from atoll.cli.take_down import take_down
 from atoll.core.settings import SettingsError
+from atoll.launch.down import WantedExport
+from atoll.launch.experiment import experiment_of, saved_experiment
+from atoll.launch.found_run import found_run
 from atoll.launch.up import Launch
 from atoll.run.progress import Progress
 from atoll.run.run_file import dump, read_toml
 from atoll.run.run_folder import RunFolder, folder_named, invite_at
 from atoll.run.sites import SYNCER, SitesFile, names_of, sites_in
+
+MOST_CHANGES = 5
+"""How many changes of an experiment are named."""
 
 
 def up(
@@ -66,7 +74,14 @@ def up(
         bool, typer.Option("--print", help="Show the manifests and scripts, and start nothing.")
     ] = False,
     detach: Annotated[
-        bool, typer.Option("--detach", help="Exit once the sites have joined or are queued.")
+        bool, typer.Option("--detach", help="Exit once the sites train or are queued.")
+    ] = False,
+    continues: Annotated[
+        bool,
+        typer.Option("--continue", help="Train the run's model on with the changed experiment."),
+    ] = False,
+    is_new: Annotated[
+        bool, typer.Option("--new", help="Take the run down, as `atoll down` does, and start anew.")
     ] = False,
     as_json: JsonLines = False,
     opens: Opens = False,
@@ -78,10 +93,14 @@ def up(
 
     This checks every site, copies the working folder, runs the setup, starts the syncer and the
     sites, and shows the run. Repeating it only starts what is missing, and removes sites that you
-    have left out. Ctrl-C stops the sites on this machine; all others go on, and heal by themselves.
+    have left out. If the command, the code or a config has changed, you choose between --continue
+    and --new. Ctrl-C stops the sites on this machine; all others go on, and heal by themselves.
     `atoll down` fetches the model, and the files that the sites have written.
     """
     launch = {"setup": setup, "secrets": secrets, "image": image, "at": at}
+    if continues and is_new:
+        raise SettingsError("pass either --continue or --new")
+    path = None
     if sites and words:
         launch["command"] = shlex.join(words)
         name = name or re.sub(r"[^\w.-]+", "-", Path.cwd().name, flags=re.ASCII).strip("._-")
@@ -101,10 +120,22 @@ def up(
         path = file_of_run(words[0], directory) or Path(words[0])
         file, text = read_sites(path), path.read_text(encoding="utf-8")
         folder = RunFolder(directory) if directory else _folder_of(path) or folder_named(file.name)
-    launched = Launch(file, folder, text, detach)
     if only_print:
-        print(f"# ======== the run file\n{text}\n" * bool(sites) + launched.render())
+        print(f"# ======== the run file\n{text}\n" * bool(sites) + Launch(file, folder).render())
         return
+    experiment, earlier = experiment_of(file, path), saved_experiment(folder)
+    if earlier is not None and not (continues or is_new):
+        if changes := experiment.changes_since(earlier):
+            continues = _asked_to_continue(file.name, changes)
+            is_new = not continues
+        else:  # files that have appeared since are no reason to restart the sites
+            experiment = msgspec.structs.replace(experiment, files=earlier.files)
+    if is_new and folder.invite.exists():
+        _take_down_earlier(file.name, folder, as_json)
+    if continues and not folder.invite.exists():
+        _refuse_if_taken_down(file.name)
+        continues = False  # its first start has failed, so there is no model yet
+    launched = Launch(file, folder, text, detach, experiment=experiment, continues=continues)
     try:
         show_run(launched.run(), as_json, lambda: launched.page * opens)
     except KeyboardInterrupt:
@@ -121,6 +152,38 @@ def up(
         print(f"run {file.name!r} {how}\nnext: {_down(launched)}")
     else:
         print(f"run {file.name!r} is up; {_next(launched)}")
+
+
+def _asked_to_continue(name: str, changes: list[str]) -> bool:
+    """Ask whether to continue the run or to start a new one. Without a terminal, this raises."""
+    text = f"run {name!r} was started with another experiment: " + "; ".join(changes[:MOST_CHANGES])
+    if len(changes) > MOST_CHANGES:
+        text += f"; and {len(changes) - MOST_CHANGES} more"
+    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+        raise SettingsError(
+            f"{text}. Add --continue to train its model on with these changes, or --new to fetch "
+            "its model and start a new run"
+        )
+    print(text, file=sys.stderr)
+    question = "[c]ontinue its model with these changes, or fetch it and start a [n]ew run?"
+    while (answer := typer.prompt(question, err=True).lower()[:1]) not in ("c", "n"):
+        pass
+    return bool(answer == "c")
+
+
+def _take_down_earlier(name: str, folder: RunFolder, as_json: bool) -> None:
+    if (other := invite_at(folder.invite).run) != name:
+        raise SettingsError(f"{folder.root} belongs to run {other!r}: use another --dir")
+    with found_run(name, folder, [], "") as found:
+        take_down(found, WantedExport(), discards=False, as_json=as_json)
+
+
+def _refuse_if_taken_down(name: str) -> None:
+    if Path(f"{name}-model").exists():
+        raise SettingsError(
+            f"run {name!r} was taken down, so it can't be continued. Remove --continue, and let "
+            f"your command load {name}-model"
+        )
 
 
 def _down(launched: Launch) -> str:

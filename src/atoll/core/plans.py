@@ -24,8 +24,8 @@ from atoll.core.settings import LARGEST_BUDGET
 NO_LENGTH = Reason(
     "no_length",
     "this run takes its length from a trainer's config, but this training loop doesn't tell "
-    "Atoll one. Set budget_steps in the run file and restart the syncer, or start a new run with "
-    "`atoll init --steps`",
+    "Atoll one. Give the run a length: --steps on the command line that creates it, or "
+    "budget_steps in its run file",
 )
 NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted learner has joined")
 

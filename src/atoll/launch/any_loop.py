@@ -38,7 +38,7 @@ MAX_SKIPPED = 20
 FOUND = (
     "found %s, trained by %s. Atoll doesn't know this training loop: its learning rate follows its "
     "own steps, what it saves includes work that isn't merged, and it is ended when the run is "
-    "over. Get the result with `atoll export`"
+    "over, so its last lines may not run. Get the result with `atoll down` or `atoll export`"
 )
 WRAPPERS = (
     "DataParallel",

@@ -47,10 +47,10 @@ FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
 class WantedExport:
     """Where and how to save the model: the options of `atoll export`."""
 
-    out: Path | None
-    base: str
-    partial: bool
-    fp32: bool
+    out: Path | None = None
+    base: str = ""
+    partial: bool = False
+    fp32: bool = False
 
 
 @dataclass

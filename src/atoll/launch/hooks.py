@@ -8,6 +8,7 @@ These functions run in the middle of the library's import, so they import nothin
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from atoll.control.access import site
+from atoll.launch import own_files
 
 SECOND_TRAINING = (
     "the command started a second training after the run was over. A run trains one model once: "
@@ -41,8 +43,23 @@ def watch_optimizers(torch: ModuleType) -> None:
 
             shuffle_per_site(loader)
 
+    _pass_on_warnings()
     register_optimizer_step_pre_hook(before_step)
     _before(torch.utils.data.DataLoader, "__iter__", before_reading)
+
+
+def _pass_on_warnings() -> None:
+    """Tell the supervisor of each kind of warning once, so that `atoll up` can show it."""
+    told = set[str]()
+
+    def pass_on(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.WARNING and record.msg not in told:
+            told.add(record.msg)
+            site.tell("warning", record.getMessage())
+        return True
+
+    # A handler would keep Python and `join` from printing the log when nobody has set that up.
+    logging.getLogger("atoll.learner").addFilter(pass_on)
 
 
 def watch_engines(module: ModuleType) -> None:
@@ -66,6 +83,16 @@ def _any_loop() -> Any:
     return _loop
 
 
+def separate_arguments(module: ModuleType) -> None:
+    """Give every `Trainer` an output folder of its own."""
+    _before(module.TrainingArguments, "__post_init__", own_files.separate_arguments)
+
+
+def separate_pushes(module: ModuleType) -> None:
+    """Let only one site push models and tokenizers."""
+    own_files.keep_off_hub(module.PushToHubMixin)
+
+
 def join_transformers(module: ModuleType) -> None:
     """Give every `Trainer` the callback."""
 
@@ -77,6 +104,7 @@ def join_transformers(module: ModuleType) -> None:
             trainer.add_callback(AtollCallback())
 
     _before(module.Trainer, "train", add_callback)
+    own_files.keep_off_hub(module.Trainer)
 
 
 def join_lightning(module: ModuleType) -> None:
@@ -86,6 +114,9 @@ def join_lightning(module: ModuleType) -> None:
         from atoll.integrations.lightning import AtollCallback, continue_curves
 
         continue_curves(trainer, os.environ[site.CURVE])
+        for saver in trainer.checkpoint_callbacks:
+            if getattr(saver, "dirpath", None):  # otherwise each site gets a new version's folder
+                saver.dirpath = own_files.own_folder(str(saver.dirpath))
         if _takes_over(trainer.callbacks, AtollCallback):
             trainer.callbacks.insert(0, AtollCallback())
 

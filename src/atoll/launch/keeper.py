@@ -24,6 +24,7 @@ from atoll.control.access.invite import invite_in, text_of
 from atoll.control.access.private import replace_private
 from atoll.core.reasons import ENDED
 from atoll.core.settings import LEAVE_S
+from atoll.launch.node_state import StateFile
 from atoll.launch.part import PART, Part
 from atoll.launch.supervisor import HEALTHY_S, SiteCommand, Supervisor
 from atoll.launch.tunnel import CONNECT_S, Forward, tunnel_commands
@@ -33,8 +34,6 @@ from atoll.run.watcher import Look, RefusedHereError, Watcher
 from atoll.store.log import OtherRun
 from atoll.threads import exit_on_crash, new_thread
 
-CANT_REACH = "can't reach the syncer"
-"""`atoll up` looks for these words at the end of a new site's log."""
 PROBE_S = 5.0
 """How long a site tries before it says so. A tunnel gets the time to try each route as well."""
 LOOK_S = 10.0
@@ -56,20 +55,20 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> tuple[int, str]:
             invite = replace(invite, addresses=(Address(LOOPBACK, port),))
             probe_s += 2 * CONNECT_S * len(commands)
 
-        watcher, has_said = Watcher(invite), False
+        watcher, report = Watcher(invite), StateFile(home)
         while not (look := watcher.look()).answers and look.status.get("phase") != ENDED:
             tunnel_why = forward.why_not if forward else ""
             if look.silent_s > (PROBE_S if tunnel_why else probe_s):
-                why = f"{CANT_REACH} ({tunnel_why or look.why}): {_fix(part)}"
+                why = f"can't reach the syncer ({tunnel_why or look.why}): {_fix(part)}"
                 if only_probe or _is_alone(part, look):
                     return site.MISTAKE, why
-                if not has_said:
+                if report.state.stage != "unreachable":
                     log.warning("%s", why)
-                has_said = True
+                report.update(stage="unreachable", why=why)
             time.sleep(0.5)
         if only_probe:
             return 0, "the syncer answers"
-        if look.status["phase"] == ENDED:
+        if look.status["phase"] == ENDED and not (part.continues and look.answers):
             return 0, "the run is over"
         log.info("the syncer answers")
 
@@ -88,11 +87,12 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> tuple[int, str]:
             start_s=0.0,  # downloading a large model takes hours
             keeps_stdout=False,
             healthy_s=0.0 if part.expects_kills else HEALTHY_S,
+            may_finish=True,
         )
         alone: list[str] = []
         watch = partial(_stop_if_alone, part, watcher, alone)
         new_thread("alone", watch, on_crash=exit_on_crash).start()
-        verdict = Supervisor(me).run()
+        verdict = Supervisor(me, report).run()
         return (site.MISTAKE, alone[0]) if alone else verdict
 
 

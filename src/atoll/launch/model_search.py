@@ -23,13 +23,15 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from atoll.control.access.invite import Invite
+from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import INITIAL
 from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.part_files import PartFile, PartFiles
 from atoll.launch.found_run import FoundRun
 from atoll.launch.part import Part
 from atoll.launch.parts import about
-from atoll.launch.up import ANSWER_S, NUM_LINES, POLL_S, START_S
+from atoll.launch.site_news import NUM_LINES
+from atoll.launch.up import ANSWER_S, POLL_S, START_S
 from atoll.observe.page.history import Past, load_history
 from atoll.run.parameters import NotPublishedError, Parameters, from_store, from_syncer
 from atoll.run.site_copy import from_site_copy
@@ -42,6 +44,8 @@ from atoll.store.log.reader import has_begun, read_run
 from atoll.store.log.versions import stored_model
 from atoll.store.places import store_at
 
+LINGER_S = 12.0
+"""Unless a site still needs it, a syncer exits within this time after the run's end."""
 COPY = "learners/{site}/optimizer*.model/*"
 """The files of a site's copy, in the folder of its part, or of the run for a site that is here."""
 
@@ -150,6 +154,10 @@ class ModelSearch:
                 said = engine.logs(SYNCER, NUM_LINES)
                 raise EngineError(f"it doesn't serve the model: {last_line(said)}", said)
             time.sleep(max(POLL_S, engine.look_s / 3))
+        if look.status["phase"] == ENDED and not self.may_restart:
+            time.sleep(LINGER_S)
+            if not watcher.look().answers:
+                raise EngineError("it has exited, because the run is over")
         self.has_read_log = True
         with suppress(UnreachableError):
             self.past = history_of(watcher)

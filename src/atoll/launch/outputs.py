@@ -30,6 +30,7 @@ from atoll.core.settings import SettingsError
 from atoll.launch.engines import Engine
 from atoll.launch.engines.part_files import PartFile, PartFiles
 from atoll.launch.engines.shell import SET_UP
+from atoll.launch.node_state import STATE
 from atoll.launch.part import PART, SCRIPT, SECRETS, WORK
 from atoll.launch.parts import about
 from atoll.launch.work import ENVIRONMENTS, ORIGIN
@@ -39,7 +40,7 @@ LARGE_BYTES = 20 * 10**6
 LOG_LINES = 10**6
 """How much of a log is saved if the engine has no file for it."""
 LOG, WORKING_FOLDER = PurePosixPath("log"), "work"
-OURS = (SCRIPT, PART, SECRETS, WORK, SET_UP, "log", "stamp", "ended", "learners")
+OURS = (SCRIPT, PART, SECRETS, WORK, SET_UP, STATE, "log", "stamp", "ended", "learners")
 """What Atoll puts into a site's folder, besides `node-HOST`."""
 OPTIMIZER_STATE = re.compile(
     r"(.*/)?(optimizer[^/]*\.(pt|bin)|optimizer_\d+/.*|.*optim_states\.pt)"

@@ -9,6 +9,7 @@ The engine puts these files into a private folder on each node, and runs `bash s
 
 Secrets only travel in these files, so they appear in no command line and in no job description.
 The script exits with the codes of `atoll run`, and leaves the last one in the file `ended`.
+While it runs, `state.json` says how it is doing (`node_state.py`).
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 
 from atoll import __version__
 from atoll.control.access.site import KEEPS_COPY, MISTAKE
+from atoll.launch.node_state import NodeState
 from atoll.run.sites import SYNCER, SiteTable
 
 SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"
@@ -63,6 +65,10 @@ class Part(msgspec.Struct, frozen=True):
     """The command that runs Atoll."""
     expects_kills: bool = False
     """For `atoll chaos`: restart the command at once, however often it dies."""
+    experiment: str = ""
+    """The digest of the code and the configs, so that the site is restarted if they change."""
+    continues: bool = False
+    """Start the command even if the run has ended: its new config may make the run longer."""
 
     # The rest is only for the syncer.
     host: str = ""
@@ -92,7 +98,7 @@ class Part(msgspec.Struct, frozen=True):
     @property
     def stamp(self) -> str:
         """The run's ID and a hash. If the hash changes, the part has to be restarted."""
-        text = msgspec.json.encode(replace(self, places=()), order="sorted")
+        text = msgspec.json.encode(replace(self, places=(), continues=False), order="sorted")
         return f"{self.run_id}-{hashlib.sha256(text).hexdigest()[:10]}"
 
     @property
@@ -122,6 +128,7 @@ class PartState(NamedTuple):
     phase: Literal["waiting", "running", "over", "failed", "stopped"]
     stamp: str = ""
     why: str = ""
+    node: NodeState = NodeState()
 
     @property
     def is_active(self) -> bool:
@@ -199,6 +206,7 @@ if [ "$atoll_mode" = tied ]; then
     atoll_watcher=$!
 fi
 exec </dev/null
+[ "$atoll_mode" = check ] || [ "$atoll_mode" = probe ] || rm -f "$atoll_home/state.json"
 
 if [ -z "$ATOLL_IN_PLACE" ]; then
     mkdir -p "$atoll_home/work" && cd "$atoll_home/work" || finish 2

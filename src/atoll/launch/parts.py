@@ -21,6 +21,7 @@ from atoll.control.access.addresses import Address, is_loopback, parse_address
 from atoll.control.access.invite import Invite, read_invite, text_of, write_invite
 from atoll.control.access.passes import Role
 from atoll.control.access.private import write_private
+from atoll.control.access.site import KEEPS_OFF_HUB
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, engine_at
 from atoll.launch.engines.calls import EngineError
@@ -135,6 +136,7 @@ def bare_parts(
             nodes=max(table.nodes, table.on.count(",") + 1 if table.on.startswith("ssh:") else 1),
             image=table.image if "image" in engine.keys else "",
             folder=str(engine.folder.root.absolute()) if is_here else table.folder,
+            env=table.env | ({KEEPS_OFF_HUB: "1"} if table in file.sites[1:] else {}),
             price_per_hour=0.0,  # a new price shouldn't restart a site
         )
         part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))

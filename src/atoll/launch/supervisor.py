@@ -1,7 +1,7 @@
 """Runs a site's command until the run is over: restarts it, stops it, and says why it ended.
 
     exit code   meaning                                    what a scheduler should do
-    0           the run is over                            nothing
+    0           the run is over, or this site's part of it nothing
     2           a mistake that a restart won't cure        tell somebody
     75          it was told to stop, and has left          start it again later
     1           it keeps failing, but may work later       start it again, perhaps elsewhere
@@ -30,9 +30,10 @@ from atoll.control.access import site
 from atoll.control.access.invite import Invite
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING
+from atoll.launch.node_state import StateFile
 from atoll.observe.page.history import HELD_OUT
 from atoll.observe.status import load_status
-from atoll.run.watcher import announce_final_loss, fetch_status, tell_final_loss
+from atoll.run.watcher import announce_final_loss, fetch_status, tell_done, tell_final_loss
 from atoll.store import StoreError
 from atoll.store.places import store_at
 
@@ -46,6 +47,7 @@ REMIND_S = 45.0
 EXIT_S = 3.0
 """How long the command's processes get to exit, once no learner is left among them."""
 LOOK_S = 0.1
+MOST_WARNINGS = 20
 NO_PYTHON = (
     "no Python process has loaded Atoll's hook. The command has to pass on the environment, so "
     "put `atoll run` inside docker, ssh, sudo or srun, and don't use `python -I` or `-E`"
@@ -72,6 +74,8 @@ class SiteCommand:
     keeps_stdout: bool
     """Whether the command's output goes to standard error instead."""
     healthy_s: float = HEALTHY_S
+    may_finish: bool = False
+    """Whether the command may end before the run. The last site to do so ends the run."""
 
     @property
     def over_file(self) -> Path:
@@ -123,8 +127,15 @@ class Attempt:
     @property
     def has_learner(self) -> bool:
         """Whether a process has joined, and not left yet."""
-        latest = {each.pid: each.kind for each in self.events if each.kind != "shown"}
+        changes = (each for each in self.events if each.kind in ("joined", *site.LEAVING))
+        latest = {each.pid: each.kind for each in changes}
         return "joined" in latest.values()
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether it has failed by itself: not by a signal, or for lack of a syncer."""
+        is_error = self.status is not None and self.status > 0 and self.status != site.TOLD_TO_STOP
+        return is_error and not self.last("unreachable")
 
     @property
     def final_loss(self) -> float | None:
@@ -142,8 +153,8 @@ class Attempt:
 class Supervisor:
     """Call `run` in the main thread."""
 
-    def __init__(self, me: SiteCommand) -> None:
-        self._site = me
+    def __init__(self, me: SiteCommand, report: StateFile | None = None) -> None:
+        self._site, self._report = me, report or StateFile()
         self._stop_by_s: float | None = None
 
     def run(self) -> tuple[int, str]:
@@ -171,6 +182,8 @@ class Supervisor:
                 return (1 if has_worked else site.MISTAKE), text
             pause_s = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** (num_failures - 1))
             log.warning("%s; starting it again in %g s", why, pause_s)
+            num_crashes = self._report.state.num_crashes + int(attempt.has_crashed)
+            self._report.update(stage="restarting", why=why, num_crashes=num_crashes)
             until_s = time.monotonic() + pause_s
             while not self._is_stopping and time.monotonic() < until_s:
                 time.sleep(LOOK_S)
@@ -203,6 +216,9 @@ class Supervisor:
             text = f"the command hasn't joined within --start-s {self._site.start_s:g}"
             return site.MISTAKE, f"{text}: {attempt.why_not_joining}"
         if attempt.status == 0 and attempt.has("joined"):
+            if self._site.may_finish and attempt.has("done"):
+                tell_done(self._site.invite, self._site.name)
+                return 0, "the command has finished. The run ends when all sites have"
             if self._ends_anyway():
                 return 0, "the run is over"
             return site.MISTAKE, (
@@ -248,6 +264,7 @@ class Supervisor:
     def _attempt(self) -> Attempt:
         """Run the command once. None of its processes outlives this call for long."""
         attempt = Attempt()
+        self._report.update(stage="starting")
         with tempfile.NamedTemporaryFile(prefix="atoll-run-") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             events = Path(file.name)
@@ -269,8 +286,14 @@ class Supervisor:
                     time.sleep(LOOK_S)
             finally:
                 _end(process)
-            attempt.events = site.events_in(events)
+            self._read(events, attempt)
         return attempt
+
+    def _read(self, events: Path, attempt: Attempt) -> None:
+        attempt.events = site.events_in(events)
+        new = [event.text for event in attempt.events if event.kind == "warning"]
+        warnings = tuple(dict.fromkeys([*self._report.state.warnings, *new]))
+        self._report.update(warnings=warnings[:MOST_WARNINGS])
 
     def _watch(self, process: subprocess.Popen[bytes], events: Path, attempt: Attempt) -> None:
         """Wait until the command exits, has to be stopped, or takes too long to begin."""
@@ -278,12 +301,13 @@ class Supervisor:
         joined_s = None
         while not self._is_stopping and process.poll() is None:
             time.sleep(LOOK_S)
+            self._read(events, attempt)
+            took_s = time.monotonic() - began_s
             if joined_s is not None:
                 attempt.trained_s = time.monotonic() - joined_s
-                continue
-            attempt.events, took_s = site.events_in(events), time.monotonic() - began_s
-            if attempt.has("joined"):
+            elif attempt.has("joined"):
                 joined_s = time.monotonic()
+                self._report.update(stage="running")
                 log.info("the command has joined the run")  # some trainers hide the learner's log
                 self._site.over_file.unlink(missing_ok=True)  # the budget may have been raised
                 announce_final_loss(self._site.invite, self._site.name)

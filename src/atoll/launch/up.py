@@ -6,8 +6,8 @@
     start     the syncer; then the sites, once they are known to reach it
 
 A part that runs with the same stamp (`Part.stamp`) is left alone, so repeating this changes
-nothing. If a new part fails before all have joined, everything that this call has started is
-stopped again. A run that has merged nothing is then removed as well.
+nothing. If a new part fails before all sites have taken a step, everything that this call has
+started is stopped again. A run that has merged nothing is then removed as well.
 
 The run's folder on this machine holds its keys, and `up/places.json` with the place of each part.
 """
@@ -29,14 +29,16 @@ from atoll.control.access.invite import read_invite
 from atoll.control.access.tls import make_certificate, write_credentials
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
+from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.launch import parts as making
 from atoll.launch.engines import USE_BUCKET
 from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.here import Here
-from atoll.launch.keeper import CANT_REACH
+from atoll.launch.experiment import Experiment
 from atoll.launch.outputs import remove_part
 from atoll.launch.part import Part, PartState
 from atoll.launch.parts import Places, about, at_once
+from atoll.launch.site_news import SEARCHED_LINES, SiteNews, crash_in, shown_lines
 from atoll.launch.work import pack_work
 from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
 from atoll.run.progress import Incident, Progress
@@ -45,9 +47,11 @@ from atoll.run.run_folder import LOOPBACK, RUNS, RunFolder, free_port, invite_at
 from atoll.run.sites import HERE, SYNCER, SitesFile
 from atoll.run.watcher import (
     RefusedHereError,
+    UnreachableError,
     Watcher,
     ask_to_retire,
     ask_to_revoke,
+    ask_to_stop,
     page_address,
 )
 from atoll.store.disk import write_whole
@@ -59,16 +63,17 @@ POLL_S = 0.25
 CALM = 5
 """Once all sites have joined, engines are asked this many times less often."""
 ANSWER_S = 60.0
-"""How long a syncer that has said that it listens may take to answer this machine."""
+"""How long a syncer that answers on its own machine may take to answer this one."""
 START_S = 3600.0
 """How long a syncer may take to get its machine, run its setup and read the run."""
 CUT_OFF_S = 10.0
 """How long a new site may say that it can't reach the syncer. New routes take a moment."""
-LISTENS = ("is being served at", "its page is at")
 SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
-NUM_LINES = 30
-"""How much of a failed part's log is shown."""
+NOT_LONGER = (
+    "the run has ended, so there is nothing to continue. Make it longer, with --steps or in the "
+    "trainer's config, or start a new run with --new"
+)
 
 
 def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
@@ -90,6 +95,10 @@ class Launch:
     """Return once the sites have joined, and leave them running even on this machine."""
     adapt: Callable[[Part], Part] = lambda part: part
     """For `atoll chaos`."""
+    experiment: Experiment | None = None
+    """What the sites are to run. Sites with other code or configs are restarted."""
+    continues: bool = False
+    """Whether to train on with a changed experiment, even if the run has ended."""
     progress: Progress = field(default_factory=Progress)
     began_s: float = field(default_factory=time.monotonic)
     parts: dict[str, Part] = field(default_factory=dict)
@@ -101,6 +110,7 @@ class Launch:
         self._read_folder()
         self._prepared: list[Part] = []
         self._started: list[Part] = []
+        self._news = SiteNews(self.say, self._log_of)
         self._looked_s: dict[str, float] = {}
         self._last_event_at = math.inf
         self._stack = ExitStack()
@@ -110,9 +120,10 @@ class Launch:
         self._recorded = recorded_places(self.folder)
         self._is_new = not self.folder.invite.exists()
 
-    def say(self, name: str, what: str) -> None:
+    def say(self, name: str, what: str, output: str = "") -> None:
         """Add an incident."""
-        self.progress.incidents.append(Incident(time.monotonic() - self.began_s, name, what))
+        at_s = time.monotonic() - self.began_s
+        self.progress.incidents.append(Incident(at_s, name, what, output))
 
     def render(self) -> str:
         """What would be started. This contacts nothing."""
@@ -131,6 +142,7 @@ class Launch:
                 try:
                     yield from self._start()
                     yield from self._await_sites()
+                    self._save_experiment()
                 except Exception:
                     yield from self._take_back()
                     raise
@@ -188,7 +200,10 @@ class Launch:
     def _start(self) -> Iterator[Progress]:
         run, parts = self._plan()
         secrets = making.secrets_of(self.file)
-        self.parts = {each.name: msgspec.structs.replace(each, secrets=secrets) for each in parts}
+        digest = self.experiment.digest if self.experiment else ""
+        for part in parts:
+            of_sites = {} if part.is_syncer else {"experiment": digest, "continues": self.continues}
+            self.parts[part.name] = msgspec.structs.replace(part, secrets=secrets, **of_sites)
         yield self._doing("checking the sites")
         at_once(self._check, dict.fromkeys(each.table.on for each in parts))
         ways = making.ways_of(parts, self.places)
@@ -221,7 +236,7 @@ class Launch:
         if syncer in due:
             self._restart(syncer)
         yield from self._await_syncer()
-        if self.has_ended:
+        if self.has_ended and not self.continues:
             if syncer in due:  # it would go on serving the model
                 self.places[syncer.table.on].stop(SYNCER)
             return
@@ -287,6 +302,12 @@ class Launch:
             write_whole(folder.root / ".gitignore", "*\n")  # it has the run's keys
         if self.text:
             write_whole(folder.sites_file, self.text)
+        if not self.continues:  # a change only counts as made once the sites train with it
+            self._save_experiment()
+
+    def _save_experiment(self) -> None:
+        if self.experiment is not None:
+            self.experiment.save(self.folder)
 
     def _remove_old_sites(self) -> Iterator[Progress]:
         """Remove the parts that the file no longer has, and record the places of the others."""
@@ -323,9 +344,11 @@ class Launch:
 
     def _is_current(self, part: Part) -> bool:
         state = self.states.get(part.name)
-        if state is None or state.stamp != part.stamp:
+        if state is None or state.stamp != part.stamp or self.continues:
             return False
-        return state.is_active or (part.is_syncer and state.phase == "over")
+        if state.phase == "over":  # a new syncer may have a larger budget for the site
+            return part.is_syncer or self._is_current(self.parts[SYNCER])
+        return state.is_active
 
     def _prepare(self, parts: list[Part], work: bytes | None) -> None:
         for part in parts:
@@ -363,20 +386,17 @@ class Launch:
                 if self.states[SYNCER].phase == "over":
                     self.progress.status = look.status
                     return
-                said = self._log_of(syncer)
-                if not self.states[SYNCER].is_active:
-                    raise self._failure(syncer, said)
-                if (
-                    any(words in last_line(said) for words in LISTENS)
-                    or syncer not in self._started
-                ):
-                    is_running = self.states[SYNCER].phase == "running"
-                    until_s = min(until_s, time.monotonic() + ANSWER_S if is_running else math.inf)
+                state = self.states[SYNCER]
+                if not state.is_active:
+                    raise self._failure(SYNCER)
+                is_ready = state.node.stage == "running" or syncer not in self._started
+                if is_ready and state.phase == "running":
+                    until_s = min(until_s, time.monotonic() + ANSWER_S)
                 if time.monotonic() > until_s:
                     raise EngineError(
                         f"syncer ({engine.on}): it doesn't answer this machine ({look.why}): see "
                         f"its log above. If it is running, {USE_BUCKET}",
-                        said,
+                        self._log_of(SYNCER),
                     )
             yield self.progress
             time.sleep(POLL_S)
@@ -390,44 +410,51 @@ class Launch:
             self.say("run", f"can be viewed {how}")
 
     def _await_sites(self) -> Iterator[Progress]:
-        """Wait until each site that was started has joined, or waits for its machines."""
-        new = {each.name: each for each in self._started if not each.is_syncer}
-        known = self.progress.status.get("learners", {})
-        before = {name: each["process"] for name, each in known.items()}
-        cut_off_s: dict[str, float] = {}
-        while new and not self.has_ended:
+        """Wait until each site that was started has taken a step, or waits for its machines."""
+        new = [part.name for part in self._started if not part.is_syncer]
+        before = self.progress.status
+        processes = {name: site["process"] for name, site in before.get("learners", {}).items()}
+        reached_s = dict.fromkeys(new, time.monotonic())
+        while new and (self.continues or not self.has_ended):
             looked = self._poll(1)
-            learners = self.progress.status.get("learners", {})
             if not self.states[SYNCER].is_active and not self.has_ended:
-                raise self._failure(self.parts[SYNCER], self._log_of(self.parts[SYNCER]))
-            for name, part in list(new.items()):
-                has_joined = name in learners and learners[name]["process"] != before.get(name)
-                if has_joined and self.has_remote_parts:
+                raise self._failure(SYNCER)
+            for name in list(new):
+                state, site = self.states[name], self.progress.status.get("learners", {}).get(name)
+                has_stepped = bool(site and site["process"] != processes.get(name) and site["step"])
+                if has_stepped and self.has_remote_parts:
                     self.say(name, "has joined")
-                if has_joined or self.states[name].phase in ("waiting", "over"):
-                    del new[name]
-                elif part.table.on in looked:
-                    said = self._log_of(part)
-                    if CANT_REACH not in last_line(said):
-                        cut_off_s[name] = time.monotonic()
-                    is_cut_off = (
-                        time.monotonic() - cut_off_s.setdefault(name, time.monotonic()) > CUT_OFF_S
-                    )
-                    if is_cut_off or not self.states[name].is_active:
-                        raise self._failure(part, said)
+                if has_stepped or state.phase in ("waiting", "over"):
+                    new.remove(name)
+                    self.progress.last_lines.pop(name, None)
+                elif self.parts[name].table.on in looked:
+                    if state.node.stage != "unreachable":
+                        reached_s[name] = time.monotonic()
+                    is_cut_off = time.monotonic() > reached_s[name] + CUT_OFF_S
+                    if is_cut_off or state.node.num_crashes or not state.is_active:
+                        raise self._failure(name)
+                    for line in shown_lines(self._log_of(name, 5))[-1:]:
+                        self.progress.last_lines[name] = line
             yield self.progress
             time.sleep(POLL_S)
+        self.progress.last_lines.clear()
+        has_trained = self.progress.trained > before.get("trained", 0)
+        if self.continues and self.has_ended and not has_trained:
+            raise EngineError(NOT_LONGER)
 
-    def _log_of(self, part: Part) -> str:
+    def _log_of(self, name: str, num_lines: int = SEARCHED_LINES) -> str:
         with suppress(EngineError):
-            return self.places[part.table.on].logs(part.name, NUM_LINES)
+            return self.places[self.parts[name].table.on].logs(name, num_lines)
         return ""
 
-    def _failure(self, part: Part, said: str) -> EngineError:
-        lines = [each for each in said.splitlines() if "atoll: " in each or CANT_REACH in each]
-        why = self.states[part.name].why or last_line(lines[-1] if lines else said)
-        why = why[max(0, why.find(CANT_REACH)) :] or "it has stopped"
-        return EngineError(f"{part.name} ({part.table.on}): {why}", said)
+    def _failure(self, name: str) -> EngineError:
+        state, log = self.states[name], self._log_of(name)
+        if state.is_active:
+            why = state.node.why
+        else:  # its script has printed the reason
+            ours = [line for line in log.splitlines() if "atoll: " in line]
+            why = state.why or last_line(ours[-1] if ours else log) or "it has stopped"
+        return EngineError(f"{name} ({self.parts[name].table.on}): {why}", crash_in(log, why))
 
     def _take_back(self) -> Iterator[Progress]:
         """Stop what this call has started. Remove a new run too, if it has merged nothing."""
@@ -478,32 +505,52 @@ class Launch:
 
     def _follow(self) -> Iterator[Progress]:
         """Yield the progress until no site is left running."""
+        sites = [name for name in self.parts if name != SYNCER]
         while self._watcher is not None:
             before = dict(self.states)
             self._poll(1 if self.has_ended else CALM)
-            for name, state in self.states.items():
-                if state.phase == "failed" and before[name].phase != "failed":
-                    error = self._failure(self.parts[name], self._log_of(self.parts[name]))
-                    if name == SYNCER:
-                        raise error
-                    self.say("site", f"{error}. To start it again, repeat this command")
-            if self.has_ended:
-                for name in [name for name, each in self.states.items() if each.phase == "waiting"]:
-                    self.places[self.parts[name].table.on].stop(name)  # it is no longer needed
-                    self.states[name] = PartState("stopped")
+            if self.states[SYNCER].phase == "failed":
+                raise self._failure(SYNCER)
+            for name in sites:
+                self._look_after(name, before.get(name))
             yield self.progress
-            if not any(each.is_active for name, each in self.states.items() if name != SYNCER):
+            if not any(self.states[name].is_active for name in sites):
                 self._looked_s.clear()
                 self._poll(1)
-                break
+                if not self._is_about_to_end(sites):
+                    break
             time.sleep(POLL_S)
-        if any(each.phase == "over" for each in self.states.values()):
-            self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
         if not self.has_ended:
             raise EngineError(
                 f"no site is left, but the run isn't over: see `atoll logs {self.file.name} SITE`, "
                 "and repeat this command to continue, or end the run with `atoll down`"
             )
+        self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
+
+    def _look_after(self, name: str, before: PartState | None) -> None:
+        """Show what has happened to a site, and stop it if it is no longer needed."""
+        state = self.states.setdefault(name, PartState("stopped"))
+        if state.is_active:
+            self._news.show_first_crash(name, state.node)
+        elif before is not None and before.is_active and state.phase == "failed":
+            error = self._failure(name)
+            self.say("site", f"{error}. To start it again, repeat this command", error.output)
+        # A node that is setting up may just be unable to report, as on SkyPilot.
+        is_late = state.phase == "waiting" or state.node.stage in ("starting", "restarting")
+        if self.has_ended and state.is_active and is_late:
+            self.places[self.parts[name].table.on].stop(name)
+            self.states[name] = PartState("stopped")
+
+    def _is_about_to_end(self, sites: list[str]) -> bool:
+        """With no site left: whether all have finished, and the syncer is ending the run."""
+        assert self._watcher is not None
+        if self.has_ended or not self.states[SYNCER].is_active:
+            return False
+        have_finished = all(self.states[name].phase == "over" for name in sites)
+        if have_finished and self.progress.phase in (INITIAL, TRAINING):  # it missed their word
+            with suppress(UnreachableError):
+                ask_to_stop(self._watcher.invite)
+        return have_finished or self.progress.phase == FINISHING
 
     def _poll(self, calm: int) -> set[str]:
         """Ask the syncer, and the engines that are due. Returns the places that have answered."""
@@ -536,6 +583,7 @@ class Launch:
             if state.phase == "waiting" != self.states.get(name, PartState("stopped")).phase:
                 self.say(name, f"is waiting {state.why}")
             self.states[name] = state
+            self._news.show_warnings(name, state.node)
         return True
 
 

@@ -1,8 +1,8 @@
 """Packs the working folder, to be copied to the sites.
 
 That means all files that Git doesn't ignore, or wouldn't if this were a repository. Python
-environments, the folders of runs, and what `atoll down` has fetched are always left out: they are
-large, or contain a run's keys. So are `.env` files, unless a command or the setup names them.
+environments and the folders of runs are always left out: they are large, or contain a run's keys.
+So are `.env` files and what `atoll down` has fetched, unless a command or the setup names them.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ MARKERS = (INVITE, ORIGIN, *ENVIRONMENTS)
 ENV_FILE = re.compile(r"\.env(\..+)?")
 
 
-class Work(NamedTuple):
+class PackedWork(NamedTuple):
     """The working folder as a .tgz file, and the `.env` files that aren't in it."""
 
     packed: bytes
     withheld: list[Path]
 
 
-def pack_work(folder: Path, commands: str = "") -> Work:
+def pack_work(folder: Path, commands: str = "") -> PackedWork:
     """Pack the folder for sites that run `commands`. Raises SettingsError if it is too large."""
     ignored, words = _ignored_in(folder), re.findall(r"[\w./-]+", commands)
     named = {Path(word) for word in words}
     sizes, withheld = {}, []
-    for path in _files_in(folder, ignored):
+    for path in _files_in(folder, ignored, named):
         if ENV_FILE.fullmatch(path.name) and path not in named:
             withheld.append(path)
         elif folder / path not in ignored or ENV_FILE.fullmatch(path.name):
@@ -57,7 +57,7 @@ def pack_work(folder: Path, commands: str = "") -> Work:
     with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=3) as tar:
         for path in sorted(sizes):
             tar.add(folder / path, str(path), recursive=False, filter=_without_owner)
-    return Work(packed.getvalue(), withheld)
+    return PackedWork(packed.getvalue(), withheld)
 
 
 def pack_private(files: Mapping[str, bytes]) -> bytes:
@@ -87,7 +87,7 @@ def _ignored_in(root: Path) -> set[Path]:
     return {root / os.fsdecode(name) for name in done.stdout.split(b"\0") if name} - {root}
 
 
-def _files_in(root: Path, skipped: Collection[Path]) -> Iterator[Path]:
+def _files_in(root: Path, skipped: Collection[Path], named: Collection[Path]) -> Iterator[Path]:
     """All files, except in the `skipped` folders and in those that are always left out."""
     for folder, folders, files in os.walk(root):
         paths = [Path(folder, name) for name in (*folders, *files)]
@@ -96,10 +96,16 @@ def _files_in(root: Path, skipped: Collection[Path]) -> Iterator[Path]:
             for path in paths
             if path.name not in (".git", ".atoll", "__pycache__")
             and path.suffix != ".invite"
-            and not any(os.path.lexists(path / marker) for marker in MARKERS)
+            and not _is_left_out(path, is_named=path.relative_to(root) in named)
         ]
         folders[:] = [path.name for path in kept if path.name in folders and path not in skipped]
         yield from (path.relative_to(root) for path in kept if path.is_symlink() or path.is_file())
+
+
+def _is_left_out(path: Path, is_named: bool) -> bool:
+    """A fetched model travels if the command names it, so that a new run can start from it."""
+    markers = [marker for marker in MARKERS if os.path.lexists(path / marker)]
+    return bool(markers) and not (is_named and markers == [ORIGIN])
 
 
 def _without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:

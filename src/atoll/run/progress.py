@@ -15,6 +15,8 @@ class Incident:
     at_s: float
     name: str
     what: str
+    output: str = ""
+    """What it has printed, if that explains it."""
 
 
 @dataclass(slots=True)
@@ -24,6 +26,8 @@ class Progress:
     doing: str = ""
     """The current startup stage. It is shown until the syncer answers."""
     status: Status = field(default_factory=Status)
+    last_lines: dict[str, str] = field(default_factory=dict)
+    """The last line of each site that is starting."""
     running: int = 0
     loss: float = math.nan
     """The held-out loss of the merged model, when last measured."""
@@ -43,6 +47,12 @@ class Progress:
     def health(self) -> HealthStatus:
         """The run's health, from the syncer's status. Empty at the beginning."""
         return self.status.get("health", {})
+
+    def sites_mean(self, *names: str) -> float | None:
+        """The mean of a figure that sites report under one of these names, such as their loss."""
+        figures = [site.get("figures", {}) for site in self.status.get("learners", {}).values()]
+        values = [own[name] for own in figures for name in names if name in own]
+        return sum(values) / len(values) if values else None
 
     @property
     def share(self) -> float:

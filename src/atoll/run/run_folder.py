@@ -128,6 +128,11 @@ class RunFolder:
         return self.root / "up" / "has-run"
 
     @property
+    def experiment(self) -> Path:
+        """The file that says which commands, code and configs `atoll up` has started."""
+        return self.root / "up" / "experiment.json"
+
+    @property
     def was_fetched(self) -> Path:
         """A file that exists once `atoll down` has the model, so that the syncer may be gone."""
         return self.root / "up" / "was-fetched"

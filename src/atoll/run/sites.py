@@ -33,7 +33,7 @@ class LaunchTable:
     """[launch]: what all sites have in common."""
 
     command: str = ""
-    """The command that trains, in the working folder."""
+    """The command that trains, in the working folder. `{site}` stands for the site's name."""
     setup: str = ""
     """Bash code that runs before each start, such as `pip install` or `module load`."""
     image: str = ""
@@ -149,7 +149,9 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
         site = _table(table, plan.Site, f"site {table['name']}", launch)
         if not site.command:
             raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
-        sites += [replace(site, name=each, count=1) for each in names_of(site.name, site.count)]
+        for own_name in names_of(site.name, site.count):
+            command = site.command.replace("{site}", own_name)
+            sites.append(replace(site, name=own_name, command=command, count=1))
     names = [SYNCER, *(each.name for each in sites)]
     for each in names:
         if names.count(each) > 1:

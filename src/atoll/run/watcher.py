@@ -20,6 +20,7 @@ import msgspec
 
 from atoll.control.access.invite import Invite
 from atoll.control.wire.protocol import (
+    DONE,
     EVALUATION,
     FINAL_LOSS,
     HISTORY,
@@ -217,6 +218,12 @@ def tell_final_loss(invite: Invite, site: str, loss: float | None) -> None:
     query = f"site={site}" + ("" if loss is None else f"&loss={quote(str(loss))}")
     with suppress(ValueError):
         _ask(invite, "POST", f"{ROOT}/{invite.run}/{FINAL_LOSS}?{query}")
+
+
+def tell_done(invite: Invite, site: str) -> None:
+    """Say that a site's command has finished. If no other site is left, that ends the run."""
+    with suppress(ValueError):  # `atoll up` and `atoll down` end such a run too
+        _ask(invite, "POST", f"{ROOT}/{invite.run}/{DONE}?site={site}", STOP_S)
 
 
 def ask_to_stop(invite: Invite) -> None:

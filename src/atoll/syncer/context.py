@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import threading
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -38,7 +38,7 @@ class Context:
     counts: Counts
     revocations: Revocations
     control: ControlThread
-    on_ended: Callable[[], None]
+    ended: threading.Event
     tapes: Path | None
     in_bucket: bool
     """Learners read versions from the bucket, not from this syncer."""

@@ -183,8 +183,9 @@ class _Process:
                 "the run is over; this syncer will keep serving the model until you stop it. To "
                 "train longer, raise the budget in the run file first"
             )
-            service.wait()
-            return
+            while service.ended.is_set():  # a site with a longer config reopens the run
+                if service.wait(LOOK_S):
+                    return
         while not service.ended.is_set():
             if service.wait(LOOK_S) and not service.ended.is_set():
                 return

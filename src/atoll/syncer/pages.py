@@ -22,6 +22,7 @@ from atoll.control.wire import WireError
 from atoll.control.wire.limits import LARGEST
 from atoll.control.wire.model_files import MODEL_FILES_BYTES
 from atoll.control.wire.protocol import (
+    DONE,
     EVALUATION,
     FINAL_LOSS,
     HISTORY,
@@ -113,6 +114,7 @@ class Pages:
             Command("POST", f"{root}/{EVALUATION}", self.evaluation),
             Command("PUT", f"{root}/{FINAL_LOSS}", self.expect_final_loss),
             Command("POST", f"{root}/{FINAL_LOSS}", self.final_loss),
+            Command("POST", f"{root}/{DONE}", self.done),
         ]
 
     async def health(self, _: web.Request) -> web.Response:
@@ -213,6 +215,12 @@ class Pages:
         """`?site=` is done. Its `?loss=` on the final model, if it has one, goes on the page."""
         loss = _number(call, "loss") if "loss" in call.query else None
         self._history.finish(_trusted_site(call), loss)
+        return Result(202)
+
+    async def done(self, call: Call) -> Result:
+        """The command of `?site=` has finished. End the run if nobody else will train."""
+        self._history.finish(_trusted_site(call), None)
+        await self._control.answer(self._driver.stop_if_deserted)
         return Result(202)
 
     # ------------------------------------------------------------ layout
@@ -325,7 +333,7 @@ def _trusted_site(call: Call) -> str:
     """The `?site=`, if the pass is for that site and isn't a guest's."""
     name = call.query.get("site", "")
     if call.pass_.is_guest or not is_name(name) or not call.pass_.admits(name):
-        raise Refusal(403, "role", "only a trusted site can report its final held-out loss")
+        raise Refusal(403, "role", "only a trusted site can report how it has finished")
     return name
 
 

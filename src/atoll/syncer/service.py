@@ -197,7 +197,7 @@ class SyncerService:
             counts=self.counts,
             revocations=revocations_in(recovered),
             control=control,
-            on_ended=self.ended.set,
+            ended=self.ended,
             tapes=options.tapes,
             in_bucket=options.letters,
         )

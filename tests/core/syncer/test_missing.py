@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
@@ -142,3 +144,15 @@ def test_status_explains_how_to_continue_after_all_learners_left() -> None:
     for name in ("a", "b"):
         syncer(words.Leave(name, syncer.life[name], "its loop is over", is_done=True))
     assert "restart the learners, or end the run" in syncer.core.status()["waiting"]
+
+
+@pytest.mark.parametrize("data", ["alike", "unlike"])
+@pytest.mark.parametrize("is_done", [True, False])
+def test_run_is_deserted_once_all_sites_have_left_on_purpose(data: str, is_done: bool) -> None:
+    syncer = HandSyncer("a", "b", run={"data": data})
+    syncer.leave("a")
+    assert not syncer.core.state.is_deserted
+    syncer(words.Leave("b", syncer.life["b"], "its reason", is_done=is_done))
+    assert syncer.core.state.is_deserted == is_done
+    syncer.crash()
+    assert syncer.core.state.is_deserted == is_done

@@ -30,12 +30,24 @@ EVENTS, LEAVE_S, CURVE = "ATOLL_EVENTS", "ATOLL_LEAVE_S", "ATOLL_CURVE"
 """Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
 KEEPS_COPY = "ATOLL_KEEPS_COPY"
 """Set under `atoll up`: keep the model's copy after the run, in case the syncer's disk is lost."""
+CLAIMS, KEEPS_OFF_HUB = "ATOLL_CLAIMS", "ATOLL_KEEPS_OFF_HUB"
+"""Set under `atoll up` for some sites, see `launch/own_files.py`."""
 MISTAKE, TOLD_TO_STOP = 2, 75
 """Exit codes. Schedulers know 75 as "try again later"."""
 
-Kind = Literal["python", "joining", "joined", "unreachable", "mistake", "left", "over", "shown"]
-"""`python`: a Python process has started. `over`: it has left because the run is over. `shown`: a
-metric of the final model, as `name=value`, which came too late for the learner to report."""
+Kind = Literal[
+    "python",  # a Python process has started
+    "joining",
+    "joined",
+    "unreachable",
+    "mistake",
+    "warning",
+    "over",  # it has left because the run is over
+    "done",  # it has left because its loop has ended
+    "left",  # for any other reason
+    "shown",  # a metric of the final model, as `name=value`, which came too late for the learner
+]
+LEAVING = ("over", "done", "left")
 
 _has_left = threading.Event()
 
@@ -57,7 +69,7 @@ def tell(kind: Kind, text: str = "") -> None:
     """Tell `atoll run` what has happened, if it started this process."""
     if not is_supervised():
         return
-    if kind in ("left", "over"):
+    if kind in LEAVING:
         _has_left.set()
     elif kind == "joining":
         _has_left.clear()

@@ -117,7 +117,9 @@ class Members:
             fields["training"] = said.training
         if said.plan:
             fields |= said.plan.to_record()
-            if said.plan.steps and name not in state.guests and state.phase != ENDED:
+            # Once the run has ended, only a site whose own config has grown makes it longer.
+            has_grown = name in state.plans and said.plan.steps > state.plans[name].steps
+            if said.plan.steps and name not in state.guests and (state.phase != ENDED or has_grown):
                 fields["sets_length"] = "yes"
             if said.plan.rows and said.plan.step_rows and name not in state.guests:
                 fields["lease_items"] = str(lease_size(said.plan, self.settings.M))
@@ -216,6 +218,8 @@ class Members:
         scaling.update(state, self.settings, self.run, self.out)  # in time for its first step
         if (length := state.length(self.run)) != length_before:
             self.out.note("length", f"with {name}'s config and data, the run has {length:,} steps")
+        if length > length_before and state.phase == ENDED:
+            self._phases.reopen(f"{name}'s config has become longer")
         if shares.sharing(state, self.run) and not had_shares:
             self.out.note("unlike", shares.choice(state, self.run))
         is_expected = is_new and not member.in_place_of and len(state.processes) <= self.settings.M
@@ -318,6 +322,8 @@ class Members:
             "heir": self._heir_of(member) if code == LOST else "",
             "step": str(member.step),
         }
+        if code == LEFT and member.said.is_done:
+            fields["is_done"] = "yes"
         self.out.record("departed", fields, reason, wait=False)
         self._rounds.recount()
         self._rounds.close_and_call()

@@ -94,6 +94,15 @@ class Phases:
         if self.state.phase in (INITIAL, TRAINING) and not self.state.stop_why:
             self.state.stop_why = why or "somebody stopped it"
 
+    def reopen(self, why: str) -> None:
+        """Go back to training, because the run has become longer.
+
+        This takes effect before it is on disk. Otherwise the first learners to come back would hear
+        that the run has ended. A crash in between only leaves the run as it was.
+        """
+        self._propose(TRAINING, why, "reopened", wait=False)
+        self.out.note("reopened", why)
+
     def restarted(self) -> None:
         """The syncer restarted: forget what the previous process had started."""
         state = self.state
@@ -101,13 +110,8 @@ class Phases:
         self.no_initialiser()
         state.initialiser, state.restarted_s = "", state.now_s
         if state.phase in (FINISHING, ENDED) and self.run.budget > state.budget - state.extra:
-            # This takes effect immediately, before it is on disk. Otherwise the first learners to
-            # come back would hear that the run has ended. After a crash, the next start makes the
-            # same decision.
             new = f"{self.run.budget:,} {self.run.unit}"
-            text = f"the budget was raised from {state.budget - state.extra:,} to {new}"
-            self._propose(TRAINING, text, "reopened", wait=False)
-            self.out.note("reopened", text)
+            self.reopen(f"the budget was raised from {state.budget - state.extra:,} to {new}")
         if state.phase == FINISHING:
             self._rounds.finish()
 

@@ -184,6 +184,8 @@ class Missing:
 
     since_s: float
     why: str
+    is_done: bool = False
+    """Whether it left because its loop had ended. Then only its data is missed."""
 
 
 @dataclass(slots=True)
@@ -314,6 +316,13 @@ class SyncerState:
     def paced_steps(self) -> int:
         """The most steps that the links have needed for a recent round of any fragment."""
         return max(fragment.paced_steps for fragment in self.fragments)
+
+    @property
+    def is_deserted(self) -> bool:
+        """Whether no trusted site is training, or will come back to train."""
+        present = [member.name for member in self.roster.everybody()]
+        expected = [name for name, missing in self.missing.items() if not missing.is_done]
+        return all(name in self.guests for name in (*present, *expected))
 
     def disagreement(self) -> str:
         """How the configs of the learners differ; empty if they don't."""
@@ -467,7 +476,8 @@ class SyncerState:
         if heir is not None:
             heir.in_place_of = member.name
         elif why := fields.get("missing", ""):
-            remember(self.missing, member.name, Missing(float(fields["since_s"]), why))
+            missing = Missing(float(fields["since_s"]), why, is_done="is_done" in fields)
+            remember(self.missing, member.name, missing)
         if fields["code"] == LEFT:
             member.state, member.connected = LEFT, False
             self.schedule.remove(member.name)
@@ -485,7 +495,7 @@ class SyncerState:
         self.budget = int(fields["budget"])
         if self.proposed == self.phase:
             self.proposed = ""
-        if goes_on:  # the budget was raised
+        if goes_on:  # the run has become longer
             self.stop_why, self.held_since_s = "", NEVER
             for fragment in self.fragments:
                 fragment.in_last_round = fragment.final = False

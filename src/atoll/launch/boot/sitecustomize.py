@@ -21,6 +21,8 @@ from typing import Any
 
 HOOKS = {
     "torch": "watch_optimizers",
+    "transformers.training_args": "separate_arguments",
+    "transformers.utils.hub": "separate_pushes",
     "transformers.trainer": "join_transformers",
     "lightning.pytorch.trainer.trainer": "join_lightning",
     "pytorch_lightning.trainer.trainer": "join_lightning",

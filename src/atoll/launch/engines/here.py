@@ -20,8 +20,10 @@ from pathlib import Path
 
 from atoll.control.access.addresses import Address
 from atoll.control.access.private import replace_private
+from atoll.control.access.site import CLAIMS
 from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
 from atoll.launch.engines.calls import EngineError, call, last_line
+from atoll.launch.node_state import STATE, node_state_in
 from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, part_in, script_of
 from atoll.run.run_folder import LOOPBACK, RunFolder
 from atoll.run.sites import SYNCER
@@ -78,6 +80,7 @@ class Here(Engine):
         with (home / "lock").open("w") as lock, log.open("ab") as out:
             fcntl.flock(lock, fcntl.LOCK_EX)
             (home / "ended").unlink(missing_ok=True)
+            (home / STATE).unlink(missing_ok=True)
             (home / "stamp").write_text(part.stamp)
             # In a session of its own, so that Ctrl-C doesn't end the syncer before the sites.
             process = subprocess.Popen(
@@ -98,14 +101,16 @@ class Here(Engine):
         threads = max(1, (os.cpu_count() or 1) // self._num_sites)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
         shared = {} if part.is_syncer else {"OMP_NUM_THREADS": str(threads)}
-        return {**shared, **os.environ, "PATH": path, "ATOLL_IN_PLACE": "1"}
+        ours = {"PATH": path, "ATOLL_IN_PLACE": "1", CLAIMS: str(self._parts.with_name("claims"))}
+        return {**shared, **os.environ, **ours}
 
     def look(self) -> dict[str, PartState]:
         found = {}
         for home in self._parts.glob("*"):
             is_running, stamp = self._is_running(home.name), _text(home / "stamp")
             ended = PartState.after(_text(home / "ended").strip(), stamp)
-            found[home.name] = PartState("running", stamp) if is_running else ended
+            state = PartState("running", stamp) if is_running else ended
+            found[home.name] = state._replace(node=node_state_in(_text(home / STATE)))
         return found
 
     def _is_running(self, name: str) -> bool:

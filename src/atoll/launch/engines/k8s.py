@@ -17,6 +17,7 @@ from typing import Any
 from atoll.control.access.addresses import Address
 from atoll.launch.engines import USE_BUCKET, Engine, label_of
 from atoll.launch.engines.calls import EngineError, call, last_line
+from atoll.launch.node_state import STATE, NodeState, node_state_in
 from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, SshTunnel, part_in
 from atoll.launch.tunnel import Forward
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
@@ -239,8 +240,17 @@ class Kubernetes(Engine):
                 if pod["metadata"]["labels"].get("controller-uid") == about["uid"]
                 and pod["kind"] == "Pod"
             ]
-            found[name] = _state_of(each, pods, stamp)
+            found[name] = _state_of(each, pods, stamp)._replace(node=self._node_state(pods))
         return found
+
+    def _node_state(self, pods: Sequence[Manifest]) -> NodeState:
+        """The state of a Job's first node. Without the right to `exec`, it stays unknown."""
+        for pod in pods:
+            if pod["status"]["phase"] == "Running" and _rank_of(pod) == 0 and not _is_deleted(pod):
+                read = ["exec", pod["metadata"]["name"], "--", "cat", f"/atoll/part/{STATE}"]
+                with suppress(EngineError):
+                    return node_state_in(call([*self._kubectl, *read], limit_s=LOST_S).stdout)
+        return NodeState()
 
     def logs(self, name: str, num_lines: int) -> str:
         pods = self._get("pods", self._selector(name))

@@ -20,6 +20,7 @@ from atoll import threads
 from atoll.control.access.addresses import Address
 from atoll.launch.engines import Engine, ray_actors
 from atoll.launch.engines.calls import CALL_S, EngineError, last_line
+from atoll.launch.node_state import node_state_in
 from atoll.launch.part import PART, STOP_S, Part, PartState, part_in, script_of
 from atoll.launch.tunnel import CONNECT_S
 from atoll.run.run_folder import RunFolder
@@ -152,12 +153,13 @@ class Ray(Engine):
     def look(self) -> dict[str, PartState]:
         with self._ray() as ray:
             names = ray.util.list_named_actors()
-        states = {name: self._ask(name, "state") for name in names}
-        return {
-            name: PartState(state[0], state[1], "for free nodes" if state[0] == "waiting" else "")
-            for name, state in states.items()
-            if state
-        }
+        found = {}
+        for name in names:
+            if state := self._ask(name, "state"):
+                phase, stamp, *node = state  # an actor of Atoll 0.3 has no node's state
+                why = "for free nodes" if phase == "waiting" else ""
+                found[name] = PartState(phase, stamp, why, node_state_in("".join(node)))
+        return found
 
     def logs(self, name: str, num_lines: int) -> str:
         return str(self._ask(name, "logs", num_lines) or "")

@@ -61,6 +61,7 @@ class NodeActor:
             if key not in ("RAY_JOB_ID", "RAY_RAYLET_PID")
         }
         own["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
+        self._state_file = home / "state.json"
         self._log = (home / "log").open("a+b")
         self._read_bytes = self._log.tell()
         self._process = subprocess.Popen(
@@ -72,15 +73,18 @@ class NodeActor:
             start_new_session=True,
         )
 
-    def poll(self, has_to_stop: bool) -> tuple[int | None, str]:
-        """The script's exit code, and what it has printed since the last call."""
+    def poll(self, has_to_stop: bool) -> tuple[int | None, str, str]:
+        """The script's exit code, what it has printed since the last call, and the node's state."""
         assert self._process.stdin is not None
         if has_to_stop:
             self._process.stdin.close()
         code = self._process.poll()
         text = os.pread(self._log.fileno(), 1 << 24, self._read_bytes)
         self._read_bytes += len(text)
-        return code, text.decode(errors="replace")
+        state = ""
+        with suppress(OSError):
+            state = self._state_file.read_text(encoding="utf-8")
+        return code, text.decode(errors="replace"), state
 
 
 class PartActor:
@@ -92,7 +96,7 @@ class PartActor:
         self._lines: deque[str] = deque(maxlen=KEPT_LINES)
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
-        self._phase, self._stamp = "stopped", ""
+        self._phase, self._stamp, self._node_state = "stopped", "", ""
 
     def prepare(self, files: dict[str, bytes]) -> None:
         """Keep these files for the next start."""
@@ -102,9 +106,9 @@ class PartActor:
         """One of the files."""
         return self._files[file]
 
-    def state(self) -> tuple[str, str]:
-        """The phase and the stamp."""
-        return self._phase, self._stamp
+    def state(self) -> tuple[str, str, str]:
+        """The phase, the stamp, and the state of the first node."""
+        return self._phase, self._stamp, self._node_state
 
     def logs(self, num_lines: int) -> str:
         """The end of the log."""
@@ -114,7 +118,7 @@ class PartActor:
         """Keep the part running, on a node for each bundle of resources."""
         if self._thread is None or not self._thread.is_alive():
             self._stopping.clear()
-            self._phase, self._stamp = "running", stamp
+            self._phase, self._stamp, self._node_state = "running", stamp, ""
             self._thread = new_thread("keep", lambda: self._keep(bundles), on_crash=self._crashed)
             self._thread.start()
 
@@ -169,7 +173,8 @@ class PartActor:
             if has_to_stop := self._stopping.is_set() or any(codes):
                 until_s = min(until_s, time.monotonic() + self._stop_s)
             polls = ray.get([node.poll.remote(has_to_stop) for node in nodes])
-            codes = [code for code, _ in polls]
-            for _, text in reversed(polls):
+            codes = [code for code, _, _ in polls]
+            self._node_state = polls[0][2]
+            for _, text, _ in reversed(polls):
                 self._lines.extend(text.splitlines(keepends=True))
         return 2 if 2 in codes else codes[0]

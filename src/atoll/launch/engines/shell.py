@@ -16,6 +16,7 @@ from typing import IO
 
 from atoll.core.settings import SettingsError
 from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
+from atoll.launch.node_state import STATE, node_state_in
 from atoll.launch.part import PART, Part, PartState, part_in
 from atoll.launch.tunnel import SSH
 from atoll.launch.work import pack_private
@@ -106,12 +107,14 @@ class Shell:
         """The parts that have a folder. `is_running` is code that tests `$part`."""
         code = f"""for part in "$run"/*; do [ -d "$part" ] || continue
             ended=$({is_running} && echo running || cat "$part/ended" 2>/dev/null)
-            echo "${{part##*/}}|$(cat "$part/stamp" 2>/dev/null)|$ended"; done"""
-        rows = (line.split("|") for line in self.run(code).splitlines())
-        return {
-            name: PartState("running", stamp) if end == "running" else PartState.after(end, stamp)
-            for name, stamp, end in rows
-        }
+            node=$(cat "$part/{STATE}" 2>/dev/null)
+            echo "${{part##*/}}|$(cat "$part/stamp" 2>/dev/null)|$ended|$node"; done"""
+        found = {}
+        for line in self.run(code).split("\n")[:-1]:
+            name, stamp, end, node = line.split("|", 3)
+            state = PartState("running", stamp) if end == "running" else PartState.after(end, stamp)
+            found[name] = state._replace(node=node_state_in(node))
+        return found
 
     def logs(self, name: str, num_lines: int) -> str:
         """The end of a part's log."""

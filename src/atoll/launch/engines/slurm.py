@@ -13,6 +13,7 @@ from atoll.launch.engines import Engine
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.shell import Shell
+from atoll.launch.node_state import STATE
 from atoll.launch.part import STOP_S, Part, PartState, script_of
 from atoll.run.run_folder import RunFolder
 from atoll.run.sites import HERE
@@ -103,7 +104,7 @@ class Slurm(Engine):
         # sbatch would store this machine's environment, with the secrets, in Slurm's files.
         code = f"""[ -z "$({QUEUE} --name {self._job_name(part.name)})" ] || exit 0
             unset -v ATOLL_PART {" ".join(part.secrets)}
-            cd "$part" && rm -f ended && echo {part.stamp} >stamp && sbatch"""
+            cd "$part" && rm -f ended {STATE} && echo {part.stamp} >stamp && sbatch"""
         self._shell.run(code, part.name, self._job(part).encode())
 
     def look(self) -> dict[str, PartState]:
@@ -111,10 +112,10 @@ class Slurm(Engine):
         found = self._shell.folders()
         for state, why, job in (line.split("|", 2) for line in queue.splitlines()):
             if (name := job.removeprefix(self._job_name(""))) != job:
-                stamp = found[name].stamp if name in found else ""
+                _, stamp, _, node = found.get(name, PartState("stopped"))
                 # A new job is pending for a moment, without a reason.
                 is_waiting = state == "PENDING" and why != "None"
-                found[name] = PartState("running", stamp)
+                found[name] = PartState("running", stamp, node=node)
                 if is_waiting:
                     found[name] = PartState("waiting", stamp, f"in Slurm's queue ({why})")
         return found

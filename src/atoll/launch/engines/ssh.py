@@ -16,6 +16,7 @@ from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
 from atoll.launch.engines.calls import EngineError, call
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.shell import Shell
+from atoll.launch.node_state import STATE
 from atoll.launch.part import STOP_S, Part, PartState, SshTunnel, script_of
 from atoll.launch.tunnel import SSH, WAIT_FOR_STDIN, Forward, authorized_line, forwarding
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
@@ -71,7 +72,7 @@ class Ssh(Engine):
         for rank, node in enumerate(self._nodes):
             where = f"NODE_RANK={rank} MASTER_ADDR={quote(master)}" if master else ""
             code = f"""[ -z "$({MAIN})" ] || exit 0
-                cd "$part" && rm -f ended && echo {part.stamp} >stamp || exit
+                cd "$part" && rm -f ended {STATE} && echo {part.stamp} >stamp || exit
                 ATOLL_PART=$part {where} setsid bash "$part/start.sh" >>log 2>&1 </dev/null &
                 while kill -0 $! 2>/dev/null && [ -z "$({MAIN})" ]; do sleep 0.1; done"""
             node.run(code, part.name)
@@ -80,7 +81,8 @@ class Ssh(Engine):
         found: dict[str, PartState] = {}
         for node in self._nodes:
             for name, state in node.folders(f'[ -n "$({MAIN})" ]').items():
-                if name not in found or found[name].is_active:  # a site needs all of its nodes
+                # The first node speaks for a site, but the site needs all of its nodes.
+                if name not in found or (found[name].is_active and not state.is_active):
                     found[name] = state
         return found
 

@@ -1,0 +1,54 @@
+"""What a node tells `atoll up` about itself, in a file that every engine but SkyPilot can read.
+
+    setting_up ─► unreachable ─► starting ─► running ─► restarting ─► starting ...
+
+`up` decides by this state. It only reads a log in order to show it.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+STATE = "state.json"
+
+
+class NodeState(msgspec.Struct, frozen=True):
+    """`running` means that the command has joined the run, or that the syncer answers."""
+
+    stage: Literal["setting_up", "unreachable", "starting", "running", "restarting"] = "setting_up"
+    why: str = ""
+    """Why the syncer is unreachable, or how the command last ended."""
+    num_crashes: int = 0
+    """How often the command has failed by itself: not by a signal, or for lack of a syncer."""
+    warnings: tuple[str, ...] = ()
+    """What Atoll has warned of inside the command."""
+
+
+def node_state_in(text: str) -> NodeState:
+    """Read the file. A node that hasn't written one yet is still setting up."""
+    try:
+        return msgspec.json.decode(text, type=NodeState)
+    except msgspec.DecodeError:
+        return NodeState()
+
+
+class StateFile:
+    """Keeps the state in a part's folder. Under a plain `atoll run`, there is no such folder."""
+
+    def __init__(self, home: Path | None = None) -> None:
+        self._home, self.state = home, NodeState()
+
+    def update(self, **changes: Any) -> None:
+        """Change some fields."""
+        before, self.state = self.state, msgspec.structs.replace(self.state, **changes)
+        if self._home is None or self.state == before:
+            return
+        new = self._home / f"node-{socket.gethostname()}.new"  # nodes may share the folder
+        with suppress(OSError):  # a full disk mustn't stop the training
+            new.write_bytes(msgspec.json.encode(self.state))
+            new.replace(self._home / STATE)

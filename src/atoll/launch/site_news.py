@@ -1,0 +1,59 @@
+"""What `atoll up` shows of the sites: their last lines while they start, warnings, and crashes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+from atoll.launch.node_state import NodeState
+
+NUM_LINES = 30
+"""How much of a failed part's log is shown."""
+SEARCHED_LINES = 500
+"""How much of it is fetched. The command may have printed a lot since its restart."""
+TRACEBACK = "Traceback (most recent call last)"
+LAUNCHERS_ERRORS = ("ChildFailedError", "CalledProcessError")
+"""torchrun and accelerate print a traceback of their own after that of the script."""
+_CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f]")
+
+
+def shown_lines(log: str) -> list[str]:
+    """The lines as a terminal would have left them, without colours and empty lines."""
+    lines = (line.rstrip("\r").rpartition("\r")[2] for line in log.split("\n"))
+    plain = (_CONTROL.sub("", line).rstrip() for line in lines)
+    return [line for line in plain if line]
+
+
+def crash_in(log: str, why: str) -> str:
+    """The lines before the command's last end, which the supervisor has logged as `why`."""
+    if why and why in log:
+        log = log.rpartition(why)[0].rpartition("\n")[0]
+    before, has_traceback, last = log.rpartition(TRACEBACK)
+    while has_traceback and any(name in last for name in LAUNCHERS_ERRORS):
+        log = before
+        before, has_traceback, last = log.rpartition(TRACEBACK)
+    return "\n".join(shown_lines(log)[-NUM_LINES:])
+
+
+class SiteNews:
+    """Says each thing once. `say` takes a name, a sentence, and lines to show below it."""
+
+    def __init__(self, say: Callable[[str, str, str], None], log_of: Callable[[str], str]) -> None:
+        self._say, self._log_of = say, log_of
+        self._warnings: set[str] = set()
+        self._crashed: set[str] = set()
+
+    def show_warnings(self, name: str, node: NodeState) -> None:
+        """Show the warnings that no site has given yet."""
+        for warning in node.warnings:
+            text = warning.removeprefix(f"{name}: ")
+            if text not in self._warnings:
+                self._warnings.add(text)
+                self._say(name, f"warns: {text}", "")
+
+    def show_first_crash(self, name: str, node: NodeState) -> None:
+        """Show how a site has crashed, unless it has crashed before."""
+        if node.num_crashes and name not in self._crashed:
+            self._crashed.add(name)
+            output = crash_in(self._log_of(name), node.why)
+            self._say(name, f"has crashed, and is started again: {node.why}", output)
