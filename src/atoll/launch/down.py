@@ -90,9 +90,8 @@ class Teardown:
                     elif not discards:
                         self._end_in_order(invite)
             if not discards and not self.problems:
-                self._fetch(
-                    OutputFolder(run.name, invite.run_id if invite else "", self.say), wanted
-                )
+                output = OutputFolder(run.name, invite.run_id if invite else "", self.say)
+                self._fetch(output, wanted)
         finally:
             self._stop_all()
         if not self.problems:
@@ -144,7 +143,7 @@ class Teardown:
         The syncer stays until the sites that had joined are done. So once it has exited, a site
         that still runs is only starting, and isn't worth waiting for.
         """
-        run, until_s, said = self.run, time.monotonic() + END_S, ""
+        run, until_s, has_said = self.run, time.monotonic() + END_S, False
         sites = {name: on for name, (on, _) in run.parts().items() if name != SYNCER}
         while time.monotonic() < until_s:
             time.sleep(max(4 * POLL_S, run.places[run.syncer_on].look_s))
@@ -153,9 +152,9 @@ class Teardown:
             ]
             if not running or not self._is_syncer_active():
                 return
-            if not said:
-                said = f"waiting for the trainers to finish: {', '.join(running)}"
-                self.say(said)
+            if not has_said:
+                self.say(f"waiting for the trainers to finish: {', '.join(running)}")
+            has_said = True
 
     def _end_by_hand(self, invite: Invite) -> None:
         """No engine can stop this run's syncer, but it exits by itself when the run has ended."""

@@ -92,7 +92,7 @@ class Launch:
     text: str = ""
     """The run file, to be kept in the folder for `atoll down` and `atoll logs`."""
     detaches: bool = False
-    """Return once the sites have joined, and leave them running even on this machine."""
+    """Return once the sites train, and leave them running even on this machine."""
     adapt: Callable[[Part], Part] = lambda part: part
     """For `atoll chaos`."""
     experiment: Experiment | None = None
@@ -555,8 +555,10 @@ class Launch:
     def _poll(self, calm: int) -> set[str]:
         """Ask the syncer, and the engines that are due. Returns the places that have answered."""
         assert self._watcher is not None
-        status = self._watcher.look().status
+        status, had_ended = self._watcher.look().status, self.has_ended
         self.progress.status = status or self.progress.status
+        if self.has_ended and not had_ended:
+            self._looked_s.clear()  # sites that are starting get stopped, so see which still are
         for at, kind, who, what in status.get("events", ()):
             if at > self._last_event_at and kind in SHOWN_EVENTS:
                 self.say(who or "run", what)

@@ -67,7 +67,7 @@ LOOPBACK = "127.0.0.1"
 RUNS = Path(".atoll", "runs")
 OWN_FILES = (
     *("keys", "state", "tapes", "learners", "up", "logs/*.log"),
-    *("run.toml", "report.json", "page.html", "published.jsonl", ".gitignore", "*.invite"),
+    *("run.toml", "report.json", "page.html", "published.jsonl", "*.invite"),
 )
 """What Atoll writes in a run's folder. The invite is last, so that deleting can be repeated."""
 
@@ -357,6 +357,8 @@ class RunFolder:
         """Delete what Atoll has written here. Returns the names of whatever else there is."""
         written_by_init = self.root / f"{read_invite(self.invite).run}.toml"
         written_by_init.unlink(missing_ok=True)
+        if self.root.parent == RUNS:  # anywhere else, it is the user's
+            (self.root / ".gitignore").unlink(missing_ok=True)
         for pattern in OWN_FILES:
             for path in self.root.glob(pattern):
                 if path.is_dir() and not path.is_symlink():
