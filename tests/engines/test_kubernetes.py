@@ -86,7 +86,7 @@ def test_run_heals_after_lost_pods_and_a_lost_node(user: User) -> None:
     user.after("the syncer's node is lost", user.lab[node].switch_off)
     wait_until(lambda: user.learner("Site_A").get("merged_in"), "the first site")
 
-    user.laptop.run("rm -r reef/.atoll/runs")
+    user.laptop.run("rm -r reef/.atoll")
     assert "verified" in user.atoll("down reef.toml")
     assert user.has_learned()
     assert_nothing_is_left(user)

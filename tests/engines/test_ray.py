@@ -53,7 +53,7 @@ def assert_nothing_is_left(user: User) -> None:
 )
 def test_bad_input_names_the_site(user: User, table: str, says: str) -> None:
     assert says in user.up(HEAD + table, 2)
-    assert not user.laptop.path("/home/u/reef/runs").exists()
+    assert not user.laptop.path("/home/u/reef/.atoll").exists()
 
 
 def test_run_heals_after_kills_and_a_lost_node(user: User) -> None:
@@ -70,7 +70,7 @@ def test_run_heals_after_kills_and_a_lost_node(user: User) -> None:
     text += site("pair", ON, "nodes = 2", 'command = "torchrun train.py"', "options.CPU = 0.5")
     user.after("a site of two nodes is added", lambda: user.up(text), "pair")
     assert "processes: 2" in user.atoll("logs reef pair")
-    user.laptop.run("rm -r reef/runs")
+    user.laptop.run("rm -r reef/.atoll")
     assert "verified" in user.atoll(f"down reef --site {ON}")
     assert user.has_learned()
     assert_nothing_is_left(user)

@@ -50,5 +50,5 @@ def test_cloud_without_credentials_is_refused(lab: Lab) -> None:
     user.laptop.run(f"echo 'export PATH=$PATH:{SKY}/bin' >>secrets.sh")
     said = user.up(f'{HEAD}at = "s3://runs"\n{site("x", "sky://aws")}', 2)
     assert "x (sky://aws): `sky launch` failed" in said and "see `sky check`" in said
-    assert not user.laptop.path("/home/u/reef/runs").exists()
+    assert not user.laptop.path("/home/u/reef/.atoll").exists()
     assert "there is no run" in user.atoll("down reef --site sky://aws", 2)

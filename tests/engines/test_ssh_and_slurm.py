@@ -81,7 +81,7 @@ def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: 
     wait_until(lambda: user.status()["health"]["state"] == "healthy", "a run that doesn't miss b")
 
     # The syncer's place is all that it takes.
-    user.laptop.run("rm -r reef/.atoll/runs")
+    user.laptop.run("rm -r reef/.atoll")
     said = user.atoll("down reef --site ssh://a")
     assert "the model is in reef-model, and verified" in said and "can't switch off ssh://" in said
     assert user.has_learned()
