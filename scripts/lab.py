@@ -30,7 +30,8 @@ HOME = Path(os.environ.get("ATOLL_LAB", ROOT / "build" / "lab"))
 DEBIAN, KUBERNETES, SKY = HOME / "debian", HOME / "kubernetes", HOME / "sky"
 PACKAGES = (
     "openssh-server,openssh-client,slurm-wlm,containerd,runc,containernetworking-plugins,iptables,"
-    "iproute2,procps,busybox-static,python3,libsqlite3-0,libffi8,libreadline8,libncursesw6"
+    "iproute2,procps,busybox-static,python3,libsqlite3-0,libffi8,libreadline8,libncursesw6,"
+    "openssl"
 )
 _PACKAGES = [each for each in sys.path if each.endswith("-packages") and Path(each).is_dir()]
 _PROGRAMS = str(Path(sys.executable).with_name("weed").resolve().parent)
