@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from atoll.launch.experiment import Experiment, experiment_of
+from atoll.run.run_folder import RunFolder
 from atoll.run.sites import sites_in
 
 COMMAND = "python train.py --config ../shared/sft.yaml"
@@ -18,7 +19,7 @@ BESIDE = ["out/model.safetensors", "env/pyvenv.cfg", "net/table.pt", "net/deep/_
 def experiment(command: str = COMMAND, names: str = "a", **env: str) -> Experiment:
     sites = [{"name": name, "on": "here"} for name in names]
     file = sites_in({"launch": {"command": command, "env": env}, "site": sites}, "reef")
-    return experiment_of(file, Path("reef.toml"))
+    return experiment_of(file, Path("reef.toml"), RunFolder(Path(".atoll")))
 
 
 @pytest.fixture(autouse=True)

@@ -139,7 +139,9 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
             "up", "--name", "reef", "--site", "here", *options, "--", "python", "train.py"
         )
 
+    Path("metrics.json").write_text("of an earlier run")
     script = Path("train.py").read_text()
+    script = script.replace("while", "open('metrics.json', 'w').write(str(os.getpid()))\nwhile")
     Path("train.py").write_text(f"print('first'){script}")
     assert up("--steps", 300, "--detach") == 0
     Path("train.py").write_text(f"print('second'){script}")
@@ -184,7 +186,11 @@ def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
         "--run_name",
         "{site}",
     )
-    assert command("up", "--name", "reef", "--site", "here", "--site", "here", "--", *words) == 0
+    up = ("up", "--name", "reef", "--site", "here", "--site", "here")
+    assert command(*up, "--", *words) == 0
+    results = {path: path.stat().st_mtime for path in Path().glob("out*/**/*.safetensors")}
+    assert command(*up, "--continue", "--", *words) == 2, "the config isn't any longer"
+    assert {path: path.stat().st_mtime for path in results} == results
     assert command("down", "reef") == 0
     saved = [torch.load(path, weights_only=False) for path in Path().glob("out*/training_args.bin")]
     assert sorted(arguments.run_name for arguments in saved) == ["here", "here-2"]

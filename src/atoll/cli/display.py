@@ -63,6 +63,8 @@ class RunDisplay:
     def _print_tenth(self, progress: Progress) -> None:
         """A file gets no live display, but a line per tenth, from when the time left is known."""
         tenths, left_s = int(10 * progress.share), progress.health.get("left_s")
+        if self._tenths == 10 and tenths < 10:  # a run that had ended has become longer
+            self._tenths = -1
         if tenths <= self._tenths or (tenths == 0 and left_s is None):
             return
         self._tenths = tenths

@@ -12,6 +12,7 @@ from rich.text import Text
 from atoll.cli.quantities import mega, short_count, short_duration
 from atoll.core.syncer.causes import enumerated
 from atoll.observe.status import Status
+from atoll.run.run_folder import RUNS
 from atoll.store.places import address_of, is_bucket
 
 COLOURS = {"healthy": "green", "finished": "green", "degraded": "yellow", "stopped": "bold red"}
@@ -115,6 +116,8 @@ def next_step(run: Path) -> str:
     The syncer exits when the run ends, so an invite is no longer enough to export the model. The
     export needs the run's folder or bucket.
     """
+    if run.parent == RUNS:
+        return f"next: atoll down {run.name}"
     place = address_of(run)
     if run.is_dir() or is_bucket(place):
         return f"next: atoll export {place} --out model"

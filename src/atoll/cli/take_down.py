@@ -46,6 +46,9 @@ def _print_results(teardown: Teardown) -> None:
     found, warn = teardown.run, bound(print, file=sys.stderr)
     if teardown.model:
         print(f"the model is in {teardown.model}, and verified")
+        print(
+            "  it is the run's last model. If your trainer keeps a best one, that is in its folder"
+        )
     if teardown.output:
         print(f"the logs and other files are in {teardown.output}")
     for sentence in teardown.kept:

@@ -123,7 +123,7 @@ def up(
     if only_print:
         print(f"# ======== the run file\n{text}\n" * bool(sites) + Launch(file, folder).render())
         return
-    experiment, earlier = experiment_of(file, path), saved_experiment(folder)
+    experiment, earlier = experiment_of(file, path, folder), saved_experiment(folder)
     if earlier is not None and not (continues or is_new):
         if changes := experiment.changes_since(earlier):
             continues = _asked_to_continue(file.name, changes)

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.launch.own_files import is_result
 from atoll.launch.work import MARKERS
 from atoll.run.run_folder import RunFolder
 from atoll.run.sites import SitesFile
@@ -66,13 +67,13 @@ def saved_experiment(folder: RunFolder) -> Experiment | None:
     return msgspec.json.decode(folder.experiment.read_bytes(), type=Experiment)
 
 
-def experiment_of(file: SitesFile, run_file: Path | None) -> Experiment:
+def experiment_of(file: SitesFile, run_file: Path | None, folder: RunFolder) -> Experiment:
     """The experiment as it is now. The run file is no part of it: `up` applies that by itself."""
     commands = {site.name: site.command for site in file.sites}
     named = map(Path, re.findall(r"[\w./-]+", " ".join(commands.values())))
     files = {}
     for path in (*_files_beside_code(), *named):
-        if path.suffix not in SUFFIXES:
+        if path.suffix not in SUFFIXES or is_result(path, folder.claims):
             continue
         with suppress(OSError):  # a name may only exist at the sites
             if path.stat().st_size <= LARGEST_BYTES and not (run_file and path.samefile(run_file)):

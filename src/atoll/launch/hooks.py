@@ -44,6 +44,7 @@ def watch_optimizers(torch: ModuleType) -> None:
             shuffle_per_site(loader)
 
     _pass_on_warnings()
+    own_files.note_written_files()
     register_optimizer_step_pre_hook(before_step)
     _before(torch.utils.data.DataLoader, "__iter__", before_reading)
 

@@ -24,6 +24,7 @@ from atoll.control.access.invite import invite_in, text_of
 from atoll.control.access.private import replace_private
 from atoll.core.reasons import ENDED
 from atoll.core.settings import LEAVE_S
+from atoll.core.syncer.state import FINISHING
 from atoll.launch.node_state import StateFile
 from atoll.launch.part import PART, Part
 from atoll.launch.supervisor import HEALTHY_S, SiteCommand, Supervisor
@@ -71,6 +72,8 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> tuple[int, str]:
         if look.status["phase"] == ENDED and not (part.continues and look.answers):
             return 0, "the run is over"
         log.info("the syncer answers")
+        if part.continues and look.status["phase"] in (FINISHING, ENDED):
+            os.environ[site.MUST_TRAIN] = "1"
 
         file = own / "run.invite"
         replace_private(file, text_of(invite))

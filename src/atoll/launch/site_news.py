@@ -24,6 +24,12 @@ def shown_lines(log: str) -> list[str]:
     return [line for line in plain if line]
 
 
+def latest_line(log: str) -> str:
+    """What a starting site has printed last. A log goes on after the end of an earlier start."""
+    lines = shown_lines(log)
+    return lines[-1] if lines and " has ended on " not in lines[-1] else "starting"
+
+
 def crash_in(log: str, why: str) -> str:
     """The lines before the command's last end, which the supervisor has logged as `why`."""
     if why and why in log:
@@ -42,6 +48,7 @@ class SiteNews:
         self._say, self._log_of = say, log_of
         self._warnings: set[str] = set()
         self._crashed: set[str] = set()
+        self._errors: set[str] = set()
 
     def show_warnings(self, name: str, node: NodeState) -> None:
         """Show the warnings that no site has given yet."""
@@ -56,4 +63,8 @@ class SiteNews:
         if node.num_crashes and name not in self._crashed:
             self._crashed.add(name)
             output = crash_in(self._log_of(name), node.why)
+            error = output.rpartition("\n")[2]
+            if error in self._errors:  # another site has shown the whole traceback
+                output = error
+            self._errors.add(error)
             self._say(name, f"has crashed, and is started again: {node.why}", output)

@@ -38,7 +38,7 @@ from atoll.launch.experiment import Experiment
 from atoll.launch.outputs import remove_part
 from atoll.launch.part import Part, PartState
 from atoll.launch.parts import Places, about, at_once
-from atoll.launch.site_news import SEARCHED_LINES, SiteNews, crash_in, shown_lines
+from atoll.launch.site_news import SEARCHED_LINES, SiteNews, crash_in, latest_line
 from atoll.launch.work import pack_work
 from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
 from atoll.run.progress import Incident, Progress
@@ -70,10 +70,6 @@ CUT_OFF_S = 10.0
 """How long a new site may say that it can't reach the syncer. New routes take a moment."""
 SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
-NOT_LONGER = (
-    "the run has ended, so there is nothing to continue. Make it longer, with --steps or in the "
-    "trainer's config, or start a new run with --new"
-)
 
 
 def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
@@ -412,8 +408,8 @@ class Launch:
     def _await_sites(self) -> Iterator[Progress]:
         """Wait until each site that was started has taken a step, or waits for its machines."""
         new = [part.name for part in self._started if not part.is_syncer]
-        before = self.progress.status
-        processes = {name: site["process"] for name, site in before.get("learners", {}).items()}
+        known = self.progress.status.get("learners", {})
+        processes = {name: site["process"] for name, site in known.items()}
         reached_s = dict.fromkeys(new, time.monotonic())
         while new and (self.continues or not self.has_ended):
             looked = self._poll(1)
@@ -433,14 +429,10 @@ class Launch:
                     is_cut_off = time.monotonic() > reached_s[name] + CUT_OFF_S
                     if is_cut_off or state.node.num_crashes or not state.is_active:
                         raise self._failure(name)
-                    for line in shown_lines(self._log_of(name, 5))[-1:]:
-                        self.progress.last_lines[name] = line
+                    self.progress.last_lines[name] = latest_line(self._log_of(name, 5))
             yield self.progress
             time.sleep(POLL_S)
         self.progress.last_lines.clear()
-        has_trained = self.progress.trained > before.get("trained", 0)
-        if self.continues and self.has_ended and not has_trained:
-            raise EngineError(NOT_LONGER)
 
     def _log_of(self, name: str, num_lines: int = SEARCHED_LINES) -> str:
         with suppress(EngineError):

@@ -71,6 +71,10 @@ OTHER_WEIGHTS = (
     "%s: this model's pretrained weights were replaced, because the run began with different ones. "
     "To fine-tune this model, load it at every site, and start a new run"
 )
+NOT_LONGER = (
+    "the run has ended, so there is nothing to continue. Make it longer, with --steps or in the "
+    "trainer's config, or start a new run with --new"
+)
 log = logging.getLogger("atoll.learner")
 _joined = WeakKeyDictionary[Learner, set[object]]()
 """Each learner's claims: its name in its run, and the addresses of its parameters. Two learners in
@@ -211,6 +215,9 @@ def join(
         raise _cannot_join(run.name, run.endpoint, f"{why}{late}", may_pass) from mailbox.cause
     site.tell("joined")
     if learner.why_over:  # the run had already ended
+        if site.MUST_TRAIN in os.environ:  # or the script would save over its earlier results
+            learner.close()
+            site.refuse(NOT_LONGER)
         set_current(learner)
         return learner
     try:

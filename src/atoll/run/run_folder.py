@@ -133,6 +133,11 @@ class RunFolder:
         return self.root / "up" / "experiment.json"
 
     @property
+    def claims(self) -> Path:
+        """The folder in which the sites on this machine note where they write."""
+        return self.root / "up" / "claims"
+
+    @property
     def was_fetched(self) -> Path:
         """A file that exists once `atoll down` has the model, so that the syncer may be gone."""
         return self.root / "up" / "was-fetched"

@@ -32,6 +32,8 @@ KEEPS_COPY = "ATOLL_KEEPS_COPY"
 """Set under `atoll up`: keep the model's copy after the run, in case the syncer's disk is lost."""
 CLAIMS, KEEPS_OFF_HUB = "ATOLL_CLAIMS", "ATOLL_KEEPS_OFF_HUB"
 """Set under `atoll up` for some sites, see `launch/own_files.py`."""
+MUST_TRAIN = "ATOLL_MUST_TRAIN"
+"""Set by `atoll up --continue` on a run that has ended, in case the new config isn't longer."""
 MISTAKE, TOLD_TO_STOP = 2, 75
 """Exit codes. Schedulers know 75 as "try again later"."""
 

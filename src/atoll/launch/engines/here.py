@@ -60,6 +60,7 @@ class Here(Engine):
     def prepare(self, part: Part, work: bytes | None) -> None:
         home = self._parts / part.name
         home.mkdir(0o700, parents=True, exist_ok=True)
+        self.folder.claims.mkdir(exist_ok=True)
         for name, body in part.to_files(None).items():
             replace_private(home / name, body)
         command = ["bash", str(home / SCRIPT), "check"]
@@ -101,7 +102,7 @@ class Here(Engine):
         threads = max(1, (os.cpu_count() or 1) // self._num_sites)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
         shared = {} if part.is_syncer else {"OMP_NUM_THREADS": str(threads)}
-        ours = {"PATH": path, "ATOLL_IN_PLACE": "1", CLAIMS: str(self._parts.with_name("claims"))}
+        ours = {"PATH": path, "ATOLL_IN_PLACE": "1", CLAIMS: str(self.folder.claims.absolute())}
         return {**shared, **os.environ, **ours}
 
     def look(self) -> dict[str, PartState]:
