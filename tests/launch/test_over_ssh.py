@@ -58,6 +58,12 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert "reading its disk instead" in capsys.readouterr().err
     assert Path("reef-output/b/metrics.json").read_text() == "{}"
 
+    # While the syncer's machine refuses us, b's copy is fetched, but the syncer's might be newer.
+    keys = (boxes / "a/.ssh/authorized_keys").rename(boxes / "keys")
+    assert command("down", "reef", "--out", "from-copy") == 1
+    assert_same_model("from-copy", "from-disk")
+    keys.rename(boxes / "a/.ssh/authorized_keys")
+
     shutil.rmtree(boxes / "a/.atoll")
     assert command(*up) == 2
     (copy,) = boxes.glob("b/.atoll/reef/b/learners/b/*.model/0.safetensors")

@@ -56,7 +56,8 @@ def _print_results(teardown: Teardown) -> None:
     for problem in teardown.problems:
         warn(f"atoll: {problem}")
     if teardown.problems:
-        warn("Nothing was deleted: repeat this command, or give up the model with --discard")
+        what = "clean up anyway" if teardown.model else "give up the model"
+        warn(f"Nothing was deleted: repeat this command, or {what} with --discard")
     for on, why in found.left.items():
         names = ", ".join(found.names_at(on)) or "anything"
         warn(f"atoll: {names} on {on} may still cost money: {why}")

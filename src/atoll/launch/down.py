@@ -230,9 +230,11 @@ class Teardown:
                 self.say(f"fetching the model into {out}")
                 write_verified(out, found.parameters, wanted.base, wanted.partial)
                 self.model = out
+                if found.log_error:
+                    self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             if found.past.status:
                 output.save("page.html", saved(found.past))
-        if run.folder.places.exists():
+        if run.folder.places.exists() and not self.problems:
             run.folder.was_fetched.touch()
 
     def _fetch_files(self, output: OutputFolder) -> None:

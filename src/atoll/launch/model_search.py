@@ -73,17 +73,20 @@ class ModelSearch:
     past: Past = field(default_factory=Past)
     """What the run's page shows. A site's copy doesn't have that."""
     has_read_log: bool = False
+    log_error: str = ""
+    """Why the run's log couldn't be read. It may still exist, with a newer model than any copy."""
 
     def search(self) -> None:
         """Try each source in turn."""
-        run, invite, why_not = self.run, self.run.invite(), "the run's log is gone"
+        run, invite = self.run, self.run.invite()
         try:
             if invite is not None:
                 self._try_log(invite)
         except EngineError as error:
-            why_not = str(error)
-        if self.parameters is not None:
-            return
+            self.log_error = str(error)
+        if self.parameters is not None or (run.syncer is None and run.folder.was_fetched.exists()):
+            return  # an earlier `down` may have removed the syncer, and left a site that was away
+        why_not = self.log_error or "the run's log is gone"
         # Even a log without a model isn't proof: the syncer may have begun it on an empty disk.
         copies = sorted(self._copies(), key=lambda copy: copy.saved_s, reverse=True)
         for copy in copies:
@@ -96,7 +99,7 @@ class ModelSearch:
             self.say(f"the syncer has no model to give ({why_not})")
             self.say(f"using the copy that {copy.site} saved at {when}")
             return
-        if self.has_read_log or run.folder.was_fetched.exists():
+        if self.has_read_log:
             return
         if run.syncer_on in run.left or (run.left and not run.syncer_on):
             raise EngineError("can't reach the syncer, which has the model")
