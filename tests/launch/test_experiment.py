@@ -42,4 +42,5 @@ def test_command_and_variables_count_but_more_sites_do_not() -> None:
     before = experiment(names="ab")
     assert not experiment(names="bc").changes_since(before)
     assert len(experiment(f"{COMMAND} --second", names="ab").changes_since(before)) == 1
+    assert experiment(f"{COMMAND} --second", names="c").changes_since(before)
     assert experiment(LR="0.1").changes_since(before)

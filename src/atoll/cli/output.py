@@ -19,12 +19,10 @@ def _run_argument(text: str) -> Any:
     def resolve(path: Path) -> Path:
         from atoll.run.run_folder import RunFolder, folder_named  # deferred: --help must be quick
 
-        is_name = (
-            len(path.parts) == 1 and not path.is_file() and not RunFolder(path).invite.exists()
-        )
-        if is_name and folder_named(path.name).invite.exists():
-            return folder_named(path.name).root
-        return path
+        if len(path.parts) != 1 or path.is_file() or RunFolder(path).invite.exists():
+            return path
+        named = folder_named(path.name)
+        return named.root if named.invite.exists() else path
 
     return typer.Argument(help=text, callback=resolve)
 

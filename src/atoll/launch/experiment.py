@@ -50,6 +50,9 @@ class Experiment(msgspec.Struct, frozen=True):
                 changes.append(f"the command was `{earlier.commands[name]}`, and is `{command}`")
             if earlier.variables.get(name, self.variables[name]) != self.variables[name]:
                 changes.append(f"the env of {name} has changed")
+        all_sites_are_new = self.commands.keys().isdisjoint(earlier.commands)
+        if all_sites_are_new and {*self.commands.values()}.isdisjoint(earlier.commands.values()):
+            changes.append("all sites and their commands are new")
         for path, digest in self.files.items():
             if earlier.files.get(path, digest) != digest:
                 changes.append(f"{path} was edited")

@@ -1,7 +1,7 @@
 """Runs a site's command until the run is over: restarts it, stops it, and says why it ended.
 
     exit code   meaning                                    what a scheduler should do
-    0           the run is over, or this site's part of it nothing
+    0           the run or this site's work is over        nothing
     2           a mistake that a restart won't cure        tell somebody
     75          it was told to stop, and has left          start it again later
     1           it keeps failing, but may work later       start it again, perhaps elsewhere
@@ -47,7 +47,8 @@ REMIND_S = 45.0
 EXIT_S = 3.0
 """How long the command's processes get to exit, once no learner is left among them."""
 LOOK_S = 0.1
-MOST_WARNINGS = 20
+WARNINGS_S, MOST_WARNINGS = 2.0, 20
+"""How often to look for new warnings while the command trains, and how many to pass on."""
 NO_PYTHON = (
     "no Python process has loaded Atoll's hook. The command has to pass on the environment, so "
     "put `atoll run` inside docker, ssh, sudo or srun, and don't use `python -I` or `-E`"
@@ -298,11 +299,13 @@ class Supervisor:
     def _watch(self, process: subprocess.Popen[bytes], events: Path, attempt: Attempt) -> None:
         """Wait until the command exits, has to be stopped, or takes too long to begin."""
         began_s, remind_s = time.monotonic(), REMIND_S
-        joined_s = None
+        joined_s, read_s = None, 0.0
         while not self._is_stopping and process.poll() is None:
             time.sleep(LOOK_S)
-            self._read(events, attempt)
             took_s = time.monotonic() - began_s
+            if joined_s is None or took_s > read_s + WARNINGS_S:
+                self._read(events, attempt)
+                read_s = took_s
             if joined_s is not None:
                 attempt.trained_s = time.monotonic() - joined_s
             elif attempt.has("joined"):
