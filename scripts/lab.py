@@ -434,7 +434,7 @@ VOLUME = {
 
 def pod_options() -> str:
     """The `options` of a site that fill `IMAGE` with the node's programs and this Python."""
-    paths = list(enumerate(["/usr", *SHARED]))
+    paths = list(enumerate(["/usr", "/etc/ssl", *SHARED]))  # the S3 client needs certificates
     volumes = ", ".join(f'{{ name = "v{n}", hostPath.path = "{each}" }}' for n, each in paths)
     mounts = ", ".join(f'{{ name = "v{n}", mountPath = "{each}" }}' for n, each in paths)
     return f"options.volumes = [{volumes}]\noptions.container.volumeMounts = [{mounts}]"
