@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.messages import News, Standing
@@ -58,12 +60,13 @@ def test_a_length_in_steps_is_that_of_the_whole_run() -> None:
     assert Run(budget_steps=70).join("a", REEFS).budget == 70, "the run file wins"
 
 
-def test_only_a_longer_config_reopens_a_run_that_has_ended() -> None:
+@pytest.mark.parametrize("name", ["a", "new"])
+def test_only_a_longer_config_reopens_a_run_that_has_ended(name: str) -> None:
     run = Run()
     run.join("a", REEFS)
     run.tell(ev.StopAsked("enough"))
     assert run.join("a", REEFS).phase == run.join("late", DESERTS).phase == ENDED
-    news = run.join("a", replace(REEFS, steps=600, epochs=6.0))
+    news = run.join(name, replace(REEFS, steps=600, epochs=6.0))
     assert (news.phase, news.budget) == (TRAINING, 600)
 
 

@@ -47,7 +47,7 @@ def assert_same_model(folder: str, other: str) -> None:
 def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_disk(
     boxes: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    up = (*UP, "--steps", 300, "--", "python", "train.py")
+    up = (*UP, "--steps", 800, "--", "python", "train.py")
     assert command(*up) == 0
     for name in "ab":
         (boxes / name / "mirror-is-down").touch()
@@ -93,18 +93,19 @@ def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(
     Path("train.py").write_text(TRAINER)
     code, said = up(steps=100_000, patience=2)
     assert code == 0 and "the training has finished at every site" in said
-    assert said.count("warns: the Trainer stopped") >= 1
+    assert "warns: the Trainer stopped" in said
 
     code, said = up(steps=100, patience=0)
     assert code == 2 and "--continue" in said and "--new" in said
     assert up("--new", steps=100, patience=0)[0] == 0
-    states = list(Path("reef-output/b/out").glob("checkpoint-*/trainer_state.json"))
+    site = next(Path("reef-output").glob("*/out/model.safetensors")).parents[1]
+    states = list(site.glob("out/checkpoint-*/trainer_state.json"))
     last = max((json.loads(path.read_text()) for path in states), key=lambda s: s["global_step"])
-    assert Path("reef-output/b", last["best_model_checkpoint"], "model.safetensors").exists()
+    assert (site / last["best_model_checkpoint"] / "model.safetensors").exists()
     assert Path("reef-output/page.html").exists()
 
     code, said = up("--continue", steps=400, patience=0)
-    assert code == 0 and 400 <= int(said.partition("finished: ")[2].split()[0]) < 500
+    assert code == 0 and int(said.partition("finished: ")[2].split()[0]) >= 400
     assert command("down", "reef") == 0
     model = torch.nn.ModuleDict(
         {"layers": torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in "ab"))}

@@ -147,15 +147,15 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
     Path("train.py").write_text(f"print('second'){script}")
     assert up("--steps", 300) == 2
     assert "train.py was edited" in capsys.readouterr().err
-    assert up("--steps", 400, "--continue") == 0
+    assert up("--steps", 800, "--continue") == 0
     assert "second" in (RUN / "logs/here.log").read_text()
-    assert up("--steps", 400) == 0
+    assert up("--steps", 800) == 0
 
     Path("train.py").write_text(f"print('third'){script}")
-    assert up("--steps", 400, "--continue") == 2, "the run has no steps left"
-    assert up("--steps", 400) == 2, "so the edit still hasn't been trained with"
+    assert up("--steps", 800, "--continue") == 2, "the run has no steps left"
+    assert up("--steps", 800) == 2, "so the edit still hasn't been trained with"
     assert command("down", "reef") == 0
-    assert up("--steps", 400, "--continue") == 2
+    assert up("--steps", 800, "--continue") == 2
 
 
 def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
@@ -180,7 +180,7 @@ def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
         "python",
         "train.py",
         "--max_steps",
-        200,
+        500,
         "--output_dir",
         "out",
         "--run_name",

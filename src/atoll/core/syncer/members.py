@@ -25,7 +25,7 @@ from atoll.core import messages as msg
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.plans import NO_LENGTH, NO_LENGTH_YET, difference
+from atoll.core.plans import NO_LENGTH, NO_LENGTH_YET, SitePlan, difference
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.syncer import scaling, shares
 from atoll.core.syncer.causes import DISPUTED, sentence
@@ -117,13 +117,20 @@ class Members:
             fields["training"] = said.training
         if said.plan:
             fields |= said.plan.to_record()
-            # Once the run has ended, only a site whose own config has grown makes it longer.
-            has_grown = name in state.plans and said.plan.steps > state.plans[name].steps
-            if said.plan.steps and name not in state.guests and (state.phase != ENDED or has_grown):
+            may_lengthen = state.phase != ENDED or self._has_grown(name, said.plan)
+            if said.plan.steps and name not in state.guests and may_lengthen:
                 fields["sets_length"] = "yes"
             if said.plan.rows and said.plan.step_rows and name not in state.guests:
                 fields["lease_items"] = str(lease_size(said.plan, self.settings.M))
         self.out.record("incarnation", fields, Reason("hello", f"{name} joins"), wait=True)
+
+    def _has_grown(self, name: str, plan: SitePlan) -> bool:
+        """Whether a config is longer than it was for this site or this data. Only that reopens a
+        run that has ended: a late site with data of its own doesn't.
+        """
+        plans = self.state.plans
+        earlier = [old.steps for who, old in plans.items() if who == name or old.data == plan.data]
+        return bool(earlier) and plan.steps > max(earlier)
 
     def _refusal(self, said: msg.Standing) -> Reason:
         """Why a process can't take part; the code is empty if it can."""
