@@ -12,9 +12,11 @@ import torch
 from safetensors.torch import load_file
 
 from atoll.launch import boot
+from atoll.run.run_folder import free_port
 from cli.served import command
 from examples.test_examples import wait_until
 from launch.sites import Run, pid_of, run
+from links.http_proxy import http_proxy
 
 __all__ = ["run"]  # a fixture
 pytestmark = pytest.mark.slow
@@ -68,6 +70,14 @@ def test_two_unedited_loops_learn_together_and_one_is_restarted(run: Run) -> Non
     assert len(set(rows)) == len(rows) == 3, "the script's seed is the same everywhere"
     found = load_file(run.export() / "model.safetensors")
     assert (found["1.weight"] @ found["0.weight"] - 2 * torch.eye(8)).abs().max() < 0.3
+
+
+def test_site_joins_through_the_proxy_in_its_environment(run: Run) -> None:
+    options = ("--steps", 100, "--learners", 1, "--address", f"far.invalid:{free_port()}")
+    script = run.begin(*options).script(LOOP)
+    with http_proxy() as proxy:
+        run.site("ann", *script, https_proxy=proxy.url).exits_with(0)
+    assert len(load_file(run.export() / "model.safetensors")) == 4
 
 
 def test_both_networks_of_a_gan_are_found_whichever_steps_first(run: Run) -> None:

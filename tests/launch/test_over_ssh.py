@@ -5,18 +5,25 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
+from atoll.launch.part import SshTunnel
+from atoll.launch.tunnel import Forward, tunnel_commands
+from atoll.run.run_folder import free_port
 from cli.served import SRC, command
 from engines.user import TRAIN
 from leftovers import processes_of
-from scenarios.ssh_boxes import ssh_boxes
+from links.http_proxy import http_proxy
+from scenarios.ssh_boxes import is_open, ssh_boxes
+from syncer.client import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SETUP = f"""export PATH={Path(sys.executable).parent}:$PATH PYTHONPATH={SRC} OMP_NUM_THREADS=1
@@ -74,6 +81,18 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert command("down", "reef") == 0
     assert_same_model("reef-model", "from-disk")
     assert "b joined run" in Path("reef-output/b.log").read_text()
+
+
+def test_tunnel_goes_through_the_sites_proxy(boxes: Path) -> None:
+    port = int((boxes / "config").read_text().split("Port ")[1].split()[0])
+    tunnel = SshTunnel("root", (("a.invalid", port),), "", (boxes / "key").read_text())
+    with socket.create_server(("127.0.0.1", 0)) as syncer, http_proxy() as proxy:
+        ports = (free_port(), syncer.getsockname()[1])
+        with mock.patch.dict(os.environ, https_proxy=proxy.url, PYTHONPATH=str(SRC)):
+            with Forward(tunnel_commands(tunnel, ports, boxes)):
+                until(lambda: is_open(ports[0]), "the tunnel")
+                syncer.accept()[0].close()
+    assert proxy.targets == [f"a.invalid:{port}"]
 
 
 def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(

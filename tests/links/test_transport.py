@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import socket
-import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
@@ -15,7 +12,7 @@ import torch
 
 from atoll.core.ids import Cut, CutId
 from atoll.links import BadCopyError, GivenUpError, LinkBrokenError, RefusedError, is_final
-from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.links.bulk_connection import RateLimit
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkConnection, NetworkTransport
 from atoll.links.transport import Parcel
@@ -227,46 +224,6 @@ def test_rate_limit_slows_uploads(monkeypatch: pytest.MonkeyPatch) -> None:
         pace.take(100_000)
     assert sum(waits) == pytest.approx(0.05 + 0.15 + 0.25, abs=0.2)
     assert waits == sorted(waits)
-
-
-def test_requests_can_use_a_proxy(new_syncer: Callable[..., ScriptedSyncer]) -> None:
-    """Usually a proxy only gets CONNECT for TLS. We also use it for plain HTTP on the loopback."""
-    syncer = new_syncer()
-    with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as listener:
-        port = listener.getsockname()[1]
-        seen = _tunnel_once(listener, syncer.port)
-        endpoint = endpoint_of(syncer.invite, proxy=f"http://127.0.0.1:{port}")
-        own = BulkConnection(endpoint, RateLimit())
-        answer = own.ask(Request("GET", own.endpoint.path("settings")))
-        own.close()
-    assert answer.status == 200
-    assert seen[0].startswith(f"CONNECT {syncer.address}".encode())
-
-
-def _tunnel_once(listener: socket.socket, port: int) -> list[bytes]:
-    seen: list[bytes] = []
-
-    def pump(source: socket.socket, sink: socket.socket) -> None:
-        with contextlib.suppress(OSError):
-            while data := source.recv(65536):
-                sink.sendall(data)
-        with contextlib.suppress(OSError):
-            sink.shutdown(socket.SHUT_WR)
-
-    def serve() -> None:
-        client, _ = listener.accept()
-        seen.append(client.recv(4096))
-        client.sendall(b"HTTP/1.1 200 go\r\n\r\n")
-        server = socket.create_connection(("127.0.0.1", port))
-        back = threading.Thread(target=pump, args=(server, client), daemon=True)
-        back.start()
-        pump(client, server)
-        back.join(5)
-        client.close()
-        server.close()
-
-    threading.Thread(target=serve, daemon=True).start()
-    return seen
 
 
 def test_printed_endpoint_does_not_show_the_pass(

@@ -61,7 +61,7 @@ def _server(home: Path, public_key: str, port: int) -> Iterator[None]:
     command = ["unshare", "--mount", "sh", "-ec", START, str(home), str(port)]
     with (home / "sshd.log").open("w") as log, subprocess.Popen(command, stderr=log) as server:
         try:
-            until(lambda: _is_open(port), f"the SSH server in {home}")
+            until(lambda: is_open(port), f"the SSH server in {home}")
             yield
         finally:
             server.terminate()
@@ -72,7 +72,7 @@ def _new_key(path: Path) -> str:
     return path.with_suffix(".pub").read_text()
 
 
-def _is_open(port: int) -> bool:
+def is_open(port: int) -> bool:
     with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
         return True
     return False

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import shlex
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -23,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from atoll.control.access.private import replace_private
 from atoll.launch.part import SshTunnel
+from atoll.links.proxy import proxy_for
 from atoll.run.run_folder import LOOPBACK
 from atoll.threads import exit_on_crash, new_thread
 
@@ -32,6 +34,10 @@ WAIT_FOR_STDIN = "cat >/dev/null"
 """What a tunnel's session runs. It ends when the process that opened the tunnel dies."""
 PAUSE_S, LONGEST_PAUSE_S = 0.5, 10.0
 ALIAS = "atoll-syncer"
+THROUGH_PROXY = (
+    f"-oProxyCommand={shlex.quote(sys.executable)} -m atoll.links.proxy %h %p",
+    "-oProxyUseFdpass=yes",
+)
 
 
 def new_key() -> str:
@@ -74,11 +80,14 @@ def tunnel_commands(tunnel: SshTunnel, ports: tuple[int, int], folder: Path) -> 
     if login := os.environ.get("SLURM_SUBMIT_HOST"):  # compute nodes often have no route out
         jump = [*SSH, "-oStrictHostKeyChecking=accept-new", "-W", "[%h]:%p", login]
         jumps.append([f"-oProxyCommand={shlex.join(jump)}"])
-    return [
-        [*ssh, *forwarding(*ports), *jump, "-p", str(port), host, WAIT_FOR_STDIN]
-        for host, port in tunnel.routes
-        for jump in jumps
-    ]
+    commands = []
+    for host, port in tunnel.routes:
+        for jump in jumps:
+            way = jump or (THROUGH_PROXY if proxy_for(host) else ())
+            commands.append(
+                [*ssh, *forwarding(*ports), *way, "-p", str(port), host, WAIT_FOR_STDIN]
+            )
+    return commands
 
 
 class Forward:
@@ -120,6 +129,8 @@ class Forward:
                 process.kill()
                 said.seek(0)
                 lines = said.read().decode(errors="replace").strip().splitlines()
+                # With a proxy, ssh's own last lines only say that our helper has failed.
+                lines = [line for line in lines if "HTTPS_PROXY" in line] or lines
                 self._errors[number] = lines[-1] if lines else f"{command[0]} has exited"
             # SSH servers lock out addresses that fail too often.
             has_worked = time.monotonic() - began_s > LONGEST_PAUSE_S

@@ -144,7 +144,6 @@ def _retried(work: Callable[[], T], timeout_s: float) -> T:
 def follow_run(
     invite: Invite,
     timeout_s: float = 60.0,
-    proxy: str = "",
     files: Blobs | None = None,
     layout: Layout | None = None,
 ) -> Follower:
@@ -153,7 +152,7 @@ def follow_run(
     It reads the run's store if the invite names one, or if its `files` are given. That needs no
     syncer, and a read-only key is enough. With a `layout`, the log is only read when it is needed.
     """
-    endpoint = endpoint_of(invite.watch_only(), proxy)
+    endpoint = endpoint_of(invite.watch_only())
     if invite.store or files is not None:
         transport = StoreTransport(endpoint, num_connections=NUM_CONNECTIONS, files=files)
         try:

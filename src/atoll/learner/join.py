@@ -85,8 +85,6 @@ one process can't share any of these."""
 class IslandOptions:
     """Options that can differ between sites."""
 
-    proxy: str = ""
-    """Address of an HTTP proxy: `http://host:port`."""
     max_up_mbit_s: float = 0.0
     """Upload speed limit in Mbit/s. 0 means no limit."""
     join_s: float = 300.0
@@ -267,7 +265,7 @@ def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str =
     """The route to the syncer, for the learner called `name`. Raises JoinError."""
     try:
         found = invite if isinstance(invite, Invite) else find_invite(invite, options.join_s)
-        return replace(endpoint_of(found, proxy=options.proxy), learner=name)
+        return replace(endpoint_of(found), learner=name)
     except (AccessError, LinkError) as error:
         raise JoinError(str(error), is_temporary(error)) from None
 

@@ -31,6 +31,7 @@ from atoll.links import (
 )
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
+from atoll.links.proxy import open_socket
 
 SLICE_BYTES = 1 << 20
 SEND_BYTES = 1 << 16
@@ -169,11 +170,9 @@ class BulkConnection:
         trouble, first, num_wrong_servers = "", where.place, 0
         for turn in range(len(addresses)):
             place = (first + turn) % len(addresses)
-            connection = _connection(self.endpoint, addresses[place], self._lane)
             try:
-                connection.connect()
+                connection = _connection(self.endpoint, addresses[place], self._lane)
             except _BROKEN as error:
-                connection.close()
                 trouble = f"{addresses[place]}: {describe_failure(error)}"
                 num_wrong_servers += isinstance(error, ssl.SSLCertVerificationError)
                 continue
@@ -197,17 +196,13 @@ class BulkConnection:
 def _connection(
     endpoint: Endpoint, address: Address, lane: int | None
 ) -> http.client.HTTPConnection:
-    at = endpoint.proxy or address
-    connection: http.client.HTTPConnection
-    if endpoint.tls is None:
-        connection = http.client.HTTPConnection(at.host, at.port, timeout=endpoint.connect_s)
-    else:
+    sock = open_socket(address, endpoint.connect_s)
+    if endpoint.tls is not None:
         tls = endpoint.tls if lane is None else endpoint.lane_tls(lane)
-        connection = http.client.HTTPSConnection(
-            at.host, at.port, timeout=endpoint.connect_s, context=tls
-        )
-    if endpoint.proxy is not None:
-        connection.set_tunnel(address.host, address.port)
+        sock = tls.wrap_socket(sock, server_hostname=address.host)  # closes it on an error
+    connection = http.client.HTTPConnection(address.host, address.port)
+    connection.sock = sock
+    connection.auto_open = False  # or it would reconnect by itself, without TLS
     return connection
 
 

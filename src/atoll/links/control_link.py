@@ -32,6 +32,7 @@ from atoll.links import describe_failure
 from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
+from atoll.links.proxy import open_socket
 from atoll.threads import new_thread
 
 FIRST_PAUSE_S = 0.2
@@ -147,11 +148,13 @@ class ControlLink:
     def _open(self, address: Address) -> AbstractContextManager[ClientConnection]:
         scheme = "ws" if self.endpoint.tls is None else "wss"
         ping_s = PING_S / len(self.endpoint.addresses)
+        sock = open_socket(address, self.endpoint.connect_s)
+        sock.settimeout(None)  # websockets has its own timers
         return connect(
             f"{scheme}://{address}{self.endpoint.path(CONTROL)}",
             ssl=self.endpoint.tls,
             additional_headers=self.endpoint.headers(),
-            proxy=f"http://{self.endpoint.proxy}" if self.endpoint.proxy else None,
+            sock=sock,
             compression=None,
             open_timeout=self.endpoint.connect_s,
             ping_interval=ping_s / 2,

@@ -13,14 +13,14 @@ import time
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 from atoll.control.access.addresses import Address
 from atoll.control.access.invite import INVITE, Invite, invite_in, read_invite
 from atoll.control.access.passes import Pass
 from atoll.control.access.tls import client_context
 from atoll.control.wire.protocol import LANE, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
-from atoll.links import LinkBrokenError, LinkError
+from atoll.links import LinkBrokenError
 from atoll.store import StoreError
 from atoll.store.places import address_of, is_bucket, store_at
 
@@ -72,14 +72,13 @@ class Destination:
 
 @dataclass(frozen=True)
 class Endpoint:
-    """How to connect to a run's syncer. Proxy settings in the environment are ignored."""
+    """How to connect to a run's syncer."""
 
     run: str
     run_id: str
     addresses: tuple[Address, ...]
     pass_: Pass
     tls: ssl.SSLContext | None
-    proxy: Address | None = None
     connect_s: float = CONNECT_S
     stall_s: float = STALL_S
     learner: str = ""
@@ -131,15 +130,14 @@ def find_invite(place: str | Path, wait_s: float = 0.0) -> Invite:
     return invite_in(body, Path(place))
 
 
-def endpoint_of(invite: Invite, proxy: str = "") -> Endpoint:
-    """The endpoint that an invite describes. `proxy` is `http://host:port`, or empty."""
+def endpoint_of(invite: Invite) -> Endpoint:
+    """The endpoint that an invite describes."""
     return Endpoint(
         invite.run,
         invite.run_id,
         invite.addresses,
         invite.pass_,
         client_context(invite.ca_pem) if invite.has_tls else None,
-        _proxy(proxy),
         CONNECT_S / max(1, len(invite.addresses)),
         store=invite.store,
         ca_pem=invite.ca_pem,
@@ -149,12 +147,3 @@ def endpoint_of(invite: Invite, proxy: str = "") -> Endpoint:
 @lru_cache
 def _lane_context(ca_pem: str, lane: int) -> ssl.SSLContext:
     return client_context(ca_pem, LANE.format(lane=lane))
-
-
-def _proxy(text: str) -> Address | None:
-    if not text:
-        return None
-    parts = urlsplit(text)
-    if parts.scheme != "http" or not parts.hostname or not parts.port:
-        raise LinkError(f"proxy {text!r}: write http://host:port", retryable=False)
-    return Address(parts.hostname, parts.port)
