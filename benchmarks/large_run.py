@@ -177,7 +177,7 @@ def run(stack: ExitStack, home: Path, asked: argparse.Namespace) -> dict[str, An
         last["merging"],
         [e["version"] for e in last["fragments"]],
     )
-    subprocess.run(command("stop", folder), check=True)
+    subprocess.run(command("down", folder, "--only-stop"), check=True)
     found = {name: pipe.recv() for name, pipe in pipes.items()}
     report["learners"] = {name: figures for name, (figures, *_) in found.items()}
 

@@ -178,7 +178,7 @@ def test_commands_load_no_heavy_package_without_need(tmp_path: Path) -> None:
             run(0, command, "--help")
         run(0, "init", "{tmp_path}/reef", "--address", "127.0.0.1:1")
         run(1, "watch", "--once", "{tmp_path}/reef")
-        run(1, "stop", "{tmp_path}/reef")
+        run(1, "down", "--only-stop", "{tmp_path}/reef")
     """
     done = run_python(program)
     assert done.returncode == 0, done.stderr

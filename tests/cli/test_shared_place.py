@@ -37,12 +37,12 @@ def init(home: Path) -> RunFolder:
 def test_old_copy_of_a_folder_cannot_touch_the_new_run(tmp_path: Path) -> None:
     old = tmp_path / "laptop" / "reef"
     shutil.copytree(init(tmp_path).root, old)
-    assert command("rm", tmp_path / "reef", "--yes") == 0
+    assert command("down", tmp_path / "reef", "--discard") == 0
     blobs = init(tmp_path).blobs()
     begin_run(blobs, "reef", {})
     before = blobs.names("")
     for words in (
-        ("rm", old, "--yes"),
+        ("down", old, "--discard"),
         ("syncer", old, "--port", free_port()),
         ("syncer", old, "--port", free_port(), "--standby"),
         ("rollback", old, "--to", 1),

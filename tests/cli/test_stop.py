@@ -1,7 +1,8 @@
-"""`atoll stop`, and the output for a finished run."""
+"""`atoll down --only-stop`, and the output for a finished run."""
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -24,23 +25,40 @@ def test_stopped_run_is_finished_in_its_folder_too(
         write_invite(folder.invite, invite)
         (folder.root / "keys").mkdir()
         write_private(folder.secret, SECRET.reveal().encode())
-        assert command("stop", folder.root) == 2
+        assert command("down", "--only-stop", folder.root) == 2
         assert "no learner has joined yet" in capsys.readouterr().err
         client = begun(service.address.port)
         Merger(client).round()
-        assert command("stop", folder.root) == 0
+        assert command("down", "--only-stop", folder.root) == 0
         assert "stopped by the operator" in capsys.readouterr().out
         assert command("watch", "--once", folder.invite) == 0
         assert "on the syncer's machine: atoll export RUN_FOLDER" in capsys.readouterr().out
         client.leave()
-    for name in ("stop", "watch"):
-        assert command(name, folder.root) == 0
+    for words in (("down", "--only-stop"), ("watch",)):
+        assert command(*words, folder.root) == 0
         said = capsys.readouterr().out
         assert f"run '{RUN}' finished: " in said and " of 1.0 B tokens merged (" in said
         assert f"next: atoll export {folder.root} --out model" in said
         assert "refused" not in said
-    assert command("stop", folder.invite) == 1
+    assert command("down", "--only-stop", folder.invite) == 1
     assert "can't end the run, because the syncer" in capsys.readouterr().err
+
+
+def test_only_the_owner_may_delete_a_run(tmp_path: Path) -> None:
+    assert command("init", tmp_path / "reef", "--at", tmp_path / "shared") == 0
+    (tmp_path / "site").mkdir()
+    shutil.copy(tmp_path / "reef/run.invite", tmp_path / "site")
+    for run in ("site", "site/run.invite"):
+        assert command("down", tmp_path / run, "--discard") == 2
+    assert (tmp_path / "shared/reef/run.invite").exists()
+
+
+@pytest.mark.parametrize(("old", "new"), [("stop", "--only-stop"), ("rm", "--discard")])
+def test_removed_command_names_its_successor(
+    old: str, new: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert command(old, "reef") == 2
+    assert f"atoll down RUN {new}" in capsys.readouterr().err
 
 
 def test_counts_and_times_are_short() -> None:

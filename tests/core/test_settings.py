@@ -94,7 +94,7 @@ def test_invalid_settings_are_refused_with_the_fix(values: dict[str, Any], word:
 
 def test_too_large_a_budget_is_refused() -> None:
     assert RunSettings("run", "layout", budget_tokens=10**15).budget == 10**15
-    with pytest.raises(SettingsError, match="end the run with `atoll stop`"):
+    with pytest.raises(SettingsError, match="end the run with `atoll down`"):
         RunSettings("run", "layout", budget_tokens=10**15 + 1)
 
 

@@ -174,7 +174,7 @@ def test_run_continues_by_itself_after_a_rollback(tmp_path: Path) -> None:
             early = next(each for each in kept() if each.mark)
             answer("rollback", str(run_dir), "--to", str(early.entry), "--json")
             wait_until("it merges again", has_moved_on)
-            answer("stop", str(run_dir), "--json")
+            answer("down", "--only-stop", str(run_dir), "--json")
             printed, errors = process.communicate(timeout=LIMIT_S)
         finally:
             process.terminate()

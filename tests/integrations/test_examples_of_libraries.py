@@ -96,7 +96,7 @@ def test_killed_trainer_comes_back_and_all_save_the_same_model(tmp_path: Path) -
         bob = start("bob")
         wait_until(lambda: "'loss'" in bob.log.read_text()[before:])
         assert "state was restored from out-bob/_atoll/bob.optimizer" in bob.log.read_text()
-        assert command("stop", folder.root) == 0
+        assert command("down", "--only-stop", folder.root) == 0
         assert all("the run is over: stopped" in each.ended() for each in (ann, bob))
     models = [(tmp_path / f"out-{name}/model.safetensors").read_bytes() for name in ("ann", "bob")]
     assert models[0] == models[1]

@@ -73,7 +73,7 @@ def test_two_sites_train_with_grpo_and_report_rewards(tmp_path: Path) -> None:
             return {json.loads(each)["version"] for each in lines if each.startswith("{")}
 
         wait_until(lambda: len(versions()) > 2)
-        assert command("stop", folder.root) == 0
+        assert command("down", "--only-stop", folder.root) == 0
         assert all("the run is over: stopped" in each.ended() for each in sites)
         generating.ended()
     models = [*tmp_path.glob("*/taught-here/model.safetensors")]

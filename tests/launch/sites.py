@@ -103,7 +103,7 @@ class Run:
         return [*dict.fromkeys(each for each in losses if each is not None)]
 
     def stop(self) -> None:
-        assert command("stop", self.folder.root) == 0
+        assert command("down", "--only-stop", self.folder.root) == 0
 
     def export(self) -> Path:
         assert command("export", self.folder.root, "--out", self.home / "export") == 0

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,9 +9,6 @@ import pytest
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING
 from atoll.launch import down
-from atoll.launch.found_run import FoundRun
-from atoll.run.run_folder import RunFolder
-from syncer.client import operators_invite
 
 
 class LastRound:
@@ -38,12 +33,10 @@ class LastRound:
     ("fragment_s", "waits_s"), [(300.0, 2400.0), (3600.0, down.END_S)], ids=["slow", "stuck"]
 )
 def test_down_waits_while_the_last_round_moves(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fragment_s: float, waits_s: float
+    monkeypatch: pytest.MonkeyPatch, fragment_s: float, waits_s: float
 ) -> None:
     last_round = LastRound(fragment_s)
-    run = FoundRun("reef", RunFolder(tmp_path))
     monkeypatch.setattr(down, "time", last_round)
-    monkeypatch.setattr(run, "reaching", lambda _: nullcontext(last_round))
-    has_ended = down.Teardown(run)._await_last_round(operators_invite(1))
+    has_ended = down._await_end(last_round, lambda _: False).status["phase"] == ENDED
     assert has_ended == (waits_s != down.END_S)
     assert last_round.now_s == pytest.approx(waits_s, abs=5)

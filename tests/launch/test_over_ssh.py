@@ -9,7 +9,6 @@ import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
@@ -83,15 +82,15 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert "b joined run" in Path("reef-output/b.log").read_text()
 
 
-def test_tunnel_goes_through_the_sites_proxy(boxes: Path) -> None:
+def test_tunnel_goes_through_the_sites_proxy(boxes: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     port = int((boxes / "config").read_text().split("Port ")[1].split()[0])
     tunnel = SshTunnel("root", (("a.invalid", port),), "", (boxes / "key").read_text())
     with socket.create_server(("127.0.0.1", 0)) as syncer, http_proxy() as proxy:
         ports = (free_port(), syncer.getsockname()[1])
-        with mock.patch.dict(os.environ, https_proxy=proxy.url, PYTHONPATH=str(SRC)):
-            with Forward(tunnel_commands(tunnel, ports, boxes)):
-                until(lambda: is_open(ports[0]), "the tunnel")
-                syncer.accept()[0].close()
+        monkeypatch.setenv("https_proxy", proxy.url)
+        with Forward(tunnel_commands(tunnel, ports, boxes)):
+            until(lambda: is_open(ports[0]), "the tunnel")
+            syncer.accept()[0].close()
     assert proxy.targets == [f"a.invalid:{port}"]
 
 

@@ -64,6 +64,6 @@ def test_failure_names_both_ways_and_not_the_password(
     proxy: HttpProxy, monkeypatch: pytest.MonkeyPatch, url: str, says: str
 ) -> None:
     monkeypatch.setenv("HTTPS_PROXY", url.format(port=proxy.port))
-    with pytest.raises(OSError, match="through HTTPS_PROXY.*; without it: ") as error:
+    with pytest.raises(OSError, match=r"through HTTPS_PROXY.*; without it: ") as error:
         open_socket(Address("0.0.0.0", 9), 30)
     assert says in str(error.value) and "wrong" not in str(error.value)

@@ -49,7 +49,6 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "syncer": "Start a run's syncer.",
         "run": "Make a training command one site of a run, without changing it.",
         "invite": "Write an invite for a single learner.",
-        "stop": "End a run early.",
         "export": "Save the merged model in a folder that from_pretrained can load.",
     },
     "Before a run": {
@@ -61,7 +60,6 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "revoke": "Remove a learner, and cancel its invites.",
         "rollback": "Return to an earlier snapshot of the model.",
         "move": "Move a run into a bucket or a shared folder.",
-        "rm": "Delete a run: its folder, and its files in a bucket.",
     },
     "To test Atoll itself": {
         "learner": "Train a built-in model as one learner of a run.",
@@ -73,6 +71,8 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
 COMMANDS: Final = {name: line for group in GROUPS.values() for name, line in group.items()}
 HIDDEN: Final = ("part",)
 """Commands that only Atoll itself calls."""
+REPLACED: Final = {"stop": "atoll down RUN --only-stop", "rm": "atoll down RUN --discard"}
+"""Commands of earlier versions, and what to type instead."""
 OTHER_FOLDER = "use a folder that you can write to"
 FREE_SPACE = "free some disk space, or use another disk"
 DISK_FIXES: Final[dict[int | None, str]] = {
@@ -91,6 +91,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     everything = list(sys.argv[1:] if argv is None else argv)
     arguments = list(takewhile("--".__ne__, everything))  # the rest is another program's
     try:
+        _refuse_replaced(arguments)
         build_app(arguments)(args=everything, prog_name="atoll")
     except KeyboardInterrupt:
         return 130
@@ -107,6 +108,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         _report(arguments, error, str(error), str(getattr(error, "fix", "")))
         return 1 if is_temporary(error) else 2
     return 0
+
+
+def _refuse_replaced(arguments: list[str]) -> None:
+    if arguments and arguments[0] in REPLACED:
+        from atoll.core.settings import SettingsError  # deferred: --help must be quick
+
+        raise SettingsError(f"`atoll {arguments[0]}` is now `{REPLACED[arguments[0]]}`")
 
 
 def _report(arguments: list[str], error: Exception, message: str, fix: str) -> None:

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, Launched, RunDir, Sites
-from atoll.cli.take_down import take_down
+from atoll.cli.take_down import stop, stop_with_invite, take_down
 from atoll.cli.up import file_of_run, read_sites
 from atoll.core.settings import SettingsError
 from atoll.launch.down import WantedExport
@@ -32,6 +32,9 @@ def down(
     discard: Annotated[
         bool, typer.Option("--discard", help="Fetch nothing. The model is lost for good.")
     ] = False,
+    only_stop: Annotated[
+        bool, typer.Option("--only-stop", help="End the run, but fetch and delete nothing.")
+    ] = False,
     sites: Sites = None,
     directory: RunDir = None,
     as_json: AsJson = False,
@@ -42,9 +45,22 @@ def down(
     Nothing is deleted until all that is on this machine and verified. Files that aren't fetched,
     such as optimizer states, stay on their machines, and you are told where. If a place can't be
     reached, the exit code is 1, and you are told what may still cost money.
+
+    With --only-stop, an operator's invite will do in place of the run.
     """
+    wanted = WantedExport(out, base, partial, fp32)
+    if only_stop and (discard or wanted != WantedExport()):
+        raise SettingsError("--only-stop fetches and deletes nothing: remove the other options")
+    if Path(run).suffix == ".invite" and Path(run).is_file():
+        if not only_stop:
+            raise SettingsError("an invite can only end a run: add --only-stop, or pass its folder")
+        stop_with_invite(Path(run), as_json)
+        return
     with launched_run(run, sites, directory) as found:
-        take_down(found, WantedExport(out, base, partial, fp32), discard, as_json)
+        if only_stop:
+            stop(found, as_json)
+        else:
+            take_down(found, wanted, discard, as_json)
 
 
 def launched_run(

@@ -8,9 +8,10 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, Operated, print_json
-from atoll.cli.stop import POLL_S
 from atoll.cli.watch import first_line, summary
 from atoll.run.watcher import ask_to_retire, watcher_at
+
+POLL_S = 0.5
 
 
 def retire(

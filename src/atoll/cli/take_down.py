@@ -4,18 +4,49 @@ from __future__ import annotations
 
 import sys
 from functools import partial as bound
+from pathlib import Path
 
 import typer
 
+from atoll.cli.headline import next_step
 from atoll.cli.output import print_json
-from atoll.launch.down import Teardown, WantedExport
+from atoll.cli.watch import first_line, is_over, summary
+from atoll.launch.down import Teardown, WantedExport, end_and_wait
 from atoll.launch.found_run import FoundRun
+from atoll.run.watcher import Look, watcher_at
+
+warn = bound(print, file=sys.stderr)
+
+
+def stop(found: FoundRun, as_json: bool) -> None:
+    """End a run, and stop its parts. Exits with 1 if one may still be running."""
+    with found.folder.locked():
+        look = Teardown(found, say=warn).stop()
+    _print_end(look, found.name, found.folder.root, as_json)
+    _warn_of_left_parts(found)
+    if found.left:
+        raise typer.Exit(1)
+
+
+def stop_with_invite(path: Path, as_json: bool) -> None:
+    """End a run from a machine that only has an operator's invite."""
+    watcher = watcher_at(path)
+    _print_end(end_and_wait(watcher, warn), watcher.invite.run, path, as_json)
+
+
+def _print_end(look: Look, name: str, path: Path, as_json: bool) -> None:
+    if as_json:
+        print_json(summary(look, name))
+    elif is_over(look):
+        print(f"{first_line(look, name)}\n{next_step(path)}")
+    else:
+        print(f"run {name!r} is stopped\n{next_step(path)}")
 
 
 def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bool) -> None:
     """End, fetch and delete a run. Exits with 1 if anything is left to do."""
     with found.folder.locked():
-        teardown = Teardown(found, say=bound(print, file=sys.stderr))
+        teardown = Teardown(found, say=warn)
         if wanted.out is not None:
             teardown.check_out(wanted.out)
         teardown.end(wanted, discards)
@@ -43,7 +74,7 @@ def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bo
 
 
 def _print_results(teardown: Teardown) -> None:
-    found, warn = teardown.run, bound(print, file=sys.stderr)
+    found = teardown.run
     if teardown.model:
         print(f"the model is in {teardown.model}, and verified")
         print(
@@ -58,10 +89,14 @@ def _print_results(teardown: Teardown) -> None:
     if teardown.problems:
         what = "clean up anyway" if teardown.model else "give up the model"
         warn(f"Nothing was deleted: repeat this command, or {what} with --discard")
-    for on, why in found.left.items():
-        names = ", ".join(found.names_at(on)) or "anything"
-        warn(f"atoll: {names} on {on} may still cost money: {why}")
+    _warn_of_left_parts(found)
     if found.left and found.folder.root.exists():
         warn(f"if those machines are gone for good, delete {found.folder.root}")
     if not (teardown.problems or found.left):
         print(f"run {found.name!r} is down")
+
+
+def _warn_of_left_parts(found: FoundRun) -> None:
+    for on, why in found.left.items():
+        names = ", ".join(found.names_at(on)) or "anything"
+        warn(f"atoll: {names} on {on} may still cost money: {why}")

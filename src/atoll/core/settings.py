@@ -366,7 +366,7 @@ def _check_run(s: RunSettings) -> None:
     if s.budget > LARGEST_BUDGET:
         raise SettingsError(
             f"a budget of {s.budget:,} {s.unit} is too large: set it to at most "
-            f"{LARGEST_BUDGET:,}, and end the run with `atoll stop`"
+            f"{LARGEST_BUDGET:,}, and end the run with `atoll down`"
         )
     for name, seconds in (("max_away_s", s.max_away_s), ("max_held_s", s.max_held_s)):
         if not 0 < seconds < math.inf:

@@ -31,7 +31,14 @@ from atoll.links import LinkError
 from atoll.observe.page import saved
 from atoll.run.run_folder import refuse_taken
 from atoll.run.sites import HERE, SYNCER
-from atoll.run.watcher import RefusedHereError, UnreachableError, ask_to_stop, has_syncer
+from atoll.run.watcher import (
+    Look,
+    RefusedHereError,
+    UnreachableError,
+    Watcher,
+    ask_to_stop,
+    has_syncer,
+)
 from atoll.store import StoreError
 from atoll.store.log.identity import check_run, delete_run
 from atoll.store.log.reader import has_begun
@@ -41,6 +48,36 @@ END_S = 600.0
 """How long the last round may go without a merge, and how long the trainers may take to save.
 After that, the sites are stopped anyway."""
 FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
+NO_SYNCER = Look({}, "it isn't running")
+
+
+def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Look:
+    """End a run whose parts no engine can stop. Raises UnreachableError unless it ends."""
+    if watcher.look().status.get("phase") != ENDED:
+        ask_to_stop(watcher.invite)
+        say("ending the run")
+    look = _await_end(watcher, lambda _: False)
+    if look.status.get("phase") != ENDED:
+        why = look.why or "its last round is stuck"
+        raise UnreachableError(f"the run hasn't ended yet ({why}): see the syncer's log")
+    return look
+
+
+def _await_end(watcher: Watcher, is_pointless: Callable[[Look], bool]) -> Look:
+    """Ask the syncer to end the run, until it has, or no longer gets on with it."""
+    until_s, merged = time.monotonic() + END_S, 0
+    while (look := watcher.look()).status.get("phase") != ENDED:
+        if is_pointless(look) or look.silent_s > ANSWER_S:
+            break
+        if look.answers and look.status["phase"] != FINISHING:
+            with suppress(UnreachableError):
+                ask_to_stop(watcher.invite)
+        if look.status.get("phase") == FINISHING and look.status["merged"] > merged:
+            until_s, merged = time.monotonic() + END_S, look.status["merged"]
+        if time.monotonic() > until_s:
+            break
+        time.sleep(2 * POLL_S)
+    return look
 
 
 @dataclass(frozen=True)
@@ -55,7 +92,7 @@ class WantedExport:
 
 @dataclass
 class Teardown:
-    """One `atoll down`. Call `end`, and then read the results."""
+    """One `atoll down`. Call `end` and then read the results, or only call `stop`."""
 
     run: FoundRun
     say: Callable[[str], None] = print
@@ -82,6 +119,8 @@ class Teardown:
     def end(self, wanted: WantedExport, discards: bool) -> None:
         """End, stop, fetch and delete. With `discards`, nothing is fetched."""
         run, invite = self.run, self.run.invite()
+        if run.is_by_hand:
+            run.folder.own_secret()  # raises: a site's copy of the invite mustn't delete the run
         try:
             if invite is not None and invite.pass_.allows(Role.OPERATOR):
                 with self._noting_problems():
@@ -97,6 +136,19 @@ class Teardown:
         if not self.problems:
             self._delete(invite)
 
+    def stop(self) -> Look:
+        """Only end the run and stop its parts. Returns the syncer's last status."""
+        invite = self.run.invite()
+        try:
+            if invite is None:
+                return NO_SYNCER
+            if not self.run.is_by_hand:
+                return self._end_in_order(invite)
+            with self.run.reaching(invite) as watcher:
+                return end_and_wait(watcher, self.say)
+        finally:
+            self._stop_all()
+
     @contextmanager
     def _noting_problems(self) -> Iterator[None]:
         try:
@@ -106,36 +158,26 @@ class Teardown:
 
     # ------------------------------------------------------------ end
 
-    def _end_in_order(self, invite: Invite) -> None:
-        """Have the syncer merge the sites' remaining work, as `atoll stop` does."""
-        run = self.run
+    def _end_in_order(self, invite: Invite) -> Look:
+        """Have the syncer merge the sites' remaining work. Returns its last status, if it runs."""
+        run, look = self.run, NO_SYNCER
         syncer = run.found.get(run.syncer_on, {}).get(SYNCER)
         if syncer is None or syncer.phase != "running":
-            return
+            return look
         self.say("ending the run")
         with suppress(EngineError, RefusedHereError):
-            if self._await_last_round(invite):
+            with run.reaching(invite) as watcher:
+                look = _await_end(watcher, self._is_pointless_to_wait)
+            if look.status.get("phase") == ENDED:
                 self._await_trainers()
+        return look
 
-    def _await_last_round(self, invite: Invite) -> bool:
-        """Returns whether the run has ended."""
-        until_s, merged = time.monotonic() + END_S, 0
-        with self.run.reaching(invite) as watcher:
-            while (look := watcher.look()).status.get("phase") not in (ENDED, "starting", INITIAL):
-                if look.answers and look.status["phase"] != FINISHING:
-                    with suppress(UnreachableError):
-                        ask_to_stop(watcher.invite)
-                if look.status.get("phase") == FINISHING and look.status["merged"] > merged:
-                    until_s, merged = time.monotonic() + END_S, look.status["merged"]
-                is_gone = look.silent_s > 5 and not self._is_syncer_active()
-                if is_gone or look.silent_s > ANSWER_S or time.monotonic() > until_s:
-                    return False
-                time.sleep(4 * POLL_S)
-        return look.status["phase"] == ENDED
+    def _is_pointless_to_wait(self, look: Look) -> bool:
+        has_no_model = look.status.get("phase") in ("starting", INITIAL)
+        return has_no_model or (look.silent_s > 5 and not self._is_syncer_active())
 
     def _is_syncer_active(self) -> bool:
-        run = self.run
-        return not run.is_by_hand and run.state_now(SYNCER, run.syncer_on).is_active
+        return self.run.state_now(SYNCER, self.run.syncer_on).is_active
 
     def _await_trainers(self) -> None:
         """Let the trainers evaluate and save the final model.
@@ -164,9 +206,8 @@ class Teardown:
             raise SettingsError(
                 "the run's model is on its syncer's machine: use this command there"
             )
-        self.say("ending the run")
-        ask_to_stop(invite)
-        self._await_last_round(invite)
+        with self.run.reaching(invite) as watcher:
+            end_and_wait(watcher, self.say)
         until_s = time.monotonic() + ANSWER_S
         while has_syncer(invite):
             if time.monotonic() > until_s:

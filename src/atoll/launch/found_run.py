@@ -20,7 +20,7 @@ from atoll.launch.parts import Places, at_once
 from atoll.launch.up import recorded_places
 from atoll.links.endpoint import find_invite
 from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run.sites import SYNCER
+from atoll.run.sites import HERE, SYNCER
 from atoll.run.watcher import Watcher
 
 
@@ -119,7 +119,8 @@ class FoundRun:
             if not invite.store and self.syncer is not None:
                 address = stack.enter_context(self.places[self.syncer_on].reach(self.syncer.port))
                 invite = replace(invite, addresses=(address,))
-            yield Watcher(invite)
+            is_log_here = self.syncer_on in ("", HERE) and self.folder.invite.exists()
+            yield Watcher(invite, self.folder.blobs() if is_log_here and not invite.store else None)
 
 
 @contextmanager

@@ -224,7 +224,7 @@ class Supervisor:
                 return 0, "the run is over"
             return site.MISTAKE, (
                 "the command has finished, but the run isn't over. Let its loop run for longer "
-                "than the run, or end the run with `atoll stop`"
+                "than the run, or end the run with `atoll down`"
             )
         if attempt.status in (0, site.MISTAKE) and not attempt.has("joining"):
             text = f"the command {ended} without joining the run"

@@ -103,7 +103,7 @@ class FollowedRun:
         tell_evaluation(self._watcher.invite, loss)
 
     def stop(self) -> None:
-        """End the run early, as `atoll stop` does. The loop still gets the final version."""
+        """End the run early. The loop still gets the final version."""
         self._wants_stop = True
 
     def _watch_for_end(self, follower: Follower, is_evaluated: Event) -> None:

@@ -1,4 +1,4 @@
-"""Asks a syncer for the run's status, and sends it the operator's commands, such as `atoll stop`.
+"""Asks a syncer for the run's status, and sends it the operator's commands, such as ending the run.
 
 It isn't an error if the syncer doesn't answer, because it may be restarting. The result then
 contains the last known status, the reason, and how long the syncer has been silent. After a run has

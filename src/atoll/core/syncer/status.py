@@ -181,7 +181,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         share = state.spent / max(1, state.length(run))
         return (
             f"all training loops have ended, but only {share:.0%} of the budget has been merged: "
-            "restart the learners, or end the run with `atoll stop`"
+            "restart the learners, or end the run with `atoll down`"
         )
     if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
         return f"{live} of {settings.quorum} required learners are live"
