@@ -11,6 +11,7 @@ its tunnel (`keeper.py`). `down.py` undoes all that, and brings the results home
         └ torchrun
            └ python       imports a trainer, which gets Atoll's callback      `hooks.py`
                           or steps an optimizer, which is found with its model   `any_loop.py`
+                          and with its loop, whose end gets the final model   `last_lines.py`
 
 The learner and the supervisor talk past the launchers between them (`control/access/site.py`). A
 command either joins the run or is stopped: it never goes on training alone.

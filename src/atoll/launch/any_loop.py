@@ -26,10 +26,13 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, RandomSampler
 
 from atoll.control.access import site
+from atoll.core.plans import SitePlan
+from atoll.core.settings import LARGEST_BUDGET
 from atoll.integrations.trainers import leave_if_told, shuffle_per_learner
+from atoll.launch.last_lines import LastLines, drop_gradients
+from atoll.launch.script_loop import ScriptLoop, read_loop
 from atoll.learner import JoinError, Learner, join
 from atoll.learner.attach import Forwards
-from atoll.learner.errors import TrainingOver
 from atoll.learner.learning_rate import current_learner
 
 T = TypeVar("T")
@@ -37,9 +40,9 @@ MAX_SKIPPED = 20
 """How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
 FOUND = (
     "found %s, trained by %s. Atoll doesn't know this training loop: its learning rate follows its "
-    "own steps, what it saves includes work that isn't merged, and it is ended when the run is "
-    "over, so its last lines may not run. Get the result with `atoll down` or `atoll export`"
+    "own steps, and what it tests or saves on the way includes work that isn't merged"
 )
+WHOLE_LOOP = "the run has no --steps, so each site goes through its whole loop: up to %d steps"
 WRAPPERS = (
     "DataParallel",
     "DeepSpeedEngine",
@@ -83,9 +86,7 @@ class AnyLoop:
             )
         self._trained[optimizer] = trained
         self._num_skipped += 1
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                parameter.grad = None
+        drop_gradients(optimizer)
         is_waiting = any(
             each not in self._trained and _trained_by(each) for each in _all(Optimizer)
         )
@@ -117,13 +118,18 @@ class AnyLoop:
 
     def _take_part(self, models: list[nn.Module], working: list[Optimizer]) -> None:
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        loop = read_loop()
+        plan = _plan_for(loop)
         try:
-            learner = self._learner = join(model, working)
+            learner = self._learner = join(model, working, plan=plan)
         except JoinError as error:  # the script might catch it, and train on alone
             raise SystemExit(f"atoll: {error}") from None
         if learner.data_group.group == 0:
             log.warning(FOUND, _names(models), _names(working))
-        forwards = Forwards(learner)
+            if loop is not None and plan is not None:
+                log.warning(WHOLE_LOOP, loop.num_steps)
+        forwards, last_lines = Forwards(learner), LastLines(learner, model, loop)
+        last_lines.watch(models)
         for watched in models:
             forwards.watch(watched)
 
@@ -132,11 +138,21 @@ class AnyLoop:
             tokens, forwards.tokens = forwards.tokens or 1, 0
             if not learner.step(tokens=tokens, loss=forwards.loss, applied=not self._num_skipped):
                 leave_if_told(learner)
-                learner.close()
-                raise TrainingOver
+                last_lines.run_has_ended()
             self._num_skipped = 0
 
         learner.hooks.append(learner.optimizers[-1].register_step_post_hook(stepped))
+
+
+def _plan_for(loop: ScriptLoop | None) -> SitePlan | None:
+    """The run's length, if `atoll up` wasn't given one: enough for the whole loop at every site.
+
+    A trainer's steps are divided among the sites. But this loop's learning rate follows its own
+    steps, so with a part of them it would never get to the end of its schedule.
+    """
+    if loop is None or loop.num_steps is None or site.NUM_LOOPS not in os.environ:
+        return None
+    return SitePlan(min(LARGEST_BUDGET, loop.num_steps * int(os.environ[site.NUM_LOOPS])))
 
 
 def shuffle_per_site(loader: DataLoader[Any]) -> None:

@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from atoll import __version__
-from atoll.control.access.site import KEEPS_COPY, MISTAKE
+from atoll.control.access.site import MISTAKE, UNDER_UP
 from atoll.launch.node_state import NodeState
 from atoll.run.sites import SYNCER, SiteTable
 
@@ -146,7 +146,7 @@ class PartState(NamedTuple):
 def script_of(part: Part) -> str:
     """The text of `start.sh`."""
     table, atoll = part.table, shlex.join(part.atoll)
-    env = {"PYTHONUNBUFFERED": "1", KEEPS_COPY: "1", **table.env}
+    env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **table.env}
     exports = [f"export {name}={shlex.quote(value)}" for name, value in env.items()]
     if table.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
         exports += [

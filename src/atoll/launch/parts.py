@@ -21,7 +21,7 @@ from atoll.control.access.addresses import Address, is_loopback, parse_address
 from atoll.control.access.invite import Invite, read_invite, text_of, write_invite
 from atoll.control.access.passes import Role
 from atoll.control.access.private import write_private
-from atoll.control.access.site import KEEPS_OFF_HUB
+from atoll.control.access.site import KEEPS_OFF_HUB, NUM_LOOPS
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, engine_at
 from atoll.launch.engines.calls import EngineError
@@ -130,13 +130,17 @@ def bare_parts(
         for key in ("folder", "options"):
             if getattr(table, key) and key not in engine.keys:
                 raise SettingsError(f"{table.name}: `{key}` means nothing on {table.on}: remove it")
-        is_here = table.on == HERE
+        is_here, env = table.on == HERE, dict(table.env)
+        if table in file.sites[1:]:
+            env[KEEPS_OFF_HUB] = "1"
+        if not run.run.budget:
+            env[NUM_LOOPS] = str(run.protocol.M)
         table = replace(
             table,
             nodes=max(table.nodes, table.on.count(",") + 1 if table.on.startswith("ssh:") else 1),
             image=table.image if "image" in engine.keys else "",
             folder=str(engine.folder.root.absolute()) if is_here else table.folder,
-            env=table.env | ({KEEPS_OFF_HUB: "1"} if table in file.sites[1:] else {}),
+            env=env,
             price_per_hour=0.0,  # a new price shouldn't restart a site
         )
         part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))

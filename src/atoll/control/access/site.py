@@ -28,8 +28,9 @@ from atoll.threads import exit_on_crash, new_thread
 INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
 EVENTS, LEAVE_S, CURVE = "ATOLL_EVENTS", "ATOLL_LEAVE_S", "ATOLL_CURVE"
 """Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
-KEEPS_COPY = "ATOLL_KEEPS_COPY"
-"""Set under `atoll up`: keep the model's copy after the run, in case the syncer's disk is lost."""
+UNDER_UP = "ATOLL_UNDER_UP"
+NUM_LOOPS = "ATOLL_NUM_LOOPS"
+"""Set under `atoll up` if the run has no length of its own: how many sites it began with."""
 CLAIMS, KEEPS_OFF_HUB = "ATOLL_CLAIMS", "ATOLL_KEEPS_OFF_HUB"
 """Set under `atoll up` for some sites, see `launch/own_files.py`."""
 MUST_TRAIN = "ATOLL_MUST_TRAIN"
@@ -65,6 +66,11 @@ class SiteEvent(NamedTuple):
 def is_supervised() -> bool:
     """Whether `atoll run` started this process."""
     return EVENTS in os.environ
+
+
+def is_under_up() -> bool:
+    """Whether `atoll up` started this site. Then the run ends when all commands have finished."""
+    return UNDER_UP in os.environ
 
 
 def tell(kind: Kind, text: str = "") -> None:

@@ -419,7 +419,9 @@ def _healed(lost: Lost, learner: LearnerStatus, now: float) -> str:
     is_new_life = learner["incarnation"] != lost.incarnation
     tokens: int = learner["tokens"] + (lost.merged if is_new_life else 0)
     cost_s = round(now - lost.at - (tokens - lost.tokens) * lost.token_s)
-    if is_new_life:
+    if lost.tokens == 0:
+        how = "it hadn't taken a step before"
+    elif is_new_life:
         how = f"restarted; {cost_s} s of training lost" if cost_s > 0 else "restarted"
     else:
         how = f"it took no steps for {cost_s} s" if cost_s > 0 else "it kept training"

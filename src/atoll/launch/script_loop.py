@@ -1,0 +1,191 @@
+"""Reads a script's training loop from its source, at an optimizer's step.
+
+    for epoch in range(1, args.epochs + 1):     14 epochs
+        train(model, loader)                    └ for batch in loader: 938 steps each
+        test(model)
+    torch.save(model.state_dict(), "net.pt")    here the training is behind us
+
+The loop's length is the product of the lengths of all loops around the step. That is too long if
+gradients are accumulated, or the loop breaks off. Then it just ends before the run does. A length
+that is too short would cut the training short, so any loop that can't be measured makes it unknown.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import math
+import operator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cache, lru_cache
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
+
+from torch.utils.data import DataLoader
+
+LOOPS = (
+    ast.For,
+    ast.AsyncFor,
+    ast.While,
+    ast.ListComp,
+    ast.SetComp,
+    ast.DictComp,
+    ast.GeneratorExp,
+)
+NOT_THE_SCRIPT = ("atoll", "torch", "fire", "hydra", "runpy")
+"""Packages whose own loops go over hooks or arguments."""
+SAME_LENGTH = ("enumerate", "tqdm", "track")
+"""Functions that yield as many items as their first argument has."""
+RANGES = ("range", "trange")
+FUNCTIONS: dict[str, Callable[[Any], int]] = {"int": int, "len": len}
+"""The only calls that we repeat in order to learn a length."""
+OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
+    ast.Add: operator.add,
+    ast.Sub: operator.sub,
+    ast.Mult: operator.mul,
+    ast.FloorDiv: operator.floordiv,
+}
+
+
+class _Line(NamedTuple):
+    """What the source says about the line at which a function is."""
+
+    loops: tuple[ast.stmt | ast.expr, ...]
+    """The loops around it, outermost first."""
+    calls_ahead: frozenset[str]
+    """The names of what the function may still call."""
+
+
+@dataclass(frozen=True)
+class ScriptLoop:
+    """The loops around an optimizer's step. See `read_loop`."""
+
+    loops: frozenset[ast.AST]
+    trainers: frozenset[str]
+    """The names of the functions that lead to the step."""
+    num_steps: int | None
+    num_epochs: int
+    """How often the innermost loop runs."""
+    loader: DataLoader[Any] | None
+    """What the innermost loop reads, if it is that, and the number of steps is known."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the calling thread has left the loop, and no further training is in sight."""
+        for frame in _script_frames():
+            line = _line_at(frame.f_code, frame.f_lineno)
+            if line is None or self.loops & {*line.loops} or self.trainers & line.calls_ahead:
+                return False
+        return True
+
+
+def read_loop() -> ScriptLoop | None:
+    """The loop that the calling thread is in. None if there is none, or some source is missing."""
+    frames, loops, collections = list(_script_frames()), [], []
+    for frame in reversed(frames):
+        line = _line_at(frame.f_code, frame.f_lineno)
+        if line is None:
+            return None
+        loops += line.loops
+        collections += [_collection_of(loop, frame) for loop in line.loops]
+    if not loops:
+        return None
+    trainers = frozenset(["step", *(frame.f_code.co_name for frame in frames)])
+    lengths = [_length_of(collection) for collection in collections]
+    num_steps, num_epochs = math.prod(lengths), math.prod(lengths[:-1])
+    innermost = getattr(collections[-1], "iterable", collections[-1])  # inside a progress bar
+    loader = innermost if num_steps and isinstance(innermost, DataLoader) else None
+    return ScriptLoop(frozenset(loops), trainers, num_steps or None, num_epochs, loader)
+
+
+def _script_frames() -> Iterator[FrameType]:
+    frame = inspect.currentframe()
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if module.partition(".")[0] not in NOT_THE_SCRIPT:
+            yield frame
+        frame = frame.f_back
+
+
+@cache
+def _nodes_in(file: str) -> list[ast.stmt | ast.expr]:
+    """The loops and calls in a file, outer ones first. Loops are compared by identity."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(file)))
+    except SyntaxError:  # it is being edited
+        return []
+    return [node for node in ast.walk(tree) if isinstance(node, (*LOOPS, ast.Call))]
+
+
+@lru_cache(maxsize=1024)
+def _line_at(code: CodeType, number: int) -> _Line | None:
+    if not (in_file := _nodes_in(code.co_filename)):
+        return None
+    own_lines = {line for _, _, line in code.co_lines()}  # without the functions defined inside
+    nodes = [node for node in in_file if node.lineno in own_lines]
+    loops = [
+        node
+        for node in nodes
+        if isinstance(node, LOOPS) and node.lineno <= number <= (node.end_lineno or 0)
+    ]
+    first_ahead = loops[0].lineno if loops else number + 1
+    calls = [node for node in nodes if isinstance(node, ast.Call) and node.lineno >= first_ahead]
+    return _Line(tuple(loops), frozenset(map(_name_of, calls)))
+
+
+def _name_of(call: ast.Call) -> str:
+    return ast.unparse(call.func).rpartition(".")[2]
+
+
+def _collection_of(loop: ast.AST, frame: FrameType) -> object:
+    """What a loop goes through. None if that can't be found out without side effects."""
+    if not isinstance(loop, ast.For):
+        return None
+    if _names_in(loop.target) & _names_in(loop.iter):
+        return None  # as in `for epoch in range(epoch)`: the name has another value by now
+    source = loop.iter
+    while isinstance(source, ast.Call) and _name_of(source) in SAME_LENGTH and source.args:
+        source = source.args[0]
+    try:
+        if not (isinstance(source, ast.Call) and _name_of(source) in RANGES):
+            return _value_of(source, frame)
+        limits = [_value_of(limit, frame) for limit in source.args]
+        if len(limits) > 1 and not isinstance(source.args[0], ast.Constant):
+            limits[0] = 0  # a script that resumes from a checkpoint mustn't shorten the run
+        return range(*limits)
+    except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
+        return None
+
+
+def _names_in(node: ast.AST) -> set[str]:
+    return {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
+
+
+def _value_of(expression: ast.expr, frame: FrameType) -> Any:
+    """Work out a simple expression, such as `args.epochs + 1`. Raises ValueError for any other."""
+    match expression:
+        case ast.Constant(value):
+            return value
+        case ast.Name(name):
+            return frame.f_locals[name] if name in frame.f_locals else frame.f_globals[name]
+        case ast.Attribute(owner, name):
+            return getattr(_value_of(owner, frame), name)
+        case ast.Subscript(owner, key):
+            return _value_of(owner, frame)[_value_of(key, frame)]
+        case ast.List(items) | ast.Tuple(items):
+            return [_value_of(item, frame) for item in items]
+        case ast.BinOp(left, sign, right) if type(sign) in OPERATORS:
+            return OPERATORS[type(sign)](_value_of(left, frame), _value_of(right, frame))
+        case ast.Call(ast.Name(name), [argument], []) if name in FUNCTIONS:
+            return FUNCTIONS[name](_value_of(argument, frame))
+    raise ValueError(expression)
+
+
+def _length_of(collection: Any) -> int:
+    """0 if it has none."""
+    try:
+        return len(collection)
+    except (TypeError, NotImplementedError, OverflowError):
+        return 0

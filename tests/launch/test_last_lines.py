@@ -1,0 +1,76 @@
+"""Under `atoll up`, what a plain script saves after its loop is the run's final model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from cli.served import SRC, command
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+SCRIPT = """
+import os, time, torch
+from torch import nn
+name = os.environ["ATOLL_NAME"]
+torch.manual_seed(0)
+model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 8))
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+loader = torch.utils.data.DataLoader(torch.randn(1600, 8), 32, shuffle=True)
+
+def train():
+    model.train()
+    losses = []
+    for rows in loader:
+        optimizer.zero_grad()
+        losses.append((model(rows) - 2 * rows).square().mean())
+        losses[-1].backward()
+        optimizer.step()
+        time.sleep(0.01 if name == "here" else 0.02)
+    return sum(losses) / len(losses)
+
+@torch.inference_mode()
+def test():
+    model.eval()
+    return [(model(rows) - 2 * rows).square().mean().item() for rows in loader]
+
+for epoch in range(8):
+    train()
+    test()
+torch.save({"losses": test(), "weights": model.state_dict()}, f"{name}.pt")
+torch.save(model, f"{name}-whole.pt")
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(SRC))
+
+
+def up(script: str, *options: object) -> int:
+    Path("train.py").write_text(script)
+    sites = ("--site", "here", "--site", "here")
+    return command("up", "--name", "reef", *sites, *options, "--", "python", "train.py")
+
+
+@pytest.mark.parametrize("options", [(), ("--steps", 300)], ids=["loop ends first", "run does"])
+def test_script_saves_the_final_model(options: tuple[object, ...]) -> None:
+    assert up(SCRIPT, *options) == 0
+    assert command("down", "reef") == 0
+    export = load_file("reef-model/model.safetensors")
+    for name in ("here", "here-2"):
+        saved = torch.load(f"{name}.pt")
+        assert len(saved["losses"]) == 50 and max(saved["losses"]) < 0.5  # at first it is over 4
+        floats = {key: value for key, value in export.items() if value.is_floating_point()}
+        assert "1.running_mean" in floats
+        torch.testing.assert_close({key: saved["weights"][key] for key in floats}, floats)
+
+
+def test_up_says_if_the_last_lines_cannot_run(capsys: pytest.CaptureFixture[str]) -> None:
+    assert up(SCRIPT.replace("for epoch in range(8)", "while True"), "--steps", 200) == 0
+    said = " ".join(capsys.readouterr().err.split())
+    assert "its last lines don't run. Get the model with `atoll down`" in said
+    assert not Path("here.pt").exists()
