@@ -31,7 +31,7 @@ DEBIAN, KUBERNETES, SKY = HOME / "debian", HOME / "kubernetes", HOME / "sky"
 PACKAGES = (
     "openssh-server,openssh-client,slurm-wlm,containerd,runc,containernetworking-plugins,iptables,"
     "iproute2,procps,busybox-static,python3,libsqlite3-0,libffi8,libreadline8,libncursesw6,"
-    "openssl,ca-certificates"
+    "openssl,ca-certificates,cron,systemd"
 )
 _PACKAGES = [each for each in sys.path if each.endswith("-packages") and Path(each).is_dir()]
 _PROGRAMS = str(Path(sys.executable).with_name("weed").resolve().parent)

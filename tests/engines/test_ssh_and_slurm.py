@@ -4,6 +4,7 @@ nodes can only reach them through the login node.
 
 from __future__ import annotations
 
+import re
 import subprocess
 
 import pytest
@@ -14,6 +15,11 @@ from lab import ACTIVATE, Lab, ip_of, wait_until
 __all__ = ["lab"]  # a fixture
 pytestmark = needs()
 KILL_TRAINER = "pkill -KILL -u u -f '[p]ython3? (-u )?train.py'"
+START_SYSTEMD = """install -d -o u /run/user/1000 /sys/fs/cgroup/user
+echo $$ >/sys/fs/cgroup/user/cgroup.procs; chown -R u /sys/fs/cgroup/user
+HOME=/home/u XDG_RUNTIME_DIR=/run/user/1000 setsid setpriv --reuid=u --regid=u --clear-groups \\
+    /lib/systemd/systemd --user >/tmp/systemd.log 2>&1 &"""
+"""What the machine's own systemd does at boot for a user who lingers."""
 
 
 @pytest.fixture(scope="module")
@@ -142,6 +148,33 @@ def test_ctrl_c_only_detaches_and_a_site_without_its_syncer_ends(user: User) -> 
     assert "can't write" in user.atoll("down reef --out /etc/model", 1)
     assert "stopped" in user.atoll("logs reef"), "nothing was deleted"
     user.atoll("down reef --discard")
+    assert_nothing_is_left(user)
+
+
+def test_machines_that_reboot_come_back_with_cron_and_with_systemd(user: User) -> None:
+    a, b = user.lab["a"], user.lab["b"]
+    a.run("printf '# mine\\n\\n0 0 1 1 * true\\n' | crontab -")
+    own_lines = a.run("crontab -l")
+    a.root("cron")
+    b.root("mkdir -p /var/lib/systemd/linger /run/systemd/system; touch /var/lib/systemd/linger/u")
+
+    def reboot() -> None:
+        for machine in (a, b):
+            machine.root("pkill -KILL -u u; pkill -KILL cron || true")
+        a.root("sleep 1; rm -f /run/crond.*; cron")
+        b.root(START_SYSTEMD)
+
+    try:
+        user.up(HEAD + site("a", "ssh://a") + site("b", "ssh://b"))
+        user.after("both machines reboot", reboot, "a", "b")
+        assert re.search(r"reef \w+ 0% .*syncer", user.atoll("ls"))
+        assert "finished" in user.atoll("down reef --only-stop")
+        assert re.search(r"reef finished 0% nothing", user.atoll("ls"))
+        user.atoll("down reef")
+    finally:
+        a.root("pkill cron || true")
+        b.root("pkill -KILL systemd || true; rm -rf /var/lib/systemd/linger")
+    assert user.has_learned() and a.run("crontab -l") == own_lines
     assert_nothing_is_left(user)
 
 

@@ -177,11 +177,12 @@ class User:
 
 
 def leftovers(machine: Machine) -> str:
-    """The user's processes, the folder of the runs, and lent keys."""
+    """The user's processes, the folder of the runs, lent keys, and what would start at boot."""
     return machine.root(
         """pgrep -au u | grep -v 'sshd: u@notty\\|defunct' || true
         ls -d /home/u/.atoll 2>/dev/null || true
-        grep -s atoll /home/u/.ssh/authorized_keys || true"""
+        grep -s atoll /home/u/.ssh/authorized_keys /var/spool/cron/crontabs/u || true
+        find /home/u/.config -name 'atoll*' 2>/dev/null || true"""
     )
 
 

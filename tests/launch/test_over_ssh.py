@@ -55,6 +55,10 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
 ) -> None:
     up = (*UP, "--steps", 800, "--", "python", "train.py")
     assert command(*up) == 0
+    capsys.readouterr()
+    assert command("ls", "--json") == 0
+    (listed,) = json.loads(capsys.readouterr().out)["runs"]
+    assert (listed["state"], listed["progress"]) == ("finished", 1.0)
     for name in "ab":
         (boxes / name / "mirror-is-down").touch()
     assert command("export", "reef", "--out", "from-disk") == 0

@@ -20,6 +20,7 @@ START = f"""
     mount --bind "$0/passwd" /etc/passwd
     mount --bind "$0/etc" /etc/ssh
     mount -t tmpfs run /run
+    [ ! -d /var/spool/cron ] || mount -t tmpfs cron /var/spool/cron
     mkdir /run/sshd
     exec {SSHD} -De -oUsePAM=no -oStrictModes=no -oPidFile=none -oListenAddress=127.0.0.1:$1
 """

@@ -40,6 +40,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
     "Start here": {
         "demo": "Train on three learners, kill one, and watch the run heal.",
         "up": "Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.",
+        "ls": "List the runs in this folder, and what is still running.",
         "watch": "Show how a run is doing, and what to do if something is wrong.",
         "logs": "Show what a site or the syncer of `atoll up` has printed.",
         "down": "End a run, fetch its model and files, and remove what Atoll has made.",

@@ -82,27 +82,34 @@ def data_seen(status: Status) -> list[str]:
 
 
 def figures(status: Status) -> list[str]:
-    """Learners and merges, then tokens and traffic, in lines of up to 80 columns."""
+    """Learners and merges, then work and traffic, in lines of up to 80 columns."""
     if "tally" not in status:
         return []
     health, counts, merges = status["health"], status["counts"], status["tally"]["merges"]
     if status["phase"] == "ended":
         merged = f"{short_count(status['merged'])} tokens in {merges} merges"
+        if status.get("budget_steps"):
+            merged = f"{short_count(status['merged_steps'])} steps in {merges} merges"
         return [f"{merged}, {share_merged(status)} of those trained", *data_seen(status)]
     expected = max(status["registered"], status.get("expected", 0))
     who = f"{status['live']} of {expected} learners live, {merges} merges"
     if merges:
         who += f" (with {health['participation']:.0%} of live learners on average)"
-    what = (
-        f"{short_count(status['trained'])} tokens, {share_merged(status)} merged, "
-        f"{short_count(round(health['tokens_per_s']))}/s; "
-        f"{mega(counts['bytes_in'])} up, {mega(counts['bytes_out'])} down"
-    )
+    what = f"{_work(status)}; {mega(counts['bytes_in'])} up, {mega(counts['bytes_out'])} down"
     if status.get("cost"):
         what += f", cost {status['cost']:.2f}"
     if status["repeated_items"]:
         what += f"; {status['repeated_items']:,} items repeated"
     return [who, what]
+
+
+def _work(status: Status) -> str:
+    """How much was trained, in the run's own unit. Its "tokens" may be images, or rows."""
+    if status.get("budget_steps"):
+        steps = short_count(status["merged_steps"])
+        return f"{steps} steps merged, {share_merged(status)} of those trained"
+    rate = short_count(round(status["health"]["tokens_per_s"]))
+    return f"{short_count(status['trained'])} tokens, {share_merged(status)} merged, {rate}/s"
 
 
 def truncated(line: str) -> Text:

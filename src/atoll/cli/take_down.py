@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from functools import partial as bound
 from pathlib import Path
 
 import typer
@@ -15,7 +14,10 @@ from atoll.launch.down import Teardown, WantedExport, end_and_wait
 from atoll.launch.found_run import FoundRun
 from atoll.run.watcher import Look, watcher_at
 
-warn = bound(print, file=sys.stderr)
+
+def warn(text: str) -> None:
+    """Print to standard error."""
+    print(text, file=sys.stderr)
 
 
 def stop(found: FoundRun, as_json: bool) -> None:

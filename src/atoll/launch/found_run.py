@@ -19,7 +19,7 @@ from atoll.launch.part import Part, PartState
 from atoll.launch.parts import Places, at_once
 from atoll.launch.up import recorded_places
 from atoll.links.endpoint import find_invite
-from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.run_folder import RunFolder, folders_here, invite_at
 from atoll.run.sites import HERE, SYNCER
 from atoll.run.watcher import Watcher
 
@@ -58,10 +58,12 @@ class FoundRun:
             self.syncer_on = self.syncer.table.on
             self._look([self.syncer_on, *self.syncer.places])
         if not (any(self.found.values()) or self.left or self.folder.invite.exists()):
+            others = [folder.root.name for folder in folders_here()]
             raise SettingsError(
                 f"there is no run {self.name!r} in {self.folder.root}"
                 + "".join(f" or on {on}" for on in self.found)
                 + ": pass its file, its --dir, or the place of its syncer with --site"
+                + (f". The runs here are: {', '.join(others)}" if others else "")
             )
 
     def _look(self, places: Iterable[str]) -> None:

@@ -31,6 +31,7 @@ from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.launch import parts as making
+from atoll.launch.advice import under_up
 from atoll.launch.engines import USE_BUCKET
 from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.here import Here
@@ -119,7 +120,7 @@ class Launch:
     def say(self, name: str, what: str, output: str = "") -> None:
         """Add an incident."""
         at_s = time.monotonic() - self.began_s
-        self.progress.incidents.append(Incident(at_s, name, what, output))
+        self.progress.incidents.append(Incident(at_s, name, under_up(what), output))
 
     def render(self) -> str:
         """What would be started. This contacts nothing."""
@@ -446,7 +447,9 @@ class Launch:
         else:  # its script has printed the reason
             ours = [line for line in log.splitlines() if "atoll: " in line]
             why = state.why or last_line(ours[-1] if ours else log) or "it has stopped"
-        return EngineError(f"{name} ({self.parts[name].table.on}): {why}", crash_in(log, why))
+        return EngineError(
+            f"{name} ({self.parts[name].table.on}): {under_up(why)}", crash_in(log, why)
+        )
 
     def _take_back(self) -> Iterator[Progress]:
         """Stop what this call has started. Remove a new run too, if it has merged nothing."""
@@ -548,6 +551,8 @@ class Launch:
         """Ask the syncer, and the engines that are due. Returns the places that have answered."""
         assert self._watcher is not None
         status, had_ended = self._watcher.look().status, self.has_ended
+        if "health" in status:
+            status["health"]["why"] = under_up(status["health"]["why"])
         self.progress.status = status or self.progress.status
         if self.has_ended and not had_ended:
             self._looked_s.clear()  # sites that are starting get stopped, so see which still are

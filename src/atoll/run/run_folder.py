@@ -390,6 +390,13 @@ def folder_named(name: str) -> RunFolder:
     return older if older.invite.exists() else RunFolder(RUNS / name)
 
 
+def folders_here() -> list[RunFolder]:
+    """The folders of the runs that were created in the working folder, with `up` or `init`."""
+    roots = [root for parent in (RUNS, Path("runs"), Path()) for root in sorted(parent.glob("*/"))]
+    # os.path doesn't raise for another user's folder.
+    return [folder for folder in map(RunFolder, roots) if os.path.exists(folder.secret)]  # noqa: PTH110
+
+
 def invite_at(path: Path) -> Invite:
     """Read the invite from a file, run folder or bucket. If the folder contains the run's secret,
     the invite gets operator rights.

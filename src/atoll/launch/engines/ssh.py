@@ -1,7 +1,7 @@
 """Parts on machines that `ssh` reaches. They need Linux and Bash, but no root and no open port.
 
 A part's processes carry its folder in their environment. That is how they are found again, even if
-their parent was killed. After a reboot, `atoll up` has to be repeated.
+their parent was killed. After a reboot, cron or systemd starts it again (`reboot.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from atoll.control.access.addresses import Address, is_loopback
 from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
 from atoll.launch.engines.calls import EngineError, call
 from atoll.launch.engines.part_files import PartFiles
+from atoll.launch.engines.reboot import REMOVE_AT_BOOT, add_at_boot
 from atoll.launch.engines.shell import Shell
 from atoll.launch.node_state import STATE
 from atoll.launch.part import STOP_S, Part, PartState, SshTunnel, script_of
@@ -71,11 +72,11 @@ class Ssh(Engine):
         master = self._server[0] if self._nodes[1:] else ""
         for rank, node in enumerate(self._nodes):
             where = f"NODE_RANK={rank} MASTER_ADDR={quote(master)}" if master else ""
-            code = f"""[ -z "$({MAIN})" ] || exit 0
+            start = f"""[ -z "$({MAIN})" ] || exit 0
                 cd "$part" && rm -f ended {STATE} && echo {part.stamp} >stamp || exit
-                ATOLL_PART=$part {where} setsid bash "$part/start.sh" >>log 2>&1 </dev/null &
-                while kill -0 $! 2>/dev/null && [ -z "$({MAIN})" ]; do sleep 0.1; done"""
-            node.run(code, part.name)
+                ATOLL_PART=$part {where} setsid bash "$part/start.sh" >>log 2>&1 </dev/null &"""
+            wait = f'while kill -0 $! 2>/dev/null && [ -z "$({MAIN})" ]; do sleep 0.1; done'
+            node.run("\n".join([add_at_boot(start), start, wait]), part.name)
 
     def look(self) -> dict[str, PartState]:
         found: dict[str, PartState] = {}
@@ -96,7 +97,7 @@ class Ssh(Engine):
         tell = f"for pid in $({MAIN}); do kill -- -$pid || kill $pid; done 2>/dev/null; true"
         wait = f"""while [ -n "$({MAIN})" ] && [ $SECONDS -lt {STOP_S} ]; do sleep 0.3; done
             kill -KILL $({ALL}) 2>/dev/null; true"""
-        for code in (tell, wait):
+        for code in (tell, wait, REMOVE_AT_BOOT):
             for node in self._nodes:
                 node.run(code, name)
 

@@ -1,0 +1,70 @@
+"""`atoll ls`: list the runs in this folder."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import typer
+from rich.table import Table
+from rich.text import Text
+
+from atoll.cli import is_users_mistake
+from atoll.cli.headline import COLOURS
+from atoll.cli.output import AsJson, page, print_json
+from atoll.launch.overview import Overview, overview_of
+from atoll.launch.parts import at_once
+from atoll.run.run_folder import RunFolder, folders_here
+
+
+def ls(as_json: AsJson = False) -> None:
+    """List the runs in this folder, and what is still running.
+
+    This asks each run's machines. If one doesn't answer, the exit code is 1. A run that is "off"
+    isn't finished, and nothing of it is running.
+    """
+    runs = at_once(_overview_or_error, folders_here())
+    if as_json:
+        print_json({"command": "ls", "runs": [_plain(run) for run in runs]})
+    elif runs:
+        page().print(_table(runs))
+    else:
+        print("there are no runs in this folder: `atoll up` starts one")
+    for run in runs:
+        for place, why in run.unreachable.items():
+            print(f"atoll: {run.name}: can't look at {place}: {why}", file=sys.stderr)
+    if any(run.unreachable for run in runs):
+        raise typer.Exit(1)
+
+
+def _overview_or_error(folder: RunFolder) -> Overview:
+    """A damaged run, or one whose bucket is away, mustn't hide the others."""
+    try:
+        return overview_of(folder)
+    except Exception as error:
+        if not is_users_mistake(error):
+            raise
+        return Overview(folder.root.name, folder.root, "unknown", {}, [], {"the run": str(error)})
+
+
+def _plain(run: Overview) -> dict[str, Any]:
+    return {
+        "run": run.name,
+        "folder": str(run.folder),
+        "state": run.state,
+        "progress": run.status.get("health", {}).get("progress"),
+        "cost": run.status.get("cost"),
+        "running": run.running,
+        "unreachable": run.unreachable,
+    }
+
+
+def _table(runs: list[Overview]) -> Table:
+    table = Table("run", "state", "progress", "cost", "running", box=None, pad_edge=False)
+    for run in map(_plain, runs):
+        progress = "" if run["progress"] is None else f"{run['progress']:.0%}"
+        cost = f"{run['cost']:.2f}" if run["cost"] else ""
+        running = [*run["running"], *(f"? ({place})" for place in run["unreachable"])]
+        state = Text(run["state"], style=COLOURS.get(run["state"], ""))
+        table.add_row(run["run"], state, progress, cost, Text(", ".join(running) or "nothing"))
+    return table

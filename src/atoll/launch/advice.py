@@ -1,0 +1,26 @@
+"""Rewords advice for the user of `atoll up`.
+
+The syncer and the learners give advice for a run that was started by hand, and don't know better.
+Under `up`, the same things are done by changing its command line, and repeating it.
+"""
+
+from __future__ import annotations
+
+import re
+
+UNDER_UP = {
+    r"atoll retire RUN ([\w-]+)": r"repeat this command without \1",
+    r"start a new run with `atoll init FOLDER`": "start a new run with --new",
+    r"--steps on the command line that creates it, or budget_steps in its run file": "add --steps",
+    r"restart the (learners|syncer)": "repeat this command",
+    r"`atoll export`( or `atoll down`)?": "`atoll down`",
+    r"check that `atoll syncer` is running there \(.*?\), and that": "check that",
+    r" \(is `atoll syncer` running\?\)": "",
+}
+
+
+def under_up(text: str) -> str:
+    """A sentence, as `atoll up` says it."""
+    for by_hand, advice in UNDER_UP.items():
+        text = re.sub(by_hand, advice, text)
+    return text

@@ -1,0 +1,30 @@
+"""The advice that `atoll up` shows is for `atoll up`."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from atoll.core.plans import NO_LENGTH
+from atoll.core.syncer.causes import MISSING, sentence
+from atoll.launch.advice import under_up
+from atoll.launch.last_lines import CUT_OFF, NOT_MERGED
+from atoll.launch.supervisor import OVER_ALREADY
+from atoll.learner.run_terms import CHECK_SYNCER
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        sentence(MISSING, ["box-2"]),
+        NO_LENGTH.sentence,
+        CHECK_SYNCER,
+        OVER_ALREADY,
+        CUT_OFF,
+        NOT_MERGED,
+    ],
+)
+def test_no_command_for_runs_by_hand_is_named(text: str) -> None:
+    assert under_up(text) != text
+    assert {*re.findall(r"atoll (\w+)", under_up(text))} <= {"up", "down"}
