@@ -69,6 +69,20 @@ def test_script_saves_the_final_model(options: tuple[object, ...]) -> None:
         torch.testing.assert_close({key: saved["weights"][key] for key in floats}, floats)
 
 
+def test_script_can_go_back_to_its_best_checkpoint() -> None:
+    script = SCRIPT.replace(
+        "for epoch in range(8)", "best = copy.deepcopy(model)\nfor epoch in (0, 1)"
+    )
+    script = script.replace(
+        "torch.save({", "model.load_state_dict(best.state_dict())\ntorch.save({"
+    )
+    assert up(f"import copy\n{script}") == 0
+    assert command("down", "reef") == 0
+    assert min(torch.load("here.pt")["losses"]) > 2, "it is the untrained one"
+    best, export = torch.load("here.pt")["weights"], load_file("reef-model/model.safetensors")
+    assert (best["2.weight"] - export["2.weight"]).abs().max() > 0.1
+
+
 def test_up_says_if_the_last_lines_cannot_run(capsys: pytest.CaptureFixture[str]) -> None:
     assert up(SCRIPT.replace("for epoch in range(8)", "while True"), "--steps", 200) == 0
     said = " ".join(capsys.readouterr().err.split())

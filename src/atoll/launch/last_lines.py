@@ -82,6 +82,8 @@ class LastLines:
         for model in models:
             model.register_forward_pre_hook(_ModelHook(self._before_forward))
             model.register_state_dict_pre_hook(_ModelHook(self._before_use))
+            # A script that goes back to its best checkpoint must get that, and not send it as work.
+            model.register_load_state_dict_pre_hook(_ModelHook(self._before_use))
         save = torch.save
 
         @wraps(save)
@@ -109,7 +111,7 @@ class LastLines:
             self._before_use()
 
     def _before_use(self) -> None:
-        """The model is about to be evaluated or saved. After the loop, wait for the final one."""
+        """Before an evaluation, a save or a load: after the loop, wait for the final model."""
         if self._is_settled or threading.current_thread() is not self._thread:
             return
         is_crashing = sys.exception() is not None  # as in a `finally` that saves a checkpoint
