@@ -79,11 +79,12 @@ class LastLines:
         if has_ranks or not site.is_under_up():
             return
         # These hooks stay, because the learner closes while torch goes through them.
+        hook = _ModelHook(self._before_use)
         for model in models:
             model.register_forward_pre_hook(_ModelHook(self._before_forward))
-            model.register_state_dict_pre_hook(_ModelHook(self._before_use))
+            model.register_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
             # A script that goes back to its best checkpoint must get that, and not send it as work.
-            model.register_load_state_dict_pre_hook(_ModelHook(self._before_use))
+            model.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
         save = torch.save
 
         @wraps(save)

@@ -83,7 +83,7 @@ def _saved_status(run: FoundRun, invite: Invite) -> Status:
     with suppress(EngineError), TemporaryDirectory() as copy:
         for node in run.places[run.syncer_on].files(SYNCER):
             files = [file for file in node.listed() if file.path.parent in documents]
-            node.download({file: copy / file.path.relative_to(log) for file in files})
+            node.download({file: Path(copy, file.path.relative_to(log)) for file in files})
         return _status_in(store_at(copy))
     return {}
 

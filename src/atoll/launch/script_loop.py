@@ -83,7 +83,9 @@ class ScriptLoop:
 
 def read_loop() -> ScriptLoop | None:
     """The loop that the calling thread is in. None if there is none, or some source is missing."""
-    frames, loops, collections = list(_script_frames()), [], []
+    frames = list(_script_frames())
+    loops: list[ast.AST] = []
+    collections: list[object] = []
     for frame in reversed(frames):
         line = _line_at(frame.f_code, frame.f_lineno)
         if line is None:
