@@ -6,11 +6,13 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from atoll.chaos.network import Links
 from atoll.chaos.proxy import CREDIT_S, Direction, Shape
+from syncer.client import until
 
 LIMIT_S = 20.0
 """No wait in these tests takes longer."""
@@ -221,3 +223,18 @@ def test_link_process_ends_quietly_with_its_parent(
         except ConnectionResetError:
             pass
     assert not capfd.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")
+def test_connection_that_the_syncer_has_closed_is_let_go() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as syncer:
+        links = Links(syncer.getsockname()[1], 1)
+        links.open()
+        with closing(links):
+            descriptors = Path(f"/proc/{links.pid}/fd")
+            num_before = len(list(descriptors.iterdir()))
+            with socket.create_connection(("127.0.0.1", links.ports[0]), LIMIT_S) as idle:
+                syncer.accept()[0].close()
+                assert idle.recv(1) == b""
+                until(lambda: len(list(descriptors.iterdir())) == num_before, "both ends closed")

@@ -38,6 +38,9 @@ RESEND_S = 0.2
 """How long a lost packet delays its connection."""
 CREDIT_S = 0.005
 """When a sleep overshoots, the speed limit makes up for at most this much lost time."""
+LINGER_S = 10.0
+"""How long a learner may go on sending after the syncer has closed its side. It only notices the
+end of an idle connection when it uses that again, and until then we would hold two descriptors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,9 +128,13 @@ class ProxiedLink:
             return
         ends = [near, far]
         self._connections.append(ends)
-        await asyncio.gather(
-            _pump(reader, far, self.up, ends), _pump(answers, near, self.down, ends)
-        )
+
+        async def pump_answers() -> None:
+            await _pump(answers, near, self.down, ends)
+            if len(ends) == 2:  # otherwise it is half-open, and the learner mustn't notice
+                asyncio.get_running_loop().call_later(LINGER_S, near.close)
+
+        await asyncio.gather(_pump(reader, far, self.up, ends), pump_answers())
         self._connections.remove(ends)
         near.close()
         far.close()
