@@ -41,7 +41,8 @@ def test_runs_are_listed_even_beside_a_damaged_one(capsys: pytest.CaptureFixture
     assert "over finished 100% 12.50 nothing" in " ".join(capsys.readouterr().out.split())
 
 
-def test_mistyped_name_lists_the_runs(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("name", ["down", "watch"])
+def test_mistyped_name_lists_the_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert command("init", "reef") == 0
-    assert command("down", "reff") == 2
+    assert command(name, "reff") == 2
     assert "The runs here are: reef" in capsys.readouterr().err

@@ -17,12 +17,18 @@ def _run_argument(text: str) -> Any:
     """An argument that is a path, or else the name of a run that `atoll up` has started."""
 
     def resolve(path: Path) -> Path:
-        from atoll.run.run_folder import RunFolder, folder_named  # deferred: --help must be quick
+        # Deferred, because --help must be quick.
+        from atoll.core.settings import SettingsError
+        from atoll.run.run_folder import RunFolder, folder_named, folders_here
 
         if len(path.parts) != 1 or path.is_file() or RunFolder(path).invite.exists():
             return path
         named = folder_named(path.name)
-        return named.root if named.invite.exists() else path
+        if named.invite.exists():
+            return named.root
+        if not path.exists() and (others := [folder.root.name for folder in folders_here()]):
+            raise SettingsError(f"there is no run {path}. The runs here are: {', '.join(others)}")
+        return path
 
     return typer.Argument(help=text, callback=resolve)
 

@@ -43,6 +43,10 @@ FOUND = (
     "own steps, and what it tests or saves on the way includes work that isn't merged"
 )
 WHOLE_LOOP = "the run has no --steps, so each site goes through its whole loop: up to %d steps"
+PART_OF_LOOP = (
+    "the run is shorter than this loop's %d steps. If the learning rate has a schedule, that will "
+    "be cut off, which harms the model: then shorten the loop instead"
+)
 WRAPPERS = (
     "DataParallel",
     "DeepSpeedEngine",
@@ -128,6 +132,8 @@ class AnyLoop:
             log.warning(FOUND, _names(models), _names(working))
             if loop is not None and plan is not None:
                 log.warning(WHOLE_LOOP, loop.num_steps)
+            elif loop is not None and 0 < learner.run_steps < (loop.num_steps or 0):
+                log.warning(PART_OF_LOOP, loop.num_steps)
         forwards, last_lines = Forwards(learner), LastLines(learner, model, loop)
         last_lines.watch(models)
         for watched in models:

@@ -44,6 +44,10 @@ CUT_OFF = (
     "the run is over, so the command is ended here, and its last lines don't run. Get the model "
     "with `atoll export`"
 )
+SKIPPING = (
+    "the run is over, so the loop's remaining epochs are skipped. What they print isn't training, "
+    "and the last lines get the final model"
+)
 NOT_MERGED = (
     "the loop has ended before the run, so what the command has tested or saved isn't the merged "
     "model. Get that with `atoll export`"
@@ -104,7 +108,7 @@ class LastLines:
         if loop is None or loop.loader is None or loop.num_epochs > MOST_EPOCHS or is_deepspeed:
             self._learner.close()
             _cut_off()
-        log.info("the run is over: skipping the rest of the loop, with the final model")
+        log.warning(SKIPPING)
         _SkippedEpochs(self._learner, self._model, loop.loader, loop.num_epochs).start()
 
     def _before_forward(self) -> None:
