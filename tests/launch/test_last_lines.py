@@ -41,6 +41,7 @@ for epoch in range(8):
     test()
 torch.save({"losses": test(), "weights": model.state_dict()}, f"{name}.pt")
 torch.save(model, f"{name}-whole.pt")
+torch.export.export(model, (torch.randn(4, 8),))
 """
 
 

@@ -72,7 +72,7 @@ class LastLines:
 
     def __init__(self, learner: Learner, model: nn.Module, loop: ScriptLoop | None) -> None:
         self._learner, self._model, self._loop = learner, model, loop
-        self._thread = threading.current_thread()
+        self._trainer = _this_thread()
         self._is_settled = False
         """Whether it is decided which model the last lines get."""
 
@@ -82,10 +82,11 @@ class LastLines:
         has_ranks = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
         if has_ranks or not site.is_under_up():
             return
-        # These hooks stay, because the learner closes while torch goes through them.
         hook = _ModelHook(self._before_use)
         for model in models:
-            model.register_forward_pre_hook(_ModelHook(self._before_forward))
+            handle = model.register_forward_pre_hook(_ModelHook(self._before_forward))
+            self._learner.hooks.append(handle)  # it would be in the way of `torch.jit.script`
+            # The other hooks stay, because the learner closes while torch goes through them.
             model.register_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
             # A script that goes back to its best checkpoint must get that, and not send it as work.
             model.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
@@ -117,7 +118,7 @@ class LastLines:
 
     def _before_use(self) -> None:
         """Before an evaluation, a save or a load: after the loop, wait for the final model."""
-        if self._is_settled or threading.current_thread() is not self._thread:
+        if self._is_settled or _this_thread() != self._trainer:
             return
         is_crashing = sys.exception() is not None  # as in a `finally` that saves a checkpoint
         if self._loop is not None and not is_crashing and self._loop.is_behind:
@@ -144,6 +145,10 @@ class LastLines:
         if not (self._is_settled or self._learner.is_closed or has_crashed):
             log.warning(NOT_MERGED)
         self._is_settled = True
+
+
+def _this_thread() -> tuple[int, int]:
+    return os.getpid(), threading.get_ident()  # a forked process has its parent's thread ID
 
 
 def _cut_off() -> NoReturn:
