@@ -171,6 +171,19 @@ def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
     assert command("down", "reef") == 0
 
 
+def test_crash_right_after_the_first_steps_is_healed(capsys: pytest.CaptureFixture[str]) -> None:
+    """The status in a store is only saved now and then, so it never shows those steps."""
+    fails_once = (
+        "    if (count := globals().get('count', 0) + 1) == 3 and not os.path.exists('failed'):\n"
+        "        os.mkdir('failed'); os._exit(1)\n"
+    )
+    Path("train.py").write_text(Path("train.py").read_text() + fails_once)
+    up = ("up", "--name", "reef", "--at", Path("shared").absolute(), "--steps", 300)
+    assert command(*up, "--site", "here", "--", "python", "train.py") == 0
+    assert "here has crashed" in " ".join(capsys.readouterr().err.split())
+    assert command("down", "reef") == 0
+
+
 def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
     pytest.importorskip("transformers")
     trainer = Path(__file__).with_name("stops_early.py").read_text()

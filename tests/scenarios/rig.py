@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Literal
 
 from atoll.run.run_file import dump
-from atoll.run.run_folder import FolderBusyError, RunFolder, free_port
+from atoll.run.run_folder import free_port
 from atoll.store.places import store_at
 from leftovers import processes_of
 from s3_server import s3_server
@@ -195,21 +195,10 @@ class Rig:
             self._let_it_run()
             (self.home / "late").touch()
             self.wait("the late sites", lambda: all(witness.lives_of(site.name) for site in sites))
-        if self.scenario.kills:  # until then, `up` takes a crash for a mistake in the command
-            self.wait("`atoll up` to see the first steps", self._has_started)
         for victim in self.scenario.kills:
             self._let_it_run()
             self._kill_and_await(victim)
         (self.home / "brake").unlink()
-
-    def _has_started(self) -> bool:
-        """`up` locks the run's folder while it starts the run. One started by hand isn't there."""
-        folder = RunFolder(self.home / "work/.atoll/runs" / RUN)
-        if not folder.root.exists():
-            return True
-        with suppress(FolderBusyError), folder.locked():
-            return True
-        return False
 
     def _let_it_run(self) -> None:
         (self.home / "brake").unlink()

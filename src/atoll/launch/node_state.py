@@ -23,6 +23,8 @@ class NodeState(msgspec.Struct, frozen=True):
     stage: Literal["setting_up", "unreachable", "starting", "running", "restarting"] = "setting_up"
     why: str = ""
     """Why the syncer is unreachable, or how the command last ended."""
+    has_stepped: bool = False
+    """Whether the command has taken a step. The run's status may say so many seconds later."""
     num_crashes: int = 0
     """How often the command has failed by itself: not by a signal, or for lack of a syncer."""
     warnings: tuple[str, ...] = ()

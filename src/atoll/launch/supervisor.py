@@ -295,6 +295,8 @@ class Supervisor:
         new = [event.text for event in attempt.events if event.kind == "warning"]
         warnings = tuple(dict.fromkeys([*self._report.state.warnings, *new]))
         self._report.update(warnings=warnings[:MOST_WARNINGS])
+        if attempt.has("stepped"):
+            self._report.update(has_stepped=True)
 
     def _watch(self, process: subprocess.Popen[bytes], events: Path, attempt: Attempt) -> None:
         """Wait until the command exits, has to be stopped, or takes too long to begin."""

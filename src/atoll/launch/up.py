@@ -428,8 +428,10 @@ class Launch:
                     if state.node.stage != "unreachable":
                         reached_s[name] = time.monotonic()
                     is_cut_off = time.monotonic() > reached_s[name] + CUT_OFF_S
-                    if is_cut_off or state.node.num_crashes or not state.is_active:
+                    cannot_start = state.node.num_crashes and not state.node.has_stepped
+                    if is_cut_off or cannot_start or not state.is_active:
                         raise self._failure(name)
+                    self._news.show_first_crash(name, state.node)
                     self.progress.last_lines[name] = latest_line(self._log_of(name, 5))
             yield self.progress
             time.sleep(POLL_S)

@@ -42,6 +42,7 @@ Kind = Literal[
     "python",  # a Python process has started
     "joining",
     "joined",
+    "stepped",  # it has taken its first step
     "unreachable",
     "mistake",
     "warning",
