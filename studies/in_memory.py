@@ -125,7 +125,7 @@ class FragmentMerger:
         agreement = torch.zeros(len(sent), len(sent), dtype=torch.float64)
         for tile in judged:
             agreement += products(USE, [each[tile].file for each in sent], None)
-        outer = self.settings.outer.at(state.version + 1 + self._skipped_rounds)
+        outer = self.settings.outer.at(state.version + 1, self._skipped_rounds)
         last = fsum(fsum(each.squares) for step in state.steps[-1:] for each in step)
         sums = Sums(
             tuple(fsum(fsum(each[tile].squares) for tile in judged) for each in sent),
@@ -160,7 +160,7 @@ class FragmentMerger:
         guests: Sequence[bool],
         rule: Rule,
     ) -> FragmentState:
-        outer = self.settings.outer.at(state.version + 1 + self._skipped_rounds)
+        outer = self.settings.outer.at(state.version + 1, self._skipped_rounds)
         codec = codec_of(self._coding, self.settings.downlink_codec)
         values, owed = state.published.values.clone(), tuple(each.clone() for each in state.owed)
         step: list[Measured] = []

@@ -21,6 +21,7 @@ from atoll.learner.optimizer_watch import OptimizerWatch
 from atoll.learner.scaled_steps import ScaledSteps, kind_of_training, rate_ceiling
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
+from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
 from atoll.syncer.settings import settings_from
 from atoll.tensors.codecs import decode, encode
@@ -135,13 +136,13 @@ class Sites(Payload):
             at_s = 1.1 * task.budget_steps / (cell.num_sites - 1)
             islands[-1] = replace(islands[-1], joins_at_s=at_s)
         sizes = tuple(each.numel for each in self.layout.fragments)
-        self.world = World(
-            settings.protocol,
-            replace(settings.run, fragment_sizes=sizes),
-            islands,
-            Conditions(seed, merge_s=0.2, check=False),
-            self,
-        )
+        terms = replace(settings.run, fragment_sizes=sizes)
+        conditions = Conditions(seed, merge_s=0.2, check=False)
+        if link.up_bytes_s:  # it sets the pace
+            bodies = body_sizes(sizes, settings.uplink, settings.merge.downlink_codec, "int4")
+            terms = replace(terms, up_bytes=sum(bodies.up), down_bytes=sum(bodies.down))
+            conditions = replace(conditions, sizes=bodies)
+        self.world = World(settings.protocol, terms, islands, conditions, self)
 
     def run(self) -> float:
         """Run to the end. Returns the score of the run's model."""
@@ -248,6 +249,7 @@ class Sites(Payload):
             for part in order.contributions
         ]
         self.mergers[order.fragment].settings = self.merging.settings
+        self.mergers[order.fragment].follow(order)
         merged = self.mergers[order.fragment].merge(self.states[order.fragment], parts)
         self.states[order.fragment] = merged.state
         self.outliers = tuple(name.partition(".")[0] for name in merged.outliers)

@@ -52,8 +52,8 @@ def test_missing_settings_are_chosen_to_fit_the_others() -> None:
         syncer = parse({**SMALL, **tables})
         return syncer.protocol.first_H, syncer.merge.outer
 
-    assert chosen() == (6, OuterSettings(2.4, 0.8, 23, 95))
-    assert chosen(protocol={"P": 24}) == (16, OuterSettings(2.4, 0.8, 12, 78))
+    assert chosen() == (6, OuterSettings(1.8, 0.8, 23, 95))
+    assert chosen(protocol={"P": 24}) == (16, OuterSettings(1.8, 0.8, 12, 78))
     rounds = [parse({**SMALL, "protocol": {"M": count}}).protocol.H for count in (4, 5)]
     assert rounds == [24, 12]
     assert parse({**SMALL, "protocol": {"M": 8, "P": 24}}).protocol.H == 24

@@ -30,6 +30,13 @@ def test_size_chooses_the_rule_of_a_new_model(
     assert ("over 250 million parameters" in str(merging)) == (momentum == 0.9)
 
 
+@pytest.mark.parametrize(("num_sites", "lr"), [(1, 1.2), (2, 1.2), (3, 1.8), (4, 2.4), (8, 2.4)])
+def test_few_sites_get_a_lower_outer_rate(num_sites: int, lr: float) -> None:
+    settings = settings_from(RUN | {"protocol": {"M": num_sites}})
+    assert settings.merging(layout_of(10**6), ()).settings.outer.lr == lr
+    assert settings.merging(layout_of(10**9), ()).settings.outer.lr == 0.7
+
+
 def test_large_new_model_becomes_milder_once() -> None:
     settings = settings_from(RUN)
     mild = settings.milder(settings.merging(layout_of(10**9), ()), "it is a GAN")

@@ -83,24 +83,31 @@ def test_settings_are_checked(wrong: dict[str, float]) -> None:
 def test_the_ramp_begins_with_a_plain_average_and_ends_at_the_settings() -> None:
     first, last = RAMP.at(1), RAMP.at(5)
     assert (first.lr, first.momentum) == (1.0, 0.0)
-    assert last is RAMP
+    assert last == RAMP
     lrs = [RAMP.at(version).lr for version in range(1, 7)]
     assert lrs == sorted(lrs, reverse=True)
     assert lrs[4:] == [0.4, 0.4]
     without = OuterSettings(ramp_merges=0)
-    assert without.at(1) is without
+    assert without.at(1) == without
+
+
+@pytest.mark.parametrize(("times_as_long", "lr"), [(1, 2.4), (2, 2.4), (3, 1.6), (10, 1.2)])
+def test_long_rounds_lower_a_large_rate(times_as_long: int, lr: float) -> None:
+    skipped_rounds = 20 * (times_as_long - 1)
+    assert OuterSettings(lr=2.4).at(20, skipped_rounds).lr == pytest.approx(lr)
+    assert OuterSettings(lr=0.7).at(20, skipped_rounds).lr == 0.7
 
 
 def test_in_a_long_run_the_rate_falls_to_1() -> None:
     outer = OuterSettings(lr=2.4, momentum=0.8, ramp_merges=10, steady_merges=100)
-    assert outer.at(100) is outer
+    assert outer.at(100) == outer
     assert outer.at(200).lr == pytest.approx(1.2)
     lrs = [outer.at(version).lr for version in range(100, 1000)]
     assert lrs == sorted(lrs, reverse=True)
     assert lrs[-1] == 1.0
     assert outer.at(999).momentum == 0.8
     short = OuterSettings(lr=0.7, ramp_merges=0, steady_merges=100)
-    assert short.at(999) is short, "below 1 it stays"
+    assert short.at(999) == short, "below 1 it stays"
 
 
 @pytest.mark.parametrize(("codec", "tolerance"), [("fp32", 0.01), ("int4", 0.15)])

@@ -270,7 +270,7 @@ class Merger:
             for each, arrived in held
         ]
         merged = MergedWork(self._use, settings.rule, tiles, works)
-        outer = settings.outer.at(chain.version + 1 + order.skipped_rounds)
+        outer = settings.outer.at(chain.version + 1, order.skipped_rounds)
         for index, tile in enumerate(tiles):
             owed, is_valid = self._owed.take(fragment, tile, chain.newest.name)
             if not is_valid:
@@ -283,7 +283,7 @@ class Merger:
         for step in order.chain.steps[-KEPT_INCREMENTS:]:
             # Assume that the rounds since the first merge were equally long.
             skipped_rounds = order.skipped_rounds * (step.version - 1) / order.chain.version
-            outer = order.settings.outer.at(step.version + skipped_rounds)
+            outer = order.settings.outer.at(step.version, skipped_rounds)
             try:
                 increments.append((reader.file(step, tile), outer))
             except TileDamaged as error:  # the estimate can do without it, so keep merging

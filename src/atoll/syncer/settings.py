@@ -41,6 +41,7 @@ from atoll.tensors.settings import (
     Merging,
     OuterSettings,
     Rule,
+    defaults_for_new,
     rule_for_new,
 )
 from atoll.tensors.start import start_of
@@ -206,7 +207,7 @@ class SyncerSettings:
             "unknown": "can't tell whether the model is new or pretrained; if it is new, "
             '[run] start = "new" suits it better',
         }[start]
-        defaults = (rule, *OUTER_FOR_RULE[rule]) if start == "new" else FINE_TUNING
+        defaults = defaults_for_new(rule, self.protocol.M) if start == "new" else FINE_TUNING
         merge = _with_defaults(self.merge, defaults, self._given_outer, self.protocol)
         why = f"{what} ({evidence})"
         if start == "new" and rule != "isotropic":
@@ -279,7 +280,10 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     if has_own_outer_step and run.get("rate_factor", AUTO) == AUTO:
         run["rate_factor"] = 1.0  # the factor was measured with the default outer step
     merging = _build(MergeSettings, merge)
-    defaults = (merging.rule, *OUTER_FOR_RULE[merging.rule])
+    if auto_keys:
+        defaults = defaults_for_new(merging.rule, protocol.M)
+    else:
+        defaults = (merging.rule, *OUTER_FOR_RULE[merging.rule])
     return SyncerSettings(
         _build(RunSettings, run),
         protocol,

@@ -35,6 +35,13 @@ def uplink_codecs(usual: Codec) -> list[Codec]:
     return [usual, "int2"] if usual == "int4" else [usual]
 
 
+STABLE_LR = 1.2
+"""With momentum 0.8, an outer lr above 1.38 diverges once the sites reach the optimum within a
+round (docs/decisions/0069)."""
+LONG_ROUND = 2
+"""If rounds are over this many times their usual length, lr falls in proportion, to `STABLE_LR`."""
+
+
 @dataclass(frozen=True, slots=True)
 class OuterSettings:
     """The outer optimizer: Nesterov momentum over merges."""
@@ -59,18 +66,21 @@ class OuterSettings:
             if getattr(self, name) < 0:
                 raise ValueError(f"outer {name} is {getattr(self, name)}: use 0 or more")
 
-    def at(self, version: float) -> OuterSettings:
+    def at(self, version: int, skipped_rounds: float = 0.0) -> OuterSettings:
         """The values for the merge that produces `version`. The first one produces version 1.
 
-        On slow links, add the merge's `skipped_rounds`.
+        The schedule also counts the rounds that slow links have skipped. Long rounds get closer to
+        the optimum, so a large lr would overshoot it.
         """
         assert version >= 1, "no outer step makes version 0"
-        if version <= self.ramp_merges:
-            share = (version - 1) / self.ramp_merges
-            return replace(self, lr=1 + (self.lr - 1) * share, momentum=self.momentum * share)
-        if 0 < self.steady_merges < version and self.lr > 1:
-            return replace(self, lr=max(1.0, self.lr * self.steady_merges / version))
-        return self
+        num_rounds = version + skipped_rounds
+        lr = min(self.lr, max(STABLE_LR, self.lr * LONG_ROUND * version / num_rounds))
+        if num_rounds <= self.ramp_merges:
+            share = (num_rounds - 1) / self.ramp_merges
+            return replace(self, lr=1 + (lr - 1) * share, momentum=self.momentum * share)
+        if 0 < self.steady_merges < num_rounds:
+            lr = min(lr, max(1.0, self.lr * self.steady_merges / num_rounds))
+        return replace(self, lr=lr)
 
 
 OUTER_FOR_RULE: Mapping[Rule, tuple[OuterSettings, int]] = {
@@ -90,6 +100,8 @@ this size a round takes about 6 processor seconds, and at 12 billion over 1,000
 (docs/decisions/0062)."""
 LARGE_NUMEL = 1 << 27
 """From this many parameters on, mergers use the fused kernels if numba is installed."""
+LR_PER_SITE = 0.6
+"""The mean of fewer sites is noisier, and the outer step amplifies that noise."""
 STEADY_STEPS = 1500
 """The outer lr starts to decay after this many learner steps. Later in a run, large outer steps
 amplify what learners disagree on, which is mostly noise.
@@ -99,6 +111,13 @@ amplify what learners disagree on, which is mostly noise.
 def rule_for_new(numel: int) -> Rule:
     """The rule that `auto` takes for a new model with this many parameters."""
     return "isotropic" if numel <= MAX_ISOTROPIC_NUMEL else "mean"
+
+
+def defaults_for_new(rule: Rule, num_sites: int) -> tuple[Rule, OuterSettings, int]:
+    """What `auto` takes for a new model, in the form of `FINE_TUNING`."""
+    outer, ramp_steps = OUTER_FOR_RULE[rule]
+    lr = min(outer.lr, max(STABLE_LR, round(LR_PER_SITE * num_sites, 1)))
+    return rule, replace(outer, lr=lr), ramp_steps
 
 
 @dataclass(frozen=True, slots=True)
