@@ -11,7 +11,14 @@ import pytest
 import torch
 
 from atoll.core.ids import Cut, CutId
-from atoll.links import BadCopyError, GivenUpError, LinkBrokenError, RefusedError, is_final
+from atoll.links import (
+    BadCopyError,
+    GivenUpError,
+    LinkBrokenError,
+    RefusedError,
+    is_final,
+    transfer_threads,
+)
 from atoll.links.bulk_connection import RateLimit
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkConnection, NetworkTransport
@@ -20,6 +27,7 @@ from atoll.store.log.chain import Chain
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
 from atoll.tensors.settings import Codec
+from examples.test_examples import wait_until
 from learner.scripted_syncer import Rule, ScriptedSyncer
 from tiled import Versions, files_of, first_version, values_in
 
@@ -83,6 +91,16 @@ def test_tiles_arrive_and_are_committed(rig: Rig) -> None:
     assert rig.has_all() and len(rig.asked("PUT", 3)) == 3
     said = rig.syncer.commits[PLACE]
     assert said["cut"]["id"] == {"learner": "ann", "incarnation": 3, "number": 7}
+
+
+def test_idle_threads_close_their_connections(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transfer_threads, "IDLE_S", 0.05)
+    threads = rig.transport.up
+    for _ in range(2):  # they reconnect
+        threads.submit(lambda own: rig.transport.put(own, PLACE, 0, FILES[0], 0)).result()
+        assert threads.sockets()
+        wait_until(lambda: all(sock.fileno() == -1 for sock in threads.sockets()))
+    assert len(rig.asked("PUT", 2)) == 2
 
 
 def test_broken_connection_only_costs_the_current_tile(rig: Rig) -> None:

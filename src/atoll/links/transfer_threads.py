@@ -25,6 +25,10 @@ from atoll.links.bulk_connection import Answer, Request
 from atoll.store.interface import Body
 from atoll.threads import OnCrash, new_thread
 
+IDLE_S = 30.0
+"""A thread without a task closes its connection after this long, as the syncer does. The queue
+isn't fair: with one task at a time, some thread may never get another."""
+
 
 class Connection(Protocol):
     """A thread's connection to the syncer, over the network or through a store."""
@@ -41,7 +45,7 @@ class Connection(Protocol):
         """Send a request and read its answer."""
 
     def close(self) -> None:
-        """Close the connection."""
+        """Close the connection. The next request opens a new one."""
 
     def abort(self) -> None:
         """Interrupt the current request and refuse all later ones. Called from another thread."""
@@ -156,7 +160,7 @@ class TransferThreads:
         connection = self._connect()
         self._connections.append(connection)
         try:
-            while (item := self._tasks.get()) is not None and not self._stopping:
+            while (item := self._next_task(connection)) is not None and not self._stopping:
                 task, done = item
                 if done.set_running_or_notify_cancel():
                     try:
@@ -166,3 +170,10 @@ class TransferThreads:
                 del item, task  # an idle thread mustn't keep a fragment's tiles in memory
         finally:
             connection.close()
+
+    def _next_task(self, connection: Connection) -> tuple[Task, Future[None]] | None:
+        try:
+            return self._tasks.get(timeout=IDLE_S)
+        except queue.Empty:
+            connection.close()
+        return self._tasks.get()
