@@ -201,6 +201,15 @@ def test_last_round_does_not_wait_for_a_site_whose_transfers_are_stuck() -> None
     run.until(lambda: run["a"].over_code == ENDED, 60.0)
 
 
+@pytest.mark.parametrize("pausing", ["ab", "b"])
+def test_last_round_gives_a_site_that_pauses_the_time_that_its_link_needs(pausing: str) -> None:
+    run = start(8e9, [NEAR, link(100)], 2000).go(1200.0)
+    for name in pausing:
+        run[name].evaluate(15.0)
+    run.go(5.0).world.syncer.tell(ev.StopAsked("enough"))
+    assert finish(run)["b"] > 0.95
+
+
 def test_site_that_is_not_worth_waiting_for_is_told_what_it_would_need() -> None:
     run = start(8e9, [NEAR, NEAR, link(1)], 2000).go(60.0)
     assert period(run) <= 24

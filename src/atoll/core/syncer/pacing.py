@@ -179,7 +179,8 @@ def last_allowance_s(state: SyncerState, settings: ProtocolSettings, run: RunSet
         return 0.0
     members = [
         member
-        for member in guests.trusted_live(state)
+        for member in state.roster.everybody()
+        if member.state != AWAY and member.name not in state.guests
         if _has_a_link(member, state) and member.name not in state.pace.too_slow
     ]
     return 2 * max((_download_s(m, run) + _upload_s(m, run) for m in members), default=0.0)

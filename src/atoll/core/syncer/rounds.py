@@ -188,6 +188,15 @@ class Rounds:
         limit_s = max(self.settings.min_round_s, self.run.last_round_s)
         round.deadline_s = min(deadline_s, self._now + limit_s)
         round.allow(pacing.last_allowance_s(self.state, self.settings, self.run))
+        for member in self._pausing():
+            if member.name not in round.expected:
+                self._expect(round, fragment.number, member)
+                self.mark_changed(fragment, [member.name])
+
+    def _pausing(self) -> list[Member]:
+        """The trusted learners in an announced pause, such as an evaluation."""
+        roster = self.state.roster
+        return [roster.members[name] for name in roster.pausing() if name not in self.state.guests]
 
     # ------------------------------------------------------------ who is there
 
@@ -238,7 +247,10 @@ class Rounds:
             others = round.missing.keys() - {changed.name}
             round.wait_for({*others, changed.name} if is_waited(changed) else others)
         else:
-            round.wait_for({each.name for each in state.roster.live() if is_waited(each)})
+            waited = [each for each in state.roster.live() if is_waited(each)]
+            if fragment.in_last_round:  # there is no later one for their work
+                waited += self._pausing()
+            round.wait_for({each.name for each in waited})
         self._update_quorum(round)
 
     def _watch_quorum(self) -> None:
@@ -655,6 +667,7 @@ class Rounds:
                 self._finalize(fragment)
             elif fragment.round is not None:
                 self._make_last(fragment, fragment.round, fragment.round.deadline_s)
+                self._recount(fragment)
             elif fragment.merge is None and not fragment.final:
                 self._call(fragment)
 
