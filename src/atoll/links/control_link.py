@@ -155,7 +155,7 @@ class ControlLink:
             ssl=self.endpoint.tls,
             additional_headers=self.endpoint.headers(),
             sock=sock,
-            compression=None,
+            compression="deflate",
             open_timeout=self.endpoint.connect_s,
             ping_interval=ping_s / 2,
             ping_timeout=ping_s,
