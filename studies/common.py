@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -30,9 +30,25 @@ def parser_of(doc: str | None) -> argparse.ArgumentParser:
 def write_results(study: str, results: Mapping[str, Any]) -> None:
     """Write to the study's file in `results/`. Its other entries stay."""
     path = HERE / "results" / f"{study}.json"
-    kept = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-    path.write_text(json.dumps({**kept, **results}, indent=1) + "\n", encoding="utf-8")
+    path.write_text(json.dumps({**_stored(path), **results}, indent=1) + "\n", encoding="utf-8")
     print(f"written to {path.relative_to(HERE.parent)}")
+
+
+def run_queue(study: str, doc: str | None, runs: Iterable[tuple[str, Callable[[], Any]]]) -> None:
+    """Print a study's stored results. With --queue, first do the runs that have none."""
+    parser = argparse.ArgumentParser(description=doc)
+    parser.add_argument("--queue", action="store_true", help="do the missing runs")
+    path = HERE / "results" / f"{study}.json"
+    if parser.parse_args().queue:
+        for name, run in runs:
+            if name not in _stored(path):
+                write_results(study, {name: run()})
+    for name, result in _stored(path).items():
+        print(f"| {name} | {result} |")
+
+
+def _stored(path: Path) -> dict[str, Any]:
+    return json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
 
 
 @contextmanager

@@ -1,21 +1,17 @@
 """Is a small new model's outer rate of 2.4 too large with few sites, or with long rounds?
 
     python studies/outer_rate.py            # the table, from results/outer_rate.json
-    python studies/outer_rate.py --queue    # first do the missing runs: 20 minutes of one core
+    python studies/outer_rate.py --queue    # first do the missing runs: half an hour of one core
 
 The runs are those of `own_data/sites.py`: real training and merges, in simulated time. A link is
-named by the steps that it needs for a round in int4, and the runs keep that codec. The images need
-`pip install --no-deps mlxtend`. docs/decisions/0069 has the conclusions.
+named by the steps that it needs for a round in int4, and the runs choose their bits. The images
+need `pip install --no-deps mlxtend`. docs/decisions/0069 has the conclusions.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from functools import partial
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -27,13 +23,15 @@ from torch.optim import AdamW, Optimizer
 from atoll.simulator.network import Link
 from atoll.tensors import settings
 from atoll.tensors.sizes import encoded_bytes
+from common import run_queue
 from own_data.sites import LINK, Cell, Sites, alone
 from own_data.tasks import Mlp, NewModel, Task
 
-RESULTS = Path(__file__).resolve().parent / "results" / "outer_rate.json"
 NUM_STEPS, SEEDS = 1600, (1, 2)
 CELLS = ((2, 0), (2, 100), (3, 0), (4, 25), (4, 50), (8, 25))
 """The number of sites, and their link. 0 is a fast one."""
+FEW_ROUNDS = ((4, 200), (2, 300), (2, 600))
+"""These leave a run fewer than ten rounds."""
 
 
 class Cnn(Mlp):
@@ -78,32 +76,26 @@ def together(task: Task, num_sites: int, link_steps: int, is_fixed: bool, seed: 
         return Sites(task, Cell(task.name, num_sites, True, "equal"), seed, link).run()
 
 
-def runs() -> Iterator[tuple[str, Callable[[int], float]]]:
-    """Every row's name, and the function that gives its loss for a seed."""
+def for_seeds(run: Callable[..., float], *arguments: Any) -> Callable[[], list[float]]:
+    """A function that gives a run's loss with each seed."""
+    return lambda: [round(run(*arguments, seed), 4) for seed in SEEDS]
+
+
+def runs() -> Iterator[tuple[str, Callable[[], list[float]]]]:
+    """Every row's name, and the function that gives its losses."""
     tasks = {"CNN at 1e-3": Cnn(1e-3), "CNN at 1e-2": Cnn(1e-2), "language model": LanguageModel()}
     for name, task in tasks.items():
-        yield f"{name}, one machine", partial(alone, task, torch.arange(len(task.parts)), NUM_STEPS)
-        for num_sites, link_steps in CELLS:
+        yield (
+            f"{name}, one machine",
+            for_seeds(alone, task, torch.arange(len(task.parts)), NUM_STEPS),
+        )
+        for num_sites, link_steps in (*CELLS, *FEW_ROUNDS):
             cell = f"{name}, {num_sites} sites, link {link_steps or 'fast'}"
-            yield f"{cell}, always 2.4", partial(together, task, num_sites, link_steps, True)
-            yield f"{cell}, default", partial(together, task, num_sites, link_steps, False)
-
-
-def main() -> None:
-    """Do the missing runs if asked to, and print each seed's loss."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--queue", action="store_true", help="do the missing runs")
-    is_queued = parser.parse_args().queue
-    torch.set_num_threads(1)
-    losses = json.loads(RESULTS.read_text(encoding="utf-8")) if RESULTS.exists() else {}
-    for name, run in runs() if is_queued else ():
-        if name not in losses:
-            losses[name] = [round(run(seed), 4) for seed in SEEDS]
-            RESULTS.write_text(json.dumps(losses, indent=1) + "\n", encoding="utf-8")
-            print(f"measured: {name}", flush=True)
-    for name, of_seeds in losses.items():
-        print(f"| {name} | {', '.join(f'{loss:.3f}' for loss in of_seeds)} |")
+            if (num_sites, link_steps) in CELLS:
+                yield f"{cell}, always 2.4", for_seeds(together, task, num_sites, link_steps, True)
+            yield f"{cell}, default", for_seeds(together, task, num_sites, link_steps, False)
 
 
 if __name__ == "__main__":
-    main()
+    torch.set_num_threads(1)
+    run_queue("outer_rate", __doc__, runs())

@@ -10,8 +10,6 @@ have the conclusions.
 
 from __future__ import annotations
 
-import argparse
-import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -26,14 +24,13 @@ from torch import Tensor
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.published import Published
 from atoll.tensors.settings import MergeSettings, OuterSettings
+from common import run_queue
 from configuration import decoupled
 from finetuning.plan import DEFAULT
 from finetuning.runs import Run
 from finetuning.study import begin
 from in_memory import Displacement, FragmentMerger, FragmentState, MergeResult
 from lockstep import NUM_LEARNERS, Lockstep
-
-RESULTS = Path(__file__).resolve().parent / "results" / "outer_step.json"
 
 
 class Nesterov(FragmentMerger):
@@ -95,7 +92,7 @@ def new_model(state: str, seed: int, rule: str, lr: float, momentum: float, ramp
     outer = {"lr": lr, "momentum": momentum, "ramp_merges": ramp_merges}
     run = Lockstep(seed=seed, merge={"rule": rule}, outer=outer)
     run.mergers = [STATES[state](each) for each in run.mergers]
-    return run.run()
+    return round(run.run(), 4)
 
 
 def fine_tuned(state: str, run: Run) -> float:
@@ -104,7 +101,7 @@ def fine_tuned(state: str, run: Run) -> float:
     training.mergers = [STATES[state](each) for each in training.mergers]
     for order in orders:
         training.carry_out(order)
-    return training.looks[-1].loss
+    return round(training.looks[-1].loss, 4)
 
 
 def runs() -> Iterator[tuple[str, Callable[[], float]]]:
@@ -116,19 +113,6 @@ def runs() -> Iterator[tuple[str, Callable[[], float]]]:
     yield from ((f"{FULL.name}; {each}", partial(fine_tuned, each, FULL)) for each in COMPARED)
 
 
-def main() -> None:
-    """Do the missing runs if asked to, and print all losses."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--queue", action="store_true", help="do the missing runs")
-    is_queued = parser.parse_args().queue
-    torch.set_num_threads(1)
-    losses = json.loads(RESULTS.read_text(encoding="utf-8")) if RESULTS.exists() else {}
-    for name, run in runs():
-        if is_queued and name not in losses:
-            losses[name] = round(run(), 4)
-            RESULTS.write_text(json.dumps(losses, indent=1) + "\n", encoding="utf-8")
-        print(f"| {name} | {losses.get(name, 'not measured')} |", flush=True)
-
-
 if __name__ == "__main__":
-    main()
+    torch.set_num_threads(1)
+    run_queue("outer_step", __doc__, runs())

@@ -28,6 +28,8 @@ from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
+from atoll.tensors.settings import codec_of
+from atoll.tensors.sizes import coding_sizes, encoded_bytes
 from atoll.tensors.start import start_of, varied_among
 from in_memory import Displacement, FragmentState, mergers_of
 from own_data.tasks import NUM_PARTS, Task
@@ -141,7 +143,9 @@ class Sites(Payload):
         if link.up_bytes_s:  # it sets the pace
             bodies = body_sizes(sizes, settings.uplink, settings.merge.downlink_codec, "int4")
             terms = replace(terms, up_bytes=sum(bodies.up), down_bytes=sum(bodies.down))
-            conditions = replace(conditions, sizes=bodies)
+            codings = coding_sizes(lambda codec: encoded_bytes(codec, sum(sizes)))
+            terms = replace(terms, coding_sizes=codings)
+            conditions = replace(conditions, sizes=bodies, is_new_model=merging.is_bold)
         self.world = World(settings.protocol, terms, islands, conditions, self)
 
     def run(self) -> float:
@@ -196,7 +200,8 @@ class Sites(Payload):
         return self.sites[learner].figures
 
     def cut(self, learner: str, fragment: int, number: int) -> None:
-        site, codec = self.sites[learner], self.settings.uplink
+        site, known = self.sites[learner], self.world.learners[learner].core.state
+        codec = codec_of(known.holdings[fragment].cut_coding, self.settings.uplink)
         work = gather(self.layout, fragment, site.tensors) - site.bases[fragment]
         first = self.layout.fragments[fragment].first_buffer
         work[:first] = decode(codec, encode(codec, work[:first]), first)

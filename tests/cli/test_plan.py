@@ -27,6 +27,13 @@ def test_plan_says_how_long_a_round_takes_and_why(capsys):
     assert "a round 204 steps" in said and "'s link (100 Mbit/s)" in said
 
 
+def test_plan_warns_of_too_few_rounds_for_a_new_model(capsys):
+    thin = ("--params", "1B", "--step-s", 2, "--sites", 2, "--up-mbit-s", 10, "--step-tokens", 1)
+    for tokens, is_warned in ((1000, True), (10_000, False)):
+        assert plan(*thin, "--tokens", tokens) == 0
+        assert ("fewer than 10 rounds" in capsys.readouterr().out) == is_warned
+
+
 def test_options_describe_equal_sites(capsys):
     assert plan(*SMALL, "--bucket", 0.09, "--pretrained", "--json") == 0
     document = json.loads(capsys.readouterr().out)

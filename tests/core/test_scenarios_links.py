@@ -223,6 +223,20 @@ def test_thin_site_among_many_counts_only_if_its_data_is_needed() -> None:
     assert period(start(8e9, sites, 2000, data="unlike").go(20.0)) == 204
 
 
+@pytest.mark.parametrize(
+    ("steps", "is_new", "is_told"), [(600, True, True), (2000, True, False), (600, False, False)]
+)
+def test_new_model_that_gets_few_rounds_is_told_which_link_it_needs(
+    steps: int, is_new: bool, is_told: bool
+) -> None:
+    run = start(8e9, [NEAR, link(100)], steps, is_new=is_new).go(120.0)
+    assert ("b (100 Mbit/s, but it needs 210 Mbit/s) leaves this run" in degraded(run)) == is_told
+    assert run["b"].core.state.warning == degraded(run)
+
+    run["b"].island = replace(run["b"].island, link=link(215))
+    assert not degraded(run.go(300.0)) and not run["b"].core.state.warning
+
+
 def test_guest_that_plays_slow_sets_neither_the_pace_nor_the_end() -> None:
     run = start(1e9, [NEAR, Island("x", STEP_S, link=link(10), is_guest=True)], 100).go(100.0)
     assert period(run) <= 24 and "it needs" in run["x"].core.state.warning

@@ -12,7 +12,7 @@ from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.ids import USUAL
 from atoll.core.settings import SettingsError
-from atoll.core.syncer.causes import slow_links
+from atoll.core.syncer.causes import TOO_THIN, sentence, shown_links
 from atoll.core.syncer.pacing import WITH_BITS, reason
 from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
 from atoll.run.sites import read_setup
@@ -143,6 +143,7 @@ def document(plan: Plan) -> dict[str, Any]:
         "uplinks": {site.name: plan.uplink_of(site) for site in plan.setup.sites},
         "downlink": plan.downlink,
         "too_slow": {name: needs for name, (_, needs) in plan.pace.too_slow.items()},
+        "too_thin": {name: needs for name, (_, needs) in plan.pace.too_thin.items()},
         **{name: getattr(plan, name) for name in FIGURES},
     }
 
@@ -153,8 +154,10 @@ def _show(plan: Plan) -> None:
     if plan.trouble:
         print(f"This run won't work: {plan.trouble}.\n")
     if plan.pace.too_slow:
-        sites = ", ".join(slow_links(plan.pace).values())
+        sites = ", ".join(shown_links(plan.pace.too_slow).values())
         print(f"Too slow to wait for, so left out below: {sites}.\n")
+    if plan.pace.too_thin:
+        print(f"Warning: {sentence(TOO_THIN, shown_links(plan.pace.too_thin))}.\n")
     fullest = max(setup.sites, key=plan.fullness)
     usual, at_first = plan.fullness(fullest), plan.at_first.fullness(fullest)
     worst = min(setup.sites, key=plan.goodput_of)

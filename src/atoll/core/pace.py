@@ -28,6 +28,9 @@ once its rounds would be longer than `LONGEST_STEPS`. A fine-tune doesn't, so it
 that makes another site worth waiting for. Either way, each uplink and the common downlink keep int4
 if that fits into the round, as site a's uplink does.
 
+**A new model needs `FEWEST_ROUNDS`.** In longer rounds its copies drift too far apart to be
+averaged well. The run can't help that, so it names the links that are `too_thin`.
+
 This is a pure function of what was measured. `syncer/pacing.py` applies it to a run, and `atoll
 plan` to the links that a user describes.
 """
@@ -55,8 +58,13 @@ LONGEST_STEPS = 24
 """Beyond this period, a new model is better off with int2 (docs/decisions/0060)."""
 RETURN_SHARE = 0.8
 """A run only returns to more bits below this share of that period, or it would flap."""
+FEWEST_ROUNDS = 10
+"""With fewer in the whole run, a new model may end much worse (docs/decisions/0069)."""
 LEAST_TRANSFER_S = 0.25
 """A fragment's transfer that is shorter than this is mostly latency, which fewer bits don't cut."""
+
+Speeds = dict[str, tuple[float, float]]
+"""For some sites, the Mbit/s that each has and that it would need."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,14 +116,16 @@ class Pace:
     """The same in seconds. It includes the headroom, unlike a link's `round_s`."""
     link: SiteLink | None = None
     """The link that needs these steps. None if it is the syncer's merging, or `is_awaiting`."""
-    too_slow: dict[str, tuple[float, float]] = field(default_factory=dict, hash=False)
-    """The sites that aren't waited for, with the Mbit/s that each has and that it would need."""
+    too_slow: Speeds = field(default_factory=dict, hash=False)
+    """The sites that aren't waited for."""
     is_awaiting: bool = False
     """Whether the steps are for a site that is yet to come."""
     coding: Coding = USUAL
     """The fewest bits that the sites which are waited for need, in either direction."""
     down_coding: Coding = USUAL
     up_codings: dict[str, Coding] = field(default_factory=dict, hash=False)
+    too_thin: Speeds = field(default_factory=dict, hash=False)
+    """The sites that are waited for, although that leaves a new model too few rounds."""
 
     def up_coding(self, name: str) -> Coding:
         """How this site should encode its cuts."""
@@ -179,15 +189,41 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
     steps = math.ceil(min(LONGEST_PERIOD, HEADROOM * needed_s / timing.step_s))
     # A link that fits only without the headroom isn't waited for, but most of its work gets in.
     # That ends once it falls behind: it has no time to spare for catching up.
-    too_slow = {
-        site.name: (site.mbit_s, site.mbit_s * site.round_s / round_s)
+    behind = [s for s in sites if s.round_s > round_s and s.backlog_s > HEADROOM * round_s]
+    return Pace(
+        steps,
+        period_s=HEADROOM * needed_s,
+        link=slowest,
+        too_slow=_speeds(behind, round_s, before.too_slow),
+        is_awaiting=slowest is None and timing.awaited_s > timing.merging_s,
+        coding=coding,
+        down_coding=down,
+        up_codings=up,
+        too_thin=_too_thin(waited_for, timing, before) if timing.is_new_model else {},
+    )
+
+
+def _speeds(sites: Sequence[SiteLink], round_s: float, known: Speeds) -> Speeds:
+    """What these sites need for a round of `round_s`. Figures that are `known` stay, or each new
+    measurement would be a new warning.
+    """
+    return {
+        site.name: known.get(site.name, (site.mbit_s, site.mbit_s * site.round_s / round_s))
         for site in sites
-        if site.round_s > round_s and site.backlog_s > HEADROOM * round_s
     }
-    # Keep the first figures. Otherwise each new measurement would be a new warning.
-    too_slow |= {name: speeds for name, speeds in before.too_slow.items() if name in too_slow}
-    is_awaiting = slowest is None and timing.awaited_s > timing.merging_s
-    return Pace(steps, HEADROOM * needed_s, slowest, too_slow, is_awaiting, coding, down, up)
+
+
+def _too_thin(waited_for: Sequence[SiteLink], timing: Timing, before: Pace) -> Speeds:
+    """The sites whose speed leaves the run fewer than `FEWEST_ROUNDS`."""
+    longest_steps = max(timing.shortest_steps, timing.run_steps / FEWEST_ROUNDS)
+    longest_s = longest_steps * timing.step_s / HEADROOM
+    longest_s = max(longest_s, LEAST_TRANSFER_S * timing.num_fragments)
+    thin = [
+        site
+        for site in waited_for
+        if site.round_s > longest_s * (RETURN_SHARE if site.name in before.too_thin else 1)
+    ]
+    return _speeds(thin, RETURN_SHARE * longest_s, before.too_thin)
 
 
 def _waited_for(sites: Sequence[SiteLink], round_s: float, size: float = 1.0) -> list[SiteLink]:

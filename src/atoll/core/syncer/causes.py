@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from atoll.core.pace import Pace
+from atoll.core.pace import FEWEST_ROUNDS, Pace, Speeds
 from atoll.core.reasons import OLD_COPY, Reason
 from atoll.core.syncer.contributions import MISCOUNTED
 from atoll.core.syncer.guests import has_trusted
@@ -18,7 +18,7 @@ from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Fragment, Missing, Syn
 
 DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
 UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
-TOO_SLOW = "too_slow"
+TOO_SLOW, TOO_THIN = "too_slow", "too_thin"
 
 SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
 CAUSES = {
@@ -38,6 +38,8 @@ CAUSES = {
     "at all. Check the cable, Wi-Fi or VPN there",
     TOO_SLOW: "the link of {who} is too slow to wait for, so little of its work may be merged. "
     "Give it a faster link, or stop it",
+    TOO_THIN: f"the link of {{who}} leaves this run fewer than {FEWEST_ROUNDS} rounds, so a new "
+    "model may end much worse than on one machine. Give it a faster link, or train for longer",
     UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",
     MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
     "back: atoll retire RUN {first}",
@@ -81,11 +83,20 @@ def enumerated(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMED]) + more
 
 
-def slow_links(pace: Pace) -> dict[str, str]:
-    """Each site whose link is too slow, with the speed that it has and that it would need."""
+def shown_links(speeds: Speeds) -> dict[str, str]:
+    """Each of these sites, with the speed that it has and that it would need."""
     return {
         name: f"{name} ({shown_speed(has)}, but it needs {shown_speed(needs)})"
-        for name, (has, needs) in pace.too_slow.items()
+        for name, (has, needs) in speeds.items()
+    }
+
+
+def link_warnings(pace: Pace) -> dict[str, Reason]:
+    """What is wrong with each site's link, if anything."""
+    return {
+        name: Reason(code, sentence(code, {name: link}))
+        for code, speeds in ((TOO_SLOW, pace.too_slow), (TOO_THIN, pace.too_thin))
+        for name, link in shown_links(speeds).items()
     }
 
 
@@ -154,7 +165,10 @@ def causes_of(
             for code in (MISCOUNTED, ANOTHER_MODEL)
         },
         **{code: [each.name for each in members if code in each.said.troubles] for code in TOLD},
-        TOO_SLOW: {name: link for name, link in slow_links(state.pace).items() if name in here},
+        TOO_SLOW: {
+            who: link for who, link in shown_links(state.pace.too_slow).items() if who in here
+        },
+        TOO_THIN: shown_links(state.pace.too_thin),
         UNMERGED: unmerged,
         MISSING: missing,
     }

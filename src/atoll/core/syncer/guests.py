@@ -60,6 +60,12 @@ def trusted_live(state: SyncerState) -> list[Member]:
     return [each for each in state.roster.live() if each.name not in state.guests]
 
 
+def trusted_pausing(state: SyncerState) -> list[Member]:
+    """The learners in an announced pause, such as an evaluation, that aren't guests."""
+    roster = state.roster
+    return [roster.members[name] for name in roster.pausing() if name not in state.guests]
+
+
 def may_call(state: SyncerState, fragment: Fragment) -> bool:
     """Whether to call a fragment that the reported steps have made due."""
     return not state.guests or has_trusted(state, state.schedule.due_for(fragment.number))

@@ -36,7 +36,7 @@ from atoll.core import messages as msg
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.admission import refusal
-from atoll.core.syncer.causes import TOO_SLOW, sentence, slow_links
+from atoll.core.syncer.causes import link_warnings
 from atoll.core.syncer.roster import Member
 from atoll.core.syncer.scaling import too_short
 from atoll.core.syncer.state import Fragment, SyncerState
@@ -94,9 +94,8 @@ def news_for(
 
 
 def _link_warning(state: SyncerState, member: Member) -> str:
-    if member.name not in state.pace.too_slow:
-        return ""
-    return sentence(TOO_SLOW, {member.name: slow_links(state.pace)[member.name]})
+    warning = link_warnings(state.pace).get(member.name)
+    return warning.sentence if warning else ""
 
 
 def _fragment_news(

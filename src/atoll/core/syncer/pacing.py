@@ -34,7 +34,7 @@ from atoll.core.pace import Pace, SiteLink, Timing, pace_of
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import guests, shares
 from atoll.core.syncer.admission import refusal
-from atoll.core.syncer.causes import TOO_SLOW, UNSENT, sentence, shown_speed, slow_links
+from atoll.core.syncer.causes import UNSENT, link_warnings, shown_speed
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.quorum import pacing_step_s
 from atoll.core.syncer.roster import AWAY, Member
@@ -179,8 +179,7 @@ def last_allowance_s(state: SyncerState, settings: ProtocolSettings, run: RunSet
         return 0.0
     members = [
         member
-        for member in state.roster.everybody()
-        if member.state != AWAY and member.name not in state.guests
+        for member in (*guests.trusted_live(state), *guests.trusted_pausing(state))
         if _has_a_link(member, state) and member.name not in state.pace.too_slow
     ]
     return 2 * max((_download_s(m, run) + _upload_s(m, run) for m in members), default=0.0)
@@ -231,7 +230,7 @@ def _run_steps(state: SyncerState, run: RunSettings, step_s: float) -> float:
 
 
 def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Journal) -> None:
-    """Log a period that has changed much, other bits, and sites that have become too slow."""
+    """Log a period that has changed much, other bits, and new warnings about links."""
     period, told = max(settings.H, state.pace.steps), max(settings.H, state.told_period)
     link = state.pace.link
     is_passing = state.pace.is_awaiting or (link is not None and link.is_catching_up)
@@ -239,9 +238,10 @@ def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Jou
     if has_changed or state.pace.coding != before.coding:
         state.told_period = period
         out.note("pace", explained(state.pace, settings.H) or f"a round takes {period} steps again")
-    for name, speeds in slow_links(state.pace).items():
-        if name not in before.too_slow:
-            out.note(TOO_SLOW, sentence(TOO_SLOW, {name: speeds}))
+    known = link_warnings(before)
+    for name, warning in link_warnings(state.pace).items():
+        if warning != known.get(name):
+            out.note(warning.code, warning.sentence)
             out.notify([name])
 
 

@@ -188,15 +188,10 @@ class Rounds:
         limit_s = max(self.settings.min_round_s, self.run.last_round_s)
         round.deadline_s = min(deadline_s, self._now + limit_s)
         round.allow(pacing.last_allowance_s(self.state, self.settings, self.run))
-        for member in self._pausing():
+        for member in guests.trusted_pausing(self.state):
             if member.name not in round.expected:
                 self._expect(round, fragment.number, member)
                 self.mark_changed(fragment, [member.name])
-
-    def _pausing(self) -> list[Member]:
-        """The trusted learners in an announced pause, such as an evaluation."""
-        roster = self.state.roster
-        return [roster.members[name] for name in roster.pausing() if name not in self.state.guests]
 
     # ------------------------------------------------------------ who is there
 
@@ -249,7 +244,7 @@ class Rounds:
         else:
             waited = [each for each in state.roster.live() if is_waited(each)]
             if fragment.in_last_round:  # there is no later one for their work
-                waited += self._pausing()
+                waited += guests.trusted_pausing(state)
             round.wait_for({each.name for each in waited})
         self._update_quorum(round)
 
