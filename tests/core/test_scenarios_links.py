@@ -237,6 +237,14 @@ def test_new_model_that_gets_few_rounds_is_told_which_link_it_needs(
     assert not degraded(run.go(300.0)) and not run["b"].core.state.warning
 
 
+@pytest.mark.parametrize(("falls_at_s", "is_told"), [(0.0, True), (600.0, False)])
+def test_ended_run_only_warns_if_it_had_few_rounds(falls_at_s: float, is_told: bool) -> None:
+    run = start(8e9, [NEAR, link(5000)], 600, is_new=True).go(falls_at_s)
+    run["b"].island = replace(run["b"].island, link=link(100))
+    finish(run)
+    assert ("fewer than 10 rounds" in run.syncer.status()["too_thin"]) == is_told
+
+
 def test_guest_that_plays_slow_sets_neither_the_pace_nor_the_end() -> None:
     run = start(1e9, [NEAR, Island("x", STEP_S, link=link(10), is_guest=True)], 100).go(100.0)
     assert period(run) <= 24 and "it needs" in run["x"].core.state.warning
@@ -262,10 +270,26 @@ def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
     """As with distilgpt2, whose fragments have two tiles: the first measurement takes as long."""
     monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 60.0)
     run = start(8e7, [NEAR, Island("b", STEP_S, link=link(1.4), joins_at_s=2.0)], 600).go(20.0)
-    assert "until every link has been measured" in run.syncer.status()["pause"]
+    assert "until the link of b has been measured" in run.syncer.status()["pause"]
     run.go(100.0)
     assert sum(fragment.version for fragment in run.syncer.state.fragments) < run.world.settings.P
     assert min(finish(run).values()) > 0.9
+
+
+def test_short_run_does_not_pause_long_for_a_link_that_is_never_measured(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 1000.0)
+    run = start(8e7, [NEAR, Island("b", STEP_S, link=link(0.01), joins_at_s=2.0)], 200).go(150.0)
+    assert not run.syncer.status()["pause"]
+    assert min(fragment.version for fragment in run.syncer.state.fragments) > 1
+
+
+def test_evaluation_does_not_change_who_is_waited_for() -> None:
+    run = start(8e9, [NEAR, link(40)], 300).go(150.0)
+    assert "b" in run.syncer.state.pace.too_slow
+    run["b"].evaluate(30.0)
+    assert "b" in run.go(20.0).syncer.state.pace.too_slow
 
 
 def last_merge(run: Run) -> Merge:

@@ -60,7 +60,9 @@ def share_merged(status: Status) -> str:
 
 
 def data_seen(status: Status) -> list[str]:
-    """How much of the sites' own data is in the model, a line for each of the first data sets."""
+    """How much of the sites' own data is in the model, a line for each of the first data sets.
+    Warnings about the model's quality follow.
+    """
     seen = status.get("seen", {})
     all_steps = sum(site["counted"] for site in seen.values())
     holders: dict[str, list[str]] = {}
@@ -76,9 +78,8 @@ def data_seen(status: Status) -> list[str]:
         if status["by_shares"]:
             line += f", {steps / all_steps:.0%} of its training"
         lines.append(line)
-    if bad_fit := status.get("bad_fit"):
-        lines.append(bad_fit)
-    return lines
+    warnings = (status.get("bad_fit"), status.get("too_thin"))
+    return lines + [text for text in warnings if text]
 
 
 def figures(status: Status) -> list[str]:

@@ -12,7 +12,7 @@ from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.ids import USUAL
 from atoll.core.settings import SettingsError
-from atoll.core.syncer.causes import TOO_THIN, sentence, shown_links
+from atoll.core.syncer.causes import shown_links, too_few_rounds
 from atoll.core.syncer.pacing import WITH_BITS, reason
 from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
 from atoll.run.sites import read_setup
@@ -157,7 +157,7 @@ def _show(plan: Plan) -> None:
         sites = ", ".join(shown_links(plan.pace.too_slow).values())
         print(f"Too slow to wait for, so left out below: {sites}.\n")
     if plan.pace.too_thin:
-        print(f"Warning: {sentence(TOO_THIN, shown_links(plan.pace.too_thin))}.\n")
+        print(f"Warning: {too_few_rounds(plan.pace)}.\n")
     fullest = max(setup.sites, key=plan.fullness)
     usual, at_first = plan.fullness(fullest), plan.at_first.fullness(fullest)
     worst = min(setup.sites, key=plan.goodput_of)

@@ -151,6 +151,7 @@ class Timing:
     """See `RunSettings`. The links' times are for the usual coding."""
     num_fragments: int = 1
     is_new_model: bool = False
+    rounds_done: int = 0
 
     def size_of(self, coding: Coding) -> float:
         """A coding's share of the usual bytes."""
@@ -199,7 +200,7 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
         coding=coding,
         down_coding=down,
         up_codings=up,
-        too_thin=_too_thin(waited_for, timing, before) if timing.is_new_model else {},
+        too_thin=_too_thin(waited_for, timing, before),
     )
 
 
@@ -214,7 +215,9 @@ def _speeds(sites: Sequence[SiteLink], round_s: float, known: Speeds) -> Speeds:
 
 
 def _too_thin(waited_for: Sequence[SiteLink], timing: Timing, before: Pace) -> Speeds:
-    """The sites whose speed leaves the run fewer than `FEWEST_ROUNDS`."""
+    """The sites whose speed leaves a new model fewer than `FEWEST_ROUNDS`."""
+    if not timing.is_new_model or timing.rounds_done >= FEWEST_ROUNDS:
+        return {}
     longest_steps = max(timing.shortest_steps, timing.run_steps / FEWEST_ROUNDS)
     longest_s = longest_steps * timing.step_s / HEADROOM
     longest_s = max(longest_s, LEAST_TRANSFER_S * timing.num_fragments)

@@ -100,6 +100,11 @@ def link_warnings(pace: Pace) -> dict[str, Reason]:
     }
 
 
+def too_few_rounds(pace: Pace) -> str:
+    """The warning about all links that are too thin; empty if none is."""
+    return sentence(TOO_THIN, shown_links(pace.too_thin)) if pace.too_thin else ""
+
+
 def shown_speed(mbit_s: float) -> str:
     """A link's speed with two significant digits, which is as exact as it is measured."""
     return f"{float(f'{mbit_s:.2g}'):,g} Mbit/s"

@@ -46,6 +46,8 @@ AWAITED_BYTES_S = 100e6 / 8
 """The speed that is assumed for a site that is yet to come."""
 AWAITED_S = 600.0
 """How long after the newest site the next one is still expected."""
+PAUSE_SHARE = 0.25
+"""Calls pause for at most this share of a run. A link that needs longer won't be waited for."""
 WITH_BITS = {USUAL: "", "int2": " with 2 bits per value"}
 WORTH_TELLING = 1.5
 """The log mentions the period again when it has changed by this factor."""
@@ -65,19 +67,23 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     timing = Timing(
         step_s=step_s,
         shortest_steps=settings.H,
-        run_steps=_run_steps(state, run, step_s),
+        run_steps=_run_steps(members, state, run, step_s),
         merging_s=settings.P * median(state.merges_s),
         num_needed=len(members) if shares.are_in_force(state, run) else settings.quorum,
         awaited_s=run.down_bytes / AWAITED_BYTES_S if _awaits_a_site(state, settings) else 0.0,
         coding_sizes={} if _has_an_old_learner(members, state) else run.coding_sizes,
         num_fragments=settings.P,
         is_new_model=state.is_new_model,
+        rounds_done=min(fragment.version for fragment in state.fragments),
     )
     state.pace = pace_of(_links_of(members, state, settings, run), timing, before)
     _tell(state, settings, before, out)
     for fragment in state.fragments:
         fragment.paces[-1] = max(fragment.paces[-1], state.pace.steps)
-    state.is_measuring = any(_is_being_measured(member, state, settings) for member in members)
+    may_pause = state.now_s < state.new_site_s + PAUSE_SHARE * timing.run_steps * step_s
+    state.measuring = [
+        m.name for m in members if may_pause and _is_being_measured(m, state, settings)
+    ]
     return state.call_at_s < NEVER
 
 
@@ -86,13 +92,13 @@ def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
     if not state.schedule.num_calls:
         return 0.0
     free_s = state.called_s + state.pace.period_s / settings.P
-    return max(free_s, state.new_site_s + AWAITED_S) if state.is_measuring else free_s
+    return max(free_s, state.new_site_s + AWAITED_S) if state.measuring else free_s
 
 
 def is_paused(state: SyncerState) -> bool:
     """Whether a call that is due waits for a link to be measured."""
     is_waiting = state.phase == TRAINING and state.call_at_s < NEVER
-    return is_waiting and state.is_measuring and state.now_s < state.new_site_s + AWAITED_S
+    return is_waiting and bool(state.measuring) and state.now_s < state.new_site_s + AWAITED_S
 
 
 def skipped_rounds(fragment: Fragment, cuts: Iterable[Cut], settings: ProtocolSettings) -> float:
@@ -219,9 +225,12 @@ def _has_piled_up(member: Member, state: SyncerState, upload_s: float) -> bool:
     return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + member.pace_s
 
 
-def _run_steps(state: SyncerState, run: RunSettings, step_s: float) -> float:
-    """How many steps of `step_s` the whole run takes at the trusted learners' current speed."""
-    training = [member for member in guests.trusted_live(state) if member.step and member.pace_s]
+def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step_s: float) -> float:
+    """How many steps of `step_s` the whole run takes at the trusted learners' current speed.
+
+    Those that pause or are briefly away count too, or each pause could change who is waited for.
+    """
+    training = [m for m in members if m.name not in state.guests and m.step and m.pace_s]
     if run.unit == "steps":
         per_s = math.fsum(1 / member.pace_s for member in training)
     else:

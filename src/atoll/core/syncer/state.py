@@ -273,8 +273,8 @@ class SyncerState:
     told_period: int = 0
     is_new_model: bool = False
     """Whether the last merge took the large outer step of a new model."""
-    is_measuring: bool = False
-    """Whether calls pause until a link has been measured."""
+    measuring: list[str] = field(default_factory=list)
+    """Calls pause until the links of these sites have been measured."""
     called_s: float = 0.0
     """When any fragment was last called. A call that is due may wait until `call_at_s`."""
     call_at_s: float = NEVER

@@ -9,7 +9,7 @@ from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import pacing, scaling, shares
-from atoll.core.syncer.causes import enumerated
+from atoll.core.syncer.causes import enumerated, too_few_rounds
 from atoll.core.syncer.guests import has_trusted, limited, trusted_live
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import AWAY, BUSY, LIVE
@@ -44,6 +44,7 @@ class CoreStatus(TypedDict, total=False):
     """Whether work counts by tokens or by shares, and why."""
     by_shares: bool
     bad_fit: str
+    too_thin: str
     """See `shares.bad_fit`."""
     rate_factor: float
     scaling: str
@@ -75,7 +76,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         too_few = shares.HALF_KEPT.format(math.ceil(left_s))
     waiting = _why_stalled(state, settings, run) or _why_held(state, settings, run)
     if not (pause or waiting) and pacing.is_paused(state):
-        pause = "merging pauses until every link has been measured"
+        pause = f"merging pauses until the link of {enumerated(state.measuring)} has been measured"
     waiting = "" if pause else waiting or _why_delayed(state, settings)
     return {
         "run": run.run,
@@ -113,6 +114,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
+        "too_thin": too_few_rounds(state.pace),
         "rate_factor": state.rate_factor,
         "scaling": scaling.explained(state, run),
         "seen": shares.seen(state, settings, run),
