@@ -286,7 +286,7 @@ def test_short_run_does_not_pause_long_for_a_link_that_is_never_measured(
 
 
 def test_evaluation_does_not_change_who_is_waited_for() -> None:
-    run = start(8e9, [NEAR, link(40)], 300).go(150.0)
+    run = start(8e9, [NEAR, link(55)], 300).go(150.0)
     assert "b" in run.syncer.state.pace.too_slow
     run["b"].evaluate(30.0)
     assert "b" in run.go(20.0).syncer.state.pace.too_slow

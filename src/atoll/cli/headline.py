@@ -60,9 +60,7 @@ def share_merged(status: Status) -> str:
 
 
 def data_seen(status: Status) -> list[str]:
-    """How much of the sites' own data is in the model, a line for each of the first data sets.
-    Warnings about the model's quality follow.
-    """
+    """How much of the sites' own data is in the model, a line for each of the first data sets."""
     seen = status.get("seen", {})
     all_steps = sum(site["counted"] for site in seen.values())
     holders: dict[str, list[str]] = {}
@@ -78,8 +76,12 @@ def data_seen(status: Status) -> list[str]:
         if status["by_shares"]:
             line += f", {steps / all_steps:.0%} of its training"
         lines.append(line)
-    warnings = (status.get("bad_fit"), status.get("too_thin"))
-    return lines + [text for text in warnings if text]
+    return lines + quality_warnings(status)
+
+
+def quality_warnings(status: Status) -> list[str]:
+    """Why the model may be worse than expected."""
+    return [text for text in (status.get("bad_fit"), status.get("too_thin")) if text]
 
 
 def figures(status: Status) -> list[str]:

@@ -18,7 +18,7 @@ import msgspec
 import typer
 
 from atoll.cli.display import RunDisplay
-from atoll.cli.headline import headline
+from atoll.cli.headline import headline, quality_warnings
 from atoll.cli.output import JsonLines, Opens, RunDir, print_json
 from atoll.cli.take_down import take_down
 from atoll.core.settings import SettingsError
@@ -149,6 +149,8 @@ def up(
         print_json(result | {"cost": status.get("cost", 0.0)})
     elif launched.has_ended:
         how = headline(status) if status.get("phase") == "ended" else "is over"
+        for warning in quality_warnings(status):
+            print(warning, file=sys.stderr)
         print(f"run {file.name!r} {how}\nnext: {_down(launched)}")
     else:
         print(f"run {file.name!r} is up; {_next(launched)}")
