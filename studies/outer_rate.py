@@ -85,10 +85,8 @@ def runs() -> Iterator[tuple[str, Callable[[], list[float]]]]:
     """Every row's name, and the function that gives its losses."""
     tasks = {"CNN at 1e-3": Cnn(1e-3), "CNN at 1e-2": Cnn(1e-2), "language model": LanguageModel()}
     for name, task in tasks.items():
-        yield (
-            f"{name}, one machine",
-            for_seeds(alone, task, torch.arange(len(task.parts)), NUM_STEPS),
-        )
+        rows = torch.arange(len(task.parts))
+        yield f"{name}, one machine", for_seeds(alone, task, rows, NUM_STEPS)
         for num_sites, link_steps in (*CELLS, *FEW_ROUNDS):
             cell = f"{name}, {num_sites} sites, link {link_steps or 'fast'}"
             if (num_sites, link_steps) in CELLS:

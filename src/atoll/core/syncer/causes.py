@@ -140,9 +140,10 @@ def causes_of(
         for name, each in gone.items()
         if name not in newer
     }
+    too_slow = shown_links(state.pace.too_slow)
     explained = [
         *blamed,
-        *state.pace.too_slow,
+        *too_slow,
         *(each.name for each in members if {*each.said.troubles} & {UNSENT, LOSSY}),
     ]
     # Live learners whose work should be in a fragment's newest version by now.
@@ -170,9 +171,7 @@ def causes_of(
             for code in (MISCOUNTED, ANOTHER_MODEL)
         },
         **{code: [each.name for each in members if code in each.said.troubles] for code in TOLD},
-        TOO_SLOW: {
-            who: link for who, link in shown_links(state.pace.too_slow).items() if who in here
-        },
+        TOO_SLOW: {name: link for name, link in too_slow.items() if name in here},
         TOO_THIN: shown_links(state.pace.too_thin),
         UNMERGED: unmerged,
         MISSING: missing,

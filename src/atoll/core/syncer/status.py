@@ -44,8 +44,9 @@ class CoreStatus(TypedDict, total=False):
     """Whether work counts by tokens or by shares, and why."""
     by_shares: bool
     bad_fit: str
-    too_thin: str
     """See `shares.bad_fit`."""
+    too_thin: str
+    """A warning if links leave a new model too few rounds."""
     rate_factor: float
     scaling: str
     """What the sites multiply their learning rate by, and why."""
