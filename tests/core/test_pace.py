@@ -67,6 +67,15 @@ def test_fine_tune_does_not_flap_between_bits_when_a_site_is_barely_worth_int4()
     assert after(0.5 * first_s, with_int2).coding == USUAL
 
 
+def test_short_run_does_not_go_back_for_a_site_that_it_has_left_far_behind() -> None:
+    dropped, short = Pace(too_slow={"b": (100.0, 200.0)}), replace(TIMING, run_steps=400)
+    far_behind = [site("a", 0), site("b", 200, missed_rounds=10)]
+    assert pace_of(far_behind, short, dropped).too_slow
+    assert not pace_of(far_behind, short, Pace()).too_slow
+    assert not pace_of(far_behind, TIMING, dropped).too_slow, "a long run does"
+    assert not pace_of([site("a", 0), site("b", 200)], short, dropped).too_slow
+
+
 def test_bits_do_not_flap_near_a_limit() -> None:
     pace, found = Pace(), []
     for round_s in (39, 41, 39, 35, 30, 39):

@@ -280,7 +280,7 @@ def test_short_run_does_not_pause_long_for_a_link_that_is_never_measured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 1000.0)
-    run = start(8e7, [NEAR, Island("b", STEP_S, link=link(0.01), joins_at_s=2.0)], 200).go(150.0)
+    run = start(8e7, [NEAR, Island("b", STEP_S, link=link(0.01), joins_at_s=2.0)], 100).go(280.0)
     assert not run.syncer.status()["pause"]
     assert min(fragment.version for fragment in run.syncer.state.fragments) > 1
 

@@ -287,10 +287,12 @@ def _best_round_s(sites: Sequence[SiteLink], size: float, timing: Timing, before
     for site in by_speed:
         tokens_per_s += site.tokens_per_s  # of this site and all with a faster link
         round_s = max(least_s, size * site.round_s)
-        # Fewer bits don't make the end cheaper: what they have held back by then is lost.
-        last_steps = HEADROOM * max(least_s, site.round_s) / timing.step_s
+        # Fewer bits don't make the end cheaper: what they have held back by then is lost. And a
+        # site that was left behind has to catch up first.
+        extra_s = _needed_s(site) if site.name in before.too_slow else site.round_s
+        extra_steps = HEADROOM * max(least_s, extra_s) / timing.step_s
         worth = tokens_per_s * WORTH_PER_DOUBLING ** math.log2(round_s / shortest_s)
-        worth /= 1 + last_steps / timing.run_steps
+        worth /= 1 + extra_steps / timing.run_steps
         if not has_more_bits and round_s == max(least_s, size * current_s):
             worth *= STICKINESS
         if worth >= best_worth:

@@ -46,8 +46,6 @@ AWAITED_BYTES_S = 100e6 / 8
 """The speed that is assumed for a site that is yet to come."""
 AWAITED_S = 600.0
 """How long after the newest site the next one is still expected."""
-PAUSE_SHARE = 0.25
-"""Calls pause for at most this share of a run. A link that needs longer won't be waited for."""
 WITH_BITS = {USUAL: "", "int2": " with 2 bits per value"}
 WORTH_TELLING = 1.5
 """The log mentions the period again when it has changed by this factor."""
@@ -80,7 +78,8 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     _tell(state, settings, before, out)
     for fragment in state.fragments:
         fragment.paces[-1] = max(fragment.paces[-1], state.pace.steps)
-    may_pause = state.now_s < state.new_site_s + PAUSE_SHARE * timing.run_steps * step_s
+    # A link whose first tiles take longer than the whole run isn't worth a pause.
+    may_pause = state.now_s < state.new_site_s + timing.run_steps * step_s
     state.measuring = [
         m.name for m in members if may_pause and _is_being_measured(m, state, settings)
     ]
