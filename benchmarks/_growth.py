@@ -223,7 +223,8 @@ def usage(pid: int) -> dict[str, float]:
     """What a process uses now. Empty if it is gone.
 
     Its memory is without mapped files: the system drops those at times, which would hide growth.
-    Its descriptors are without live connections. One whose other end is gone does count.
+    Its descriptors are without live connections. One whose other end is gone does count. They are
+    also without one event loop: a learner's WebSocket has that only while it is connected.
     """
     home = Path("/proc") / str(pid)
     try:
@@ -233,12 +234,13 @@ def usage(pid: int) -> dict[str, float]:
         opened = open_files(home)
         live = live_sockets()
         num_live = len([target for target in opened if target in live])
+        in_event_loop = num_of_one_event_loop(opened)
         names = [path.read_text().strip() for path in home.glob("task/*/comm")]
     except (OSError, KeyError, ValueError):
         return {}
     return {
         "rss_mb": rss_mb,
-        "descriptors": float(len(opened) - num_live),
+        "descriptors": float(len(opened) - num_live - in_event_loop),
         "threads": num_threads(names),
         "connections": float(num_live),
     }
@@ -257,6 +259,14 @@ def live_sockets() -> set[str]:
     """The TCP sockets that listen or have a peer, as the links in /proc/PID/fd name them."""
     rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     return {f"socket:[{row[9]}]" for row in rows if row[3] in LIVE_STATES}
+
+
+def num_of_one_event_loop(opened: list[str]) -> int:
+    """How many of these descriptors one event loop explains: a poller, and a pair of sockets."""
+    rows = [line.split() for line in Path("/proc/net/unix").read_text().splitlines()[1:]]
+    local = {f"socket:[{row[6]}]" for row in rows}
+    num_local = len([target for target in opened if target in local])
+    return min(1, opened.count("anon_inode:[eventpoll]")) + min(2, num_local)
 
 
 def num_threads(names: list[str]) -> float:

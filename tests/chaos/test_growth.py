@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 from pathlib import Path
+from subprocess import PIPE, Popen
 from typing import Any
 
 import pytest
@@ -129,6 +130,20 @@ def test_connection_counts_once_its_other_end_is_gone(growth: Any) -> None:
                 assert num_descriptors() == before
             assert leaked.recv(1) == b""
             assert num_descriptors() == before + 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_only_a_second_event_loop_counts(growth: Any) -> None:
+    """Otherwise one look at a disconnected learner makes all later ones seem three too high."""
+    loops = "import asyncio\nkept = []\nwhile not input('>'): kept.append(asyncio.new_event_loop())"
+    counts = []
+    with Popen([sys.executable, "-c", loops], stdin=PIPE, stdout=PIPE, bufsize=0) as child:
+        assert child.stdin and child.stdout
+        for line in (b"\n", b"\n", b"end\n"):
+            child.stdout.read(1)
+            counts.append(growth.usage(child.pid)["descriptors"])
+            child.stdin.write(line)
+    assert counts == [3, 3, 6]
 
 
 def test_live_connections_that_pile_up_are_found(growth: Any) -> None:
