@@ -46,7 +46,7 @@ class LinkedRun:
             port = free_port()
             where = ["--address", f"127.0.0.1:{port}"]
         _atoll("init", str(self._folder), "--learners", str(num_sites), *options, *where)
-        with RunFolder(self._folder).written_file.open("a", encoding="utf-8") as run_file:
+        with RunFolder(self._folder).run_file.open("a", encoding="utf-8") as run_file:
             run_file.write(tables)
         syncer = self._start("syncer", [*atoll, "syncer", str(self._folder)], {})
         while not fetch_status(invite_at(self._folder)):

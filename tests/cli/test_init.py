@@ -122,7 +122,7 @@ def test_the_papers_recipe_has_every_setting_that_the_paper_states(tmp_path, cap
 def test_run_can_have_the_name_run(tmp_path):
     """The syncer writes `run.toml`, so `atoll init` must use another name for its run file."""
     assert init(tmp_path / "run") == 0
-    assert not RunFolder(tmp_path / "run").run_file.exists()
+    assert not RunFolder(tmp_path / "run").resolved.exists()
     assert read_run_file(tmp_path / "run/my-run.toml").name == "run"
 
 

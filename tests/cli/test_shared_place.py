@@ -80,7 +80,7 @@ def test_damaged_secret_is_noticed_at_the_start(
 @pytest.fixture
 def running(tmp_path: Path) -> Iterator[RunFolder]:
     folder = init(tmp_path)
-    with served(folder.written_file, folder.root, "--port", str(free_port())):
+    with served(folder.run_file, folder.root, "--port", str(free_port())):
         until(lambda: load_history(folder.blobs()).status, "the first status", 120.0)
         yield folder
 

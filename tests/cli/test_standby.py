@@ -93,7 +93,7 @@ def test_run_does_not_start_if_its_invite_does_not_fit(tmp_path, capsys, options
     file.write_text(file.read_text().replace('# standby = ""', line))
     assert command("syncer", file, *options) == 2
     assert fix in capsys.readouterr().err
-    assert not folder.run_file.exists()
+    assert not folder.resolved.exists()
 
 
 def test_syncer_needs_the_folder_that_init_made(tmp_path, capsys):

@@ -186,20 +186,20 @@ def finished(tmp_path: Path) -> RunFolder:
     health = {**STATUS["health"], "state": "finished"}
     times = {"training": 1000.0, "ended": 1060.0}
     save_status(folder.blobs(), {**STATUS, "phase": "ended", "health": health, "times": times})
-    documents.save(folder.blobs(), documents.RUN_FILE, folder.written_file.read_bytes())
+    documents.save(folder.blobs(), documents.RUN_FILE, folder.run_file.read_bytes())
     return folder
 
 
 def test_run_is_no_longer_finished_once_its_budget_is_raised(tmp_path, capsys):
     folder = finished(tmp_path)
-    text = folder.written_file.read_text()
+    text = folder.run_file.read_text()
     for budget, code in (("1_000", 0), ("500", 0), ("half edited", 0), ("2_000", 1)):
-        folder.written_file.write_text(text.replace("steps = 1_000", f"steps = {budget}"))
+        folder.run_file.write_text(text.replace("steps = 1_000", f"steps = {budget}"))
         capsys.readouterr()
         assert watch(folder.root, "--once") == code
         said = " ".join(capsys.readouterr().out.split())
         assert ("run 'reef' finished" in said) == (code == 0)
-    assert f"the budget in {folder.written_file} was raised to 2,000 steps" in said
+    assert f"the budget in {folder.run_file} was raised to 2,000 steps" in said
     assert "start one if none is running" in said
 
 

@@ -10,7 +10,7 @@ from atoll.core.plans import NO_LENGTH
 from atoll.core.syncer.causes import MISSING, sentence
 from atoll.launch.advice import under_up
 from atoll.launch.last_lines import CUT_OFF, NOT_MERGED
-from atoll.launch.supervisor import OVER_ALREADY
+from atoll.launch.site_job import OVER_ALREADY
 from atoll.learner.run_terms import CHECK_SYNCER
 
 

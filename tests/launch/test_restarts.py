@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from atoll.launch import part as parts
+from atoll.launch.restarts import Failure, Restarts
 from atoll.run.sites import SiteTable
 from atoll.store import bucket
 from cli.served import command
@@ -28,15 +29,61 @@ def test_syncer_that_starts_during_an_outage_of_its_bucket_may_work_later(
     assert "the store can't be reached" in capsys.readouterr().err
 
 
-def test_part_that_keeps_failing_is_given_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def failing(first: Failure, then: Failure, may_move: bool) -> tuple[Restarts, float]:
+    """The rule and the time, once a command that fails at once is given up."""
+    restarts, now_s = Restarts(may_move), 0.0
+    restarts.failed(now_s, first)
+    while restarts.exit_code is None:
+        now_s += restarts.pause_s
+        restarts.failed(now_s, then)
+    return restarts, now_s
+
+
+@pytest.mark.parametrize("may_move", [False, True])
+def test_command_that_has_never_worked_is_a_mistake(may_move: bool) -> None:
+    restarts, _ = failing(Failure(), Failure(), may_move)
+    assert (restarts.exit_code, restarts.num_failures) == (2, 3)
+
+
+@pytest.mark.parametrize("first", [Failure(worked_s=600), Failure(is_outage=True)])
+def test_command_that_may_work_moves_to_another_node_or_gets_an_hour(first: Failure) -> None:
+    restarts, _ = failing(first, Failure(), may_move=True)
+    assert (restarts.exit_code, restarts.num_failures) == (1, 10)
+    restarts, took_s = failing(first, Failure(), may_move=False)
+    assert restarts.exit_code == 2 and restarts.pause_s == 60 and 3600 <= took_s < 3660
+
+
+def test_killed_command_is_started_at_once_but_not_for_ever() -> None:
+    restarts, took_s = failing(Failure(worked_s=600), Failure(was_killed=True), may_move=False)
+    assert (restarts.exit_code, restarts.pause_s, took_s) == (2, 1, 3600)
+
+
+def test_a_good_minute_clears_the_record() -> None:
+    restarts = Restarts(may_move=False)
+    for hour in range(100):
+        restarts.failed(3600 * hour, Failure(worked_s=60 if hour % 9 == 0 else 0))
+        assert restarts.exit_code is None
+
+
+@pytest.mark.parametrize(
+    ("supervisor", "can_move", "code", "num_starts"),
+    [("kill -9 $$", "", 2, 2), ("exit 1", "1", 1, 1), ("exit 75", "", 75, 1)],
+)
+def test_script_only_replaces_a_supervisor_that_has_died(
+    supervisor: str,
+    can_move: str,
+    code: int,
+    num_starts: int,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(parts, "GIVE_UP_S", 2)
-    monkeypatch.setattr(parts, "GIVE_UP_FAILURES", 2)
-    part = parts.Part("reef", SiteTable(), atoll=("sh", "-c", "echo started; exit 1"))
+    monkeypatch.setattr(parts, "MAX_SUPERVISORS", 2)
+    monkeypatch.setattr(parts, "REPLACE_S", 0)
+    monkeypatch.setenv(parts.CAN_MOVE, can_move)
+    part = parts.Part("reef", SiteTable(), atoll=("sh", "-c", f"echo started; {supervisor}"))
     for name, content in part.to_files(None).items():
         (tmp_path / name).write_bytes(content)
     done = subprocess.run(
         ["bash", tmp_path / parts.SCRIPT], capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == 2 and done.stdout.count("started") == 2
+    assert (done.returncode, done.stdout.count("started")) == (code, num_starts)

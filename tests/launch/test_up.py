@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
+import shutil
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,8 +15,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from atoll.launch.engines.here import Here
+from atoll.observe.status import load_status
 from atoll.run import export
-from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.run_folder import RunFolder, free_port, invite_at
 from atoll.run.watcher import fetch_status
 from cli.served import command
 from docs.test_pages import blocks
@@ -155,7 +160,69 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
     assert up("--steps", 800, "--continue") == 2, "the run has no steps left"
     assert up("--steps", 800) == 2, "so the edit still hasn't been trained with"
     assert command("down", "reef") == 0
-    assert up("--steps", 800, "--continue") == 2
+
+
+@pytest.mark.parametrize("store", [(), ("--at", "shared")])
+def test_run_that_was_taken_down_goes_on_from_its_model(store: tuple[str, ...]) -> None:
+    up = ("up", "--name", "reef", "--site", "here", *store)
+    assert command(*up, "--steps", 300, "--", "python", "train.py") == 0
+    assert command("down", "reef", "--out", "first") == 0
+
+    # With this rate, the sites can only hand back what they were given.
+    Path("train.py").write_text(Path("train.py").read_text().replace("0.02", "0.0"))
+    again = (*up, "--steps", 50, "--continue", "--", "python", "train.py")
+    Path("elsewhere").mkdir()
+    Path("first").rename("elsewhere/first")
+    assert command(*again) == 2, "it mustn't begin with an untrained model instead"
+    Path("first").symlink_to("elsewhere/first")
+    assert command(*again) == 0
+    assert command("down", "reef") == 0
+    models = [load_file(f"{name}/model.safetensors") for name in ("first", "reef-model")]
+    torch.testing.assert_close(*models)
+    assert error_of_model() < 0.1
+
+
+def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFixture[str]) -> None:
+    up = ("up", "--name", "reef", "--steps", 2000, "--site", "here")
+    assert command(*up, "--detach", "--", "python", "train.py") == 0
+    wait_until(lambda: status()["merged_steps"] > 1200)
+    here = Here("here", "reef", RunFolder(RUN))
+    for name in ("here", "syncer"):
+        here.stop(name)
+    shutil.rmtree(RUN / "state")
+
+    assert command(*up, "--", "python", "train.py") == 0
+    said = " ".join(capsys.readouterr().err.split())
+    assert 25 <= int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
+    last = load_status(RunFolder(RUN).blobs())
+    assert last["merged_steps"] >= last["budget_steps"] == 2000
+    assert last["learners"]["here"]["step"] < 1700
+    assert command("down", "reef") == 0
+    assert error_of_model() < 0.1
+
+
+def test_run_of_init_is_started_from_its_own_file_and_survives_its_supervisors() -> None:
+    assert (
+        command("init", "runs/reef", "--steps", 10**6, "--address", f"127.0.0.1:{free_port()}") == 0
+    )
+    assert command("up", "--name", "reef", "--site", "here", "--", "python", "train.py") == 2
+    with Path("runs/reef/reef.toml").open("a") as file:
+        file.write('[[site]]\nname = "ann"\non = "here"\ncommand = "python train.py"\n')
+    assert command("up", "reef", "--detach") == 0
+    assert sorted(path.name for path in Path("runs").rglob("*.toml")) == ["reef.toml", "run.toml"]
+
+    def lives() -> tuple[int, int]:
+        now = fetch_status(invite_at(Path("runs/reef")))
+        ann = now.get("learners", {}).get("ann")
+        return (now["epoch"], ann["incarnation"]) if ann and ann["merged_in"] else (0, 0)
+
+    wait_until(lambda: lives() == (1, 1))
+    for pid in processes_of(Path("runs/reef").absolute()):
+        if b"part.json" in Path(f"/proc/{pid}/cmdline").read_bytes():
+            os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: lives() == (2, 2))
+    assert command("down", "reef") == 0
+    assert "[[site]]" in Path("reef-output/reef.toml").read_text()
 
 
 def test_script_that_fails_later_is_shown_and_does_not_end_the_run(

@@ -122,14 +122,15 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
 
     def adapt(part: Part) -> Part:
         victim = obeying(orders, part.name)
+        command = part.table.command.replace(shlex.join(part.atoll), shlex.join(victim))
+        table = replace(part.table, command=command)
+        part = msgspec.structs.replace(part, table=table, healthy_s=0.0)
         if part.is_syncer:
-            return msgspec.structs.replace(part, atoll=victim)
+            return part
         invite = read_invite(folder.own_invite(part.name))
         if part.name == B:
             invite = replace(invite, addresses=(Address("127.0.0.1", port),))
-        command = part.table.command.replace(shlex.join(part.atoll), shlex.join(victim))
-        table, text = replace(part.table, command=command), text_of(invite).decode()
-        return msgspec.structs.replace(part, table=table, invite=text, expects_kills=True)
+        return msgspec.structs.replace(part, invite=text_of(invite).decode())
 
     launch = Launch(file.sites(folder), folder, adapt=adapt)
     made = Story(launch, looks := launch.run(), link, orders)

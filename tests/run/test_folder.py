@@ -38,7 +38,7 @@ def test_resumed_run_takes_new_service_settings_but_keeps_its_address(
     folder, run_file = prepared
     again = folder.resume(run_file.with_table("service", keep_snapshots=5, port=1))
     assert again == run_file.with_table("service", keep_snapshots=5)
-    assert read_run_file(folder.run_file) == again
+    assert read_run_file(folder.resolved) == again
 
 
 def test_run_is_new_until_a_syncer_has_started_it(
@@ -59,7 +59,7 @@ def test_shares_can_be_set_later(prepared: tuple[RunFolder, SyncerSettings]) -> 
     own = {"dataset_items": 0, "lease_items": 0}
     folder.begin(parse(plain := {**plain, "run": plain["run"] | own}))
     changed = parse({**plain, "run": plain["run"] | {"data": "unlike", "shares": {"site-a": 3}}})
-    assert folder.resume(changed) == changed == read_run_file(folder.run_file)
+    assert folder.resume(changed) == changed == read_run_file(folder.resolved)
 
 
 def test_budget_can_only_be_raised_even_after_the_end(
@@ -72,7 +72,7 @@ def test_budget_can_only_be_raised_even_after_the_end(
         return parse({**plain, "run": {**plain["run"], "budget_tokens": tokens}})
 
     longer = with_budget(3 * 10**9)
-    assert folder.resume(longer) == longer == read_run_file(folder.run_file)
+    assert folder.resume(longer) == longer == read_run_file(folder.resolved)
     with pytest.raises(SettingsError, match="budget_tokens: 3,000,000,000 in the run"):
         folder.resume(run_file)
     folder.report.write_text("{}")
@@ -87,7 +87,7 @@ def test_a_merge_can_need_fewer_learners_later(prepared: tuple[RunFolder, Syncer
     folder, run_file = prepared
     plain = to_plain(run_file)
     changed = parse({**plain, "protocol": {**plain["protocol"], "K": 2}})
-    assert folder.resume(changed) == changed == read_run_file(folder.run_file) != run_file
+    assert folder.resume(changed) == changed == read_run_file(folder.resolved) != run_file
 
 
 def test_all_commands_refuse_a_folder_of_another_version(
@@ -96,7 +96,7 @@ def test_all_commands_refuse_a_folder_of_another_version(
     """This is checked before the settings are read, because these may have other names."""
     folder, _ = prepared
     own, root = folder.root.parent / "small.toml", folder.root
-    folder.run_file.write_text(folder.run_file.read_text().replace("keep_snapshots", "threads"))
+    folder.resolved.write_text(folder.resolved.read_text().replace("keep_snapshots", "threads"))
     plain = json.loads(folder.invite.read_text())
     folder.invite.write_text(json.dumps({**plain, "format": 1, "shards": 2}))
     sites = own.with_name("sites.toml")
@@ -122,6 +122,6 @@ def test_settings_stay_unchanged_if_the_disk_is_full(
     changed = run_file.with_table("service", keep_snapshots=3)
     with pytest.raises(OSError, match="too large"), no_room():
         folder.resume(changed)
-    assert read_run_file(folder.run_file) == run_file
+    assert read_run_file(folder.resolved) == run_file
     assert folder.resume(changed) == changed
-    assert read_run_file(folder.run_file) == changed
+    assert read_run_file(folder.resolved) == changed

@@ -50,7 +50,8 @@ def save(home: Path, sharding: Sharding, versions: tuple[int, ...] = (7, 7)) -> 
     files = ModelFiles(dtypes={"tall": "bfloat16"})
     for rank, version in enumerate(versions):
         shard = ModelShard(division.portions(rank), kernels(fast=False))
-        saved = SavedShard(folders[rank], about_shard("id", division, rank), shard.values)
+        about = about_shard("id", division, rank)
+        saved = SavedShard(folders[rank], about, shard.values, share_done=lambda: 0.25)
         saved.description = ShardDescription(
             "reef", "id", rank, len(versions), boxes[rank], LAYOUT.to_dict(), files
         )

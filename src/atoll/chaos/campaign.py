@@ -164,20 +164,18 @@ class Campaign:
         """
         self.orders.mkdir(exist_ok=True)
         victim = obeying(self.orders, part.name)
+        command = shlex.join([*victim, *shlex.split(part.table.command)[len(part.atoll) :]])
+        table = replace(part.table, command=command)
+        part = msgspec.structs.replace(part, table=table, healthy_s=0.0)
         if part.is_syncer:
-            return msgspec.structs.replace(part, atoll=victim)
+            return part
         folder = self.session.folder
         invite = read_invite(folder.own_invite(part.name))
         if any(each.who == part.name and KINDS[each.kind].group == "lie" for each in self.faults):
             invite = invite.with_pass(folder.own_secret(), part.name, Role.LEARNER)
         address = Address(LOOPBACK, self.links.ports[self._link_of[part.name]])
-        command = shlex.join([*victim, *shlex.split(part.table.command)[len(part.atoll) :]])
-        return msgspec.structs.replace(
-            part,
-            table=replace(part.table, command=command),
-            invite=text_of(replace(invite, addresses=(address,))).decode(),
-            expects_kills=True,
-        )
+        text = text_of(replace(invite, addresses=(address,))).decode()
+        return msgspec.structs.replace(part, invite=text)
 
     def _on_progress(self, session: Session) -> None:
         """Called regularly in the main thread: check what has recovered, and start the faults once

@@ -10,13 +10,13 @@ import typer
 
 from atoll.cli.output import AsJson, Launched, RunDir, Sites
 from atoll.cli.take_down import stop, stop_with_invite, take_down
-from atoll.cli.up import file_of_run, read_sites
+from atoll.cli.up import file_of_run
 from atoll.core.settings import SettingsError
 from atoll.launch.down import WantedExport
 from atoll.launch.engines import engine_at
 from atoll.launch.found_run import FoundRun, found_run
 from atoll.run.run_folder import RunFolder, folder_named, invite_at
-from atoll.run.sites import HERE
+from atoll.run.sites import HERE, read_sites
 from atoll.store.log.entries import checked_name
 from atoll.store.places import checked_place
 
@@ -71,7 +71,7 @@ def launched_run(
     folders = [directory] if directory else [folder_named(run).root, Path(run)]
     root = next((each for each in folders if RunFolder(each).invite.exists()), None)
     if (root is None or Path(run).is_file()) and (path := file_of_run(run, directory)):
-        file = read_sites(path)
+        file = read_sites(path, path.stem)
         name = file.name
         store = f"{checked_place(file.launch.at)}/{name}" if file.launch.at else ""
         if not RunFolder(directory or folder_named(name).root).places.exists():

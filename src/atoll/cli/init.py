@@ -14,7 +14,7 @@ from atoll.control.access import AccessError
 from atoll.control.access.addresses import Address, as_ip_or_name, is_loopback, parse_address
 from atoll.core.settings import SettingsError
 from atoll.run.run_file import parse
-from atoll.run.run_folder import RunFolder, whole_folder
+from atoll.run.run_folder import RunFolder, run_file_name, whole_folder
 from atoll.run.template import PORT, run_file_text
 from atoll.store.log.entries import checked_name
 from atoll.store.places import checked_place
@@ -79,17 +79,12 @@ def init(
             name, public.port, _host(public), learners, tokens, steps, second, recipe
         )
         parse(tomllib.loads(text))  # raises if a value is invalid
-        (new_folder / _run_file_of(name)).write_text(text, encoding="utf-8")
+        (new_folder / run_file_name(name)).write_text(text, encoding="utf-8")
         try:
             RunFolder(new_folder).admit(name, addresses, _needs_tls(addresses), store)
         except AccessError as error:
             raise SettingsError(str(error)) from error
     _print_next_steps(directory, addresses, store, as_json)
-
-
-def _run_file_of(run: str) -> str:
-    """The run file that the user edits. `run.toml` is the syncer's own copy of the settings."""
-    return f"{run}.toml" if run != "run" else "my-run.toml"
 
 
 def _parse(text: str, option: str) -> Address:
@@ -116,7 +111,7 @@ def _host(public: Address) -> str:
 
 def _print_next_steps(directory: Path, addresses: list[Address], store: str, as_json: bool) -> None:
     name = directory.resolve().name
-    folder, run_file = str(directory), str(directory / _run_file_of(name))
+    folder, run_file = str(directory), str(directory / run_file_name(name))
     invite = str(RunFolder(directory).invite)
     has_tls = _needs_tls(addresses)
     learner_invite = store or (RunFolder(directory).invite.name if has_tls else invite)

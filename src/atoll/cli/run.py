@@ -13,7 +13,10 @@ from atoll.cli.output import AsJson, log_to_stderr, print_json
 from atoll.control.access import site
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.settings import LEAVE_S, SettingsError
-from atoll.launch.supervisor import SiteCommand, Supervisor
+from atoll.launch.node_state import StateFile
+from atoll.launch.restarts import Restarts
+from atoll.launch.site_job import SiteJob
+from atoll.launch.supervisor import Supervisor
 from atoll.links.endpoint import find_invite
 from atoll.store.places import address_of, is_bucket
 
@@ -71,10 +74,10 @@ def run(
     # Launchers may change the working directory.
     place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
     checkpoint = (checkpoint or Path(".atoll", f"{name}.optimizer")).absolute()
-    me = SiteCommand(
+    job = SiteJob(
         command, find_invite(place, WAIT_S), place, name, checkpoint, leave_s, start_s, as_json
     )
-    code, why = Supervisor(me).run()
+    code, why = Supervisor(job, Restarts(may_move=True), StateFile()).run()
     print(f"atoll: {name}: {why}", file=sys.stderr)
     if as_json:
         print_json({"command": "run", "name": name, "code": code, "why": why})

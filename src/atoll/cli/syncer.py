@@ -12,11 +12,13 @@ import typer
 
 from atoll.cli.headline import data_seen, headline, next_step
 from atoll.cli.output import log_to_stderr
+from atoll.control.access import site
 from atoll.control.access.addresses import parse_address, refuse_plain_listener
 from atoll.core.settings import SettingsError
 from atoll.observe.status import Status, load_status
-from atoll.run.run_file import ignored_changes, read_run_file
+from atoll.run.run_file import ignored_changes
 from atoll.run.run_folder import RunFolder, invite_at
+from atoll.run.sites import read_settings
 from atoll.run.watcher import fetch_status
 from atoll.store import StoreError
 from atoll.syncer.settings import SyncerSettings
@@ -52,6 +54,7 @@ def syncer(
     syncers need the same folder on a shared disk, and the run has to be prepared with `atoll init
     --standby`.
     """
+    site.tell("joining")  # under `atoll up`, this makes it stop if its supervisor dies
     from atoll.syncer.main import (  # deferred: importing torch takes seconds
         STOPPED,
         ProcessOptions,
@@ -60,10 +63,10 @@ def syncer(
 
     log_to_stderr("info")
     if run_file.is_dir():
-        run_file = RunFolder(run_file).written_file
-    run = read_run_file(run_file)
+        run_file = _file_in(RunFolder(run_file))
+    run = read_settings(run_file, run_file.stem)
     folder = _folder_of_run(run_file, directory or run_file.parent)
-    new = not folder.run_file.exists()
+    new = not folder.resolved.exists()
     if new and standby and not folder.is_shared:
         raise SettingsError(
             f"no run has started in {folder.root}: start its syncer first, without --standby"
@@ -100,6 +103,17 @@ def syncer(
     elif code == STOPPED and not (as_json or standby):
         print(f"run {run.name!r} isn't over: use the same command to resume it", file=sys.stderr)
     raise typer.Exit(code)
+
+
+def _file_in(folder: RunFolder) -> Path:
+    """The settings for a folder's syncer. `atoll up` adds some that its run file doesn't have."""
+    if folder.places.exists():
+        return folder.resolved
+    if not (folder.invite.exists() and folder.run_file.exists()):
+        raise SettingsError(
+            f"{folder.root} has no run file NAME.toml: use the run's own folder, or name the file"
+        )
+    return folder.run_file
 
 
 def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:

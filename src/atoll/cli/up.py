@@ -20,16 +20,18 @@ import typer
 from atoll.cli.display import RunDisplay
 from atoll.cli.headline import headline, quality_warnings
 from atoll.cli.output import JsonLines, Opens, RunDir, print_json
-from atoll.cli.take_down import take_down
+from atoll.cli.take_down import take_down, warn
 from atoll.core.settings import SettingsError
 from atoll.launch.down import WantedExport
+from atoll.launch.earlier_model import last_fetched, note_in
 from atoll.launch.experiment import experiment_of, saved_experiment
 from atoll.launch.found_run import found_run
-from atoll.launch.up import Launch
+from atoll.launch.outputs import numbered
+from atoll.launch.up import Launch, LogLostError
 from atoll.run.progress import Progress
-from atoll.run.run_file import dump, read_toml
+from atoll.run.run_file import dump
 from atoll.run.run_folder import RunFolder, folder_named, invite_at
-from atoll.run.sites import SYNCER, SitesFile, names_of, sites_in
+from atoll.run.sites import SYNCER, names_of, read_sites, sites_in
 
 MOST_CHANGES = 5
 """How many changes of an experiment are named."""
@@ -78,7 +80,7 @@ def up(
     ] = False,
     continues: Annotated[
         bool,
-        typer.Option("--continue", help="Train the run's model on with the changed experiment."),
+        typer.Option("--continue", help="Train the run's model on, after an edit or `down`."),
     ] = False,
     is_new: Annotated[
         bool, typer.Option("--new", help="Take the run down, as `atoll down` does, and start anew.")
@@ -118,7 +120,7 @@ def up(
     else:
         assert words is not None
         path = file_of_run(words[0], directory) or Path(words[0])
-        file, text = read_sites(path), path.read_text(encoding="utf-8")
+        file, text = read_sites(path, path.stem), path.read_text(encoding="utf-8")
         folder = RunFolder(directory) if directory else _folder_of(path) or folder_named(file.name)
     if only_print:
         print(f"# ======== the run file\n{text}\n" * bool(sites) + Launch(file, folder).render())
@@ -131,18 +133,38 @@ def up(
         else:  # files that have appeared since are no reason to restart the sites
             experiment = msgspec.structs.replace(experiment, files=earlier.files)
     if is_new and folder.invite.exists():
-        _take_down_earlier(file.name, folder, as_json)
-    if continues and not folder.invite.exists():
-        _refuse_if_taken_down(file.name)
-        continues = False  # its first start has failed, so there is no model yet
-    launched = Launch(file, folder, text, detach, experiment=experiment, continues=continues)
+        _take_down_earlier(file.name, folder, WantedExport(), as_json)
+    launched = Launch(file, folder, text, detach, experiment=experiment)
+    if continues and folder.invite.exists():
+        launched.continues = True
+    elif continues:
+        launched.earlier_model = _fetched_model(file.name)
     try:
-        show_run(launched.run(), as_json, lambda: launched.page * opens)
+        _show(launched, as_json, opens)
+    except LogLostError as error:
+        warn(f"{error}: fetching a site's copy of the model, to go on from that")
+        rescued = next(path for path in numbered(f"{file.name}-rescued") if not path.exists())
+        _take_down_earlier(file.name, folder, WantedExport(rescued, fp32=True), as_json)
+        model = _fetched_model(file.name)
+        if model is not None and note_in(model).share_done == 1 and not continues:
+            warn(f"run {file.name!r} had finished already, so there is nothing left to train")
+            return
+        launched = Launch(file, folder, text, detach, experiment=experiment, earlier_model=model)
+        _show(launched, as_json, opens)
+    _print_result(launched, as_json)
+
+
+def _show(launched: Launch, as_json: bool, opens: bool) -> None:
+    try:
+        show_run(launched.run(), as_json, lambda: launched.page if opens else "")
     except KeyboardInterrupt:
         what = "goes on at the other sites" if launched.has_remote_parts else "is stopped"
-        print(f"run {file.name!r} {what}; {_next(launched)}", file=sys.stderr)
+        warn(f"run {launched.file.name!r} {what}; {_next(launched)}")
         raise
-    status = launched.progress.status
+
+
+def _print_result(launched: Launch, as_json: bool) -> None:
+    file, status = launched.file, launched.progress.status
     if as_json:
         states = {name: each.phase for name, each in launched.states.items()}
         result = {"command": "up", "run": file.name, "over": launched.has_ended, "parts": states}
@@ -173,19 +195,22 @@ def _asked_to_continue(name: str, changes: list[str]) -> bool:
     return bool(answer == "c")
 
 
-def _take_down_earlier(name: str, folder: RunFolder, as_json: bool) -> None:
+def _take_down_earlier(name: str, folder: RunFolder, wanted: WantedExport, as_json: bool) -> None:
     if (other := invite_at(folder.invite).run) != name:
         raise SettingsError(f"{folder.root} belongs to run {other!r}: use another --dir")
     with found_run(name, folder, [], "") as found:
-        take_down(found, WantedExport(), discards=False, as_json=as_json)
+        take_down(found, wanted, discards=False, as_json=as_json)
 
 
-def _refuse_if_taken_down(name: str) -> None:
-    if Path(f"{name}-model").exists():
+def _fetched_model(name: str) -> Path | None:
+    """The model of a run that was taken down. None if its first start has failed."""
+    model = last_fetched(name)
+    if model is None and Path(f"{name}-output").exists():
         raise SettingsError(
-            f"run {name!r} was taken down, so it can't be continued. Remove --continue, and let "
-            f"your command load {name}-model"
+            f"run {name!r} was taken down, and no folder here has the model that `atoll down` has "
+            "fetched: move it back or link to it, or remove --continue to start anew"
         )
+    return model
 
 
 def _down(launched: Launch) -> str:
@@ -216,24 +241,15 @@ def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], g
 
 def file_of_run(run: str, directory: Path | None) -> Path | None:
     """The run file for what the user typed: a file, a run's name, or its folder."""
-    folders = (directory or folder_named(run).root, Path(run))
-    paths = (Path(run), Path(f"{run}.toml"), *(RunFolder(each).sites_file for each in folders))
-    return next((path for path in paths if path.is_file()), None)
+    folders = (RunFolder(directory) if directory else folder_named(run), RunFolder(Path(run)))
+    kept = [folder.run_file for folder in folders if folder.invite.exists()]
+    return next((path for path in (Path(run), Path(f"{run}.toml"), *kept) if path.is_file()), None)
 
 
 def _folder_of(path: Path) -> RunFolder | None:
-    """The run's folder, if this is the copy of the run file in it."""
-    folder = RunFolder(path.parent.parent)
-    return folder if folder.sites_file == path and folder.invite.exists() else None
-
-
-def read_sites(path: Path) -> SitesFile:
-    """Read a run file with its sites. Raises SettingsError."""
-    plain, folder = read_toml(path), _folder_of(path)
-    try:
-        return sites_in(plain, invite_at(folder.invite).run if folder else path.stem)
-    except SettingsError as error:
-        raise SettingsError(f"{path}: {error}") from error
+    """The run's folder, if this is the run file in it."""
+    folder = RunFolder(path.parent)
+    return folder if folder.invite.exists() and folder.run_file == path else None
 
 
 def show_run(

@@ -24,8 +24,9 @@ from atoll.cli.quantities import short_duration
 from atoll.core.settings import SettingsError
 from atoll.observe.page import saved
 from atoll.observe.status import LearnerStatus, Status
-from atoll.run.run_file import parse, read_run_file
+from atoll.run.run_file import parse
 from atoll.run.run_folder import RunFolder
+from atoll.run.sites import read_settings
 from atoll.run.watcher import Look, Watcher, history_of, page_address, watcher_at
 from atoll.store import StoreError
 from atoll.store.log import documents
@@ -99,8 +100,8 @@ def _looks(watcher: Watcher, run: Path, every_s: float) -> Iterator[Look]:
 def _raised_budget(folder: RunFolder) -> str:
     """A message if the budget has been raised since the last syncer ran; otherwise empty."""
     try:
-        file = folder.written_file
-        new = read_run_file(file).run
+        file = folder.run_file
+        new = read_settings(file, file.stem).run
         text = documents.load(folder.blobs(), documents.RUN_FILE).decode()
         old = parse(tomllib.loads(text)).run
     except (ValueError, StoreError):  # this isn't the run's folder, or the file is being edited

@@ -225,6 +225,9 @@ class RunSettings:
     """Whether the model is new or pretrained when the run starts, see `tensors/start.py`."""
     rate_factor: float | Literal["auto"] = "auto"
     """What the sites multiply their learning rate by, see `syncer/scaling.py`. 1 turns that off."""
+    done_before: float = 0.0
+    """How much of its length the run had done whose model this one continues. `atoll up` sets it.
+    With 1, that run was complete, and this one has its whole length."""
     initial: Literal["learner", "file"] = field(default="learner", metadata=INTERNAL)
     """Where version 0 comes from: the first learner, or a file on the syncer."""
     initialise_s: float = field(default=120.0, metadata=INTERNAL)
@@ -376,6 +379,8 @@ def _check_run(s: RunSettings) -> None:
             f"rate_factor = {s.rate_factor!r} must be 'auto', or a number from 1 to "
             f"{LARGEST_FACTOR}. With 1, the sites use their configs' learning rate"
         )
+    if not 0 <= s.done_before <= 1:
+        raise SettingsError(f"done_before = {s.done_before!r} must be a share from 0 to 1")
     _one_of("start", s.start, get_args(StartSetting))
     _one_of("data", s.data, get_args(Likeness))
     for name, share in s.shares.items():

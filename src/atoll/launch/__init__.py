@@ -1,8 +1,9 @@
 """Starts runs. `atoll up` starts a whole one, and `atoll run` one site of it.
 
 `up.py` turns a run file into parts (`parts.py`), and has an engine start each at its place
-(`engines/`). On every node a script (`part.py`) then keeps the syncer running, or `atoll run` with
-its tunnel (`keeper.py`). `down.py` undoes all that, and brings the results home.
+(`engines/`). On every node a script (`part.py`) then starts one supervisor, for the syncer
+(`syncer_job.py`) or for a site with its tunnel (`keeper.py`). `down.py` undoes all that, and
+brings the results home.
 
 `atoll run -- COMMAND` makes a training command one site of a run, without changing it:
 

@@ -22,6 +22,7 @@ from atoll.control.access.passes import Role
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
+from atoll.launch.earlier_model import leave_note
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.found_run import FoundRun
 from atoll.launch.outputs import LOG_LINES, Node, OutputFolder, nodes_of, numbered, remove_part
@@ -240,6 +241,7 @@ class Teardown:
         """The model and the files don't depend on each other: get whichever can be had."""
         with self._noting_problems():
             self._save_passing_logs(output)
+            self._save_run_file(output)
         self._stop_all()
         with self._noting_problems():
             self._fetch_model(output, wanted)
@@ -256,6 +258,11 @@ class Teardown:
                 with self.run.noting(on):
                     output.save(f"{name}.log", engine.logs(name, LOG_LINES))
 
+    def _save_run_file(self, output: OutputFolder) -> None:
+        """It is deleted with the run's folder, and the user may have edited it."""
+        if self.run.folder.invite.exists() and (path := self.run.folder.run_file).exists():
+            output.save(path.name, path.read_text(encoding="utf-8"))
+
     def _fetch_model(self, output: OutputFolder, wanted: WantedExport) -> None:
         from atoll.launch.model_search import found_model  # deferred: torch takes seconds
         from atoll.run.export import write_verified
@@ -270,6 +277,7 @@ class Teardown:
                 out = wanted.out or next(free)
                 self.say(f"fetching the model into {out}")
                 write_verified(out, found.parameters, wanted.base, wanted.partial)
+                leave_note(out, found.parameters)
                 self.model = out
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")

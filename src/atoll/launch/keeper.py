@@ -23,11 +23,12 @@ from atoll.control.access.addresses import Address
 from atoll.control.access.invite import invite_in, text_of
 from atoll.control.access.private import replace_private
 from atoll.core.reasons import ENDED
-from atoll.core.settings import LEAVE_S
 from atoll.core.syncer.state import FINISHING
 from atoll.launch.node_state import StateFile
-from atoll.launch.part import PART, Part
-from atoll.launch.supervisor import HEALTHY_S, SiteCommand, Supervisor
+from atoll.launch.part import CAN_MOVE, PART, Part
+from atoll.launch.restarts import Restarts
+from atoll.launch.site_job import SiteJob
+from atoll.launch.supervisor import Supervisor, Verdict
 from atoll.launch.tunnel import CONNECT_S, Forward, tunnel_commands
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.run.sites import HERE
@@ -42,8 +43,8 @@ LOOK_S = 10.0
 log = logging.getLogger("atoll.run")
 
 
-def keep_site(part: Part, home: Path, only_probe: bool) -> tuple[int, str]:
-    """Run a site on this node, in its folder `home`. Returns the exit code and its reason."""
+def keep_site(part: Part, home: Path, only_probe: bool) -> Verdict:
+    """Run a site on this node, in its folder `home`."""
     invite = invite_in(part.invite.encode(), home / PART)
     own = home / f"node-{socket.gethostname()}"  # nodes may share the folder
     own.mkdir(exist_ok=True)
@@ -62,15 +63,15 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> tuple[int, str]:
             if look.silent_s > (PROBE_S if tunnel_why else probe_s):
                 why = f"can't reach the syncer ({tunnel_why or look.why}): {_fix(part)}"
                 if only_probe or _is_alone(part, look):
-                    return site.MISTAKE, why
+                    return Verdict(site.MISTAKE, why)
                 if report.state.stage != "unreachable":
                     log.warning("%s", why)
                 report.update(stage="unreachable", why=why)
             time.sleep(0.5)
         if only_probe:
-            return 0, "the syncer answers"
+            return Verdict(0, "the syncer answers")
         if look.status["phase"] == ENDED and not (part.continues and look.answers):
-            return 0, "the run is over"
+            return Verdict(0, "the run is over")
         log.info("the syncer answers")
         if part.continues and look.status["phase"] in (FINISHING, ENDED):
             os.environ[site.MUST_TRAIN] = "1"
@@ -80,23 +81,15 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> tuple[int, str]:
         folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
         checkpoint = folder.optimizer(part.name)
         checkpoint.parent.mkdir(parents=True, exist_ok=True)
-        me = SiteCommand(
-            shlex.split(part.table.command),
-            invite,
-            str(file),
-            part.name,
-            checkpoint,
-            LEAVE_S,
-            start_s=0.0,  # downloading a large model takes hours
-            keeps_stdout=False,
-            healthy_s=0.0 if part.expects_kills else HEALTHY_S,
-            may_finish=True,
-        )
+        # It may take any time to start, because downloading a large model takes hours.
+        words = shlex.split(part.table.command)
+        job = SiteJob(words, invite, str(file), part.name, checkpoint, may_finish=True)
+        restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
         alone: list[str] = []
         watch = partial(_stop_if_alone, part, watcher, alone)
         new_thread("alone", watch, on_crash=exit_on_crash).start()
-        verdict = Supervisor(me, report).run()
-        return (site.MISTAKE, alone[0]) if alone else verdict
+        verdict = Supervisor(job, restarts, report).run()
+        return Verdict(site.MISTAKE, alone[0]) if alone else verdict
 
 
 def _is_alone(part: Part, look: Look) -> bool:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 
@@ -84,7 +84,11 @@ class ModelSearch:
                 self._try_log(invite)
         except EngineError as error:
             self.log_error = str(error)
-        if self.parameters is not None or (run.syncer is None and run.folder.was_fetched.exists()):
+        if self.parameters is not None:
+            done = self.past.status.get("share_done", 1.0)
+            self.parameters = replace(self.parameters, share_done=done)
+            return
+        if run.syncer is None and run.folder.was_fetched.exists():
             return  # an earlier `down` may have removed the syncer, and left a site that was away
         why_not = self.log_error or "the run's log is gone"
         # Even a log without a model isn't proof: the syncer may have begun it on an empty disk.

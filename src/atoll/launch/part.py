@@ -2,7 +2,7 @@
 
 The engine puts these files into a private folder on each node, and runs `bash start.sh`:
 
-    start.sh      runs the setup, and keeps `atoll part` running (`keeper.py`)
+    start.sh      runs the setup, and then `atoll part`, which is the node's supervisor
     part.json     the `Part`, with its invite and keys
     secrets.sh    the secret environment variables, which the setup may need
     work.tgz      the working folder
@@ -25,16 +25,16 @@ from msgspec.structs import replace
 from atoll import __version__
 from atoll.control.access.site import MISTAKE, UNDER_UP
 from atoll.launch.node_state import NodeState
+from atoll.launch.restarts import HEALTHY_S
 from atoll.run.sites import SYNCER, SiteTable
 
 SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"
-SETTINGS = "settings.toml"
-"""The run file among the syncer's `files`."""
+CAN_MOVE = "ATOLL_CAN_MOVE"
+"""An engine sets this to 1 if it restarts a part that has exited with 1, perhaps elsewhere."""
 STOP_S = 45
 """How long a part gets after SIGTERM. A learner takes up to 25 s to send its remaining work."""
-GIVE_UP_S, GIVE_UP_FAILURES = 3600, 10
-"""A part isn't started again once it has been failing for this long, and this often: its machine
-costs money. Both counts start anew if it has run for `GIVE_UP_S`."""
+MAX_SUPERVISORS, REPLACE_S = 10, 3
+"""How often a supervisor may die on one node, as when memory runs out, and the pause after that."""
 
 
 class SshTunnel(msgspec.Struct, frozen=True):
@@ -63,8 +63,8 @@ class Part(msgspec.Struct, frozen=True):
     tunnel: SshTunnel | None = None
     atoll: tuple[str, ...] = ("atoll",)
     """The command that runs Atoll."""
-    expects_kills: bool = False
-    """For `atoll chaos`: restart the command at once, however often it dies."""
+    healthy_s: float = HEALTHY_S
+    """See `restarts.py`. With 0, as in `atoll chaos`, the command may die any number of times."""
     experiment: str = ""
     """The digest of the code and the configs, so that the site is restarted if they change."""
     continues: bool = False
@@ -73,8 +73,10 @@ class Part(msgspec.Struct, frozen=True):
     # The rest is only for the syncer.
     host: str = ""
     """The address to listen on."""
+    settings: str = ""
+    """All settings of the run, as TOML."""
     files: dict[str, str] = {}
-    """The files of its run folder."""
+    """The invite and the keys, by their path in its run folder."""
     public_key: str = ""
     """The key of the sites' tunnels."""
     places: tuple[str, ...] = ()
@@ -167,8 +169,9 @@ def script_of(part: Part) -> str:
         setup=table.setup.strip() or ": no setup",
         checks="".join(checks),
         atoll=atoll,
-        give_up_failures=GIVE_UP_FAILURES,
-        give_up_s=GIVE_UP_S,
+        max_supervisors=MAX_SUPERVISORS,
+        replace_s=REPLACE_S,
+        can_move=CAN_MOVE,
     )
 
 
@@ -224,25 +227,16 @@ trap - EXIT
 [ "$atoll_mode" = check ] && exit 0
 [ "$atoll_mode" = probe ] && exec {atoll} part --probe "$atoll_home/part.json"
 
-pause=1 failures=0 worked_at=$SECONDS
-while :; do
-    began=$SECONDS
+# The supervisor decides about restarts. This loop only replaces a supervisor that has died itself.
+for _ in {{1..{max_supervisors}}}; do
     {atoll} part "$atoll_home/part.json" &
-    trap 'kill $! 2>/dev/null; wait $!; finish 75' TERM
+    trap 'kill $! 2>/dev/null; wait $! && finish 0; finish 75' TERM
     wait $!
     code=$?
-    case $code in 0 | 2) finish $code ;; esac
-    # If the engine can start it elsewhere, don't go on failing on this node.
-    [ $code = 1 ] && [ -n "$ATOLL_CAN_MOVE" ] && finish 1
-    if ((SECONDS - began >= {give_up_s})); then failures=0 worked_at=$SECONDS; fi
-    if ((code == 1)); then failures=$((failures + 1)); fi # not a signal, or a request to stop
-    if ((failures >= {give_up_failures} && SECONDS - worked_at >= {give_up_s})); then
-        refuse "{part.name} has failed $failures times in a row: see above, then repeat 'atoll up'"
-    fi
-    # The pause grows while it fails by itself. A signal says nothing about it.
-    pause=$((code > 128 || SECONDS - began > 60 ? 1 : pause < 30 ? 2 * pause : 60))
-    echo "atoll: {part.name} ended with code $code; starting it again in $pause s" >&2
-    sleep $pause &
+    case $code,${can_move} in 0,* | 2,* | 75,* | 1,1) finish $code ;; esac
+    echo "atoll: the supervisor of {part.name} has died with code $code" >&2
+    sleep {replace_s} &
     wait $!
 done
+refuse "the supervisor of {part.name} keeps dying: see above, then repeat 'atoll up'"
 """

@@ -25,7 +25,7 @@ from atoll.control.access.site import KEEPS_OFF_HUB, NUM_LOOPS
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, engine_at
 from atoll.launch.engines.calls import EngineError
-from atoll.launch.part import SETTINGS, Part, SshTunnel
+from atoll.launch.part import Part, SshTunnel
 from atoll.launch.tunnel import new_key, public_key
 from atoll.run.run_file import dump, read_run_file, to_plain
 from atoll.run.run_folder import LOOPBACK, RunFolder
@@ -80,7 +80,7 @@ def syncer_table(file: SitesFile, places: Places, earlier_on: str) -> SiteTable:
     hosts.sort(key=lambda each: (each.spot, each.on == HERE, not each.on.startswith("ssh:")))
     table = file.syncer
     on = table.on or earlier_on or places[hosts[0].on].syncer_on
-    table = replace(table, on=on, command="")
+    table = replace(table, on=on)
     if host := next((each for each in hosts if places[each.on].syncer_on == on), None):
         # It needs Atoll installed in the same way as that site.
         setup = host.setup if table.setup == file.launch.setup else table.setup
@@ -135,8 +135,10 @@ def bare_parts(
             env[KEEPS_OFF_HUB] = "1"
         if not run.run.budget:
             env[NUM_LOOPS] = str(run.protocol.M)
+        atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
         table = replace(
             table,
+            command=shlex.join([*atoll, "syncer"]) if table is syncer else table.command,
             nodes=max(table.nodes, table.on.count(",") + 1 if table.on.startswith("ssh:") else 1),
             image=table.image if "image" in engine.keys else "",
             folder=str(engine.folder.root.absolute()) if is_here else table.folder,
@@ -144,9 +146,7 @@ def bare_parts(
             price_per_hour=0.0,  # a new price shouldn't restart a site
         )
         part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))
-        part = _with(part, port=run.service.port)
-        if is_here:
-            part = _with(part, atoll=(sys.executable, "-m", "atoll"))
+        part = _with(part, port=run.service.port, atoll=atoll)
         program, *words = shlex.split(part.table.command) or [""]
         if table.nodes > 1 and Path(program).name.startswith("python") and "-m" not in words:
             raise SettingsError(
@@ -198,10 +198,9 @@ def with_keys(
     files = {
         str(each.relative_to(folder.root)): each.read_text() for each in paths if each.exists()
     }
-    settings = read_run_file(folder.run_file).with_table("service", host=host)
-    files[SETTINGS] = dump(to_plain(settings))
+    settings = dump(to_plain(read_run_file(folder.resolved).with_table("service", host=host)))
     lent = public_key(key) if key and not syncer.table.address else ""
-    found = [_with(syncer, host=host, public_key=lent, files=files)]
+    found = [_with(syncer, host=host, public_key=lent, settings=settings, files=files)]
     for part in parts[1:]:
         own, way = replace(invite, pass_=_own_invite(folder, part.name).pass_), ways.get(part.name)
         if isinstance(way, Address):

@@ -25,13 +25,14 @@ from pathlib import Path
 import msgspec
 
 from atoll.control.access.addresses import Address, parse_address
-from atoll.control.access.invite import read_invite
+from atoll.control.access.invite import Invite, read_invite
 from atoll.control.access.tls import make_certificate, write_credentials
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.launch import parts as making
 from atoll.launch.advice import under_up
+from atoll.launch.earlier_model import note_in
 from atoll.launch.engines import USE_BUCKET
 from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.here import Here
@@ -53,10 +54,12 @@ from atoll.run.watcher import (
     ask_to_retire,
     ask_to_revoke,
     ask_to_stop,
+    has_syncer,
     page_address,
 )
 from atoll.store.disk import write_whole
 from atoll.store.log.identity import delete_run
+from atoll.store.log.reader import has_begun
 from atoll.store.places import checked_place, is_bucket
 from atoll.syncer.settings import SyncerSettings
 
@@ -73,6 +76,12 @@ SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
 
 
+class LogLostError(ValueError):
+    """The syncer's disk has lost the run's log. The sites may still have copies of the model."""
+
+    retryable = False
+
+
 def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
     """The name and the place of each part that `up` may have started."""
     if not folder.places.exists():
@@ -87,7 +96,7 @@ class Launch:
     file: SitesFile
     folder: RunFolder
     text: str = ""
-    """The run file, to be kept in the folder for `atoll down` and `atoll logs`."""
+    """The run file, to be kept in the folder."""
     detaches: bool = False
     """Return once the sites train, and leave them running even on this machine."""
     adapt: Callable[[Part], Part] = lambda part: part
@@ -96,6 +105,8 @@ class Launch:
     """What the sites are to run. Sites with other code or configs are restarted."""
     continues: bool = False
     """Whether to train on with a changed experiment, even if the run has ended."""
+    earlier_model: Path | None = None
+    """For a new run: the fetched model that it goes on from."""
     progress: Progress = field(default_factory=Progress)
     began_s: float = field(default_factory=time.monotonic)
     parts: dict[str, Part] = field(default_factory=dict)
@@ -171,19 +182,39 @@ class Launch:
                 f"the run's log is in {found.store or 'the folder of its syncer'}, and can't move: "
                 "restore [launch] at"
             )
-        kept = read_run_file(folder.run_file) if folder.run_file.exists() else None
-        syncer = making.syncer_table(file, self.places, dict(self._recorded).get(SYNCER, ""))
+        elif not folder.places.exists():
+            self._check_prepared_by_hand(found)
+        kept = read_run_file(folder.resolved) if folder.resolved.exists() else None
+        earlier_on = dict(self._recorded).get(SYNCER, "")
+        if kept and not (earlier_on or self._store) and has_begun(folder.blobs()):
+            earlier_on = HERE  # it was started by hand
+        syncer = making.syncer_table(file, self.places, earlier_on)
         port = parse_address(syncer.address).port if syncer.address else free_port()
         prices = making.prices_of(file, self.places)
         run = file.run_file(kept.protocol.M if kept else 0, **prices)
         port = (kept or run).service.port or port
         run = run.with_table("service", host=LOOPBACK, port=0 if self._store else port)
+        if self.earlier_model is not None:
+            run = run.with_table("run", done_before=note_in(self.earlier_model).share_done)
         if run.service.ray and not self._store:
             raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
         if self._store and not is_bucket(self._store):
             for each in (each for each in (syncer, *file.sites) if each.on.startswith("sky:")):
                 raise SettingsError(f"{each.name} ({each.on}) can't see a folder: {USE_BUCKET}")
         return run, making.bare_parts(file, syncer, run, self.places)
+
+    def _check_prepared_by_hand(self, invite: Invite) -> None:
+        """A run of `atoll init` can be started from its own run file, unless it is running."""
+        path = self.folder.run_file
+        if path.exists() and path.read_text(encoding="utf-8") != self.text:
+            raise SettingsError(
+                f"run {invite.run!r} was prepared with `atoll init`: add the [[site]] tables to "
+                f"{path} and pass that, or use another name"
+            )
+        if has_syncer(invite):
+            raise SettingsError(
+                f"run {invite.run!r} has a syncer that was started by hand: stop it"
+            )
 
     @property
     def _store(self) -> str:
@@ -237,12 +268,30 @@ class Launch:
             if syncer in due:  # it would go on serving the model
                 self.places[syncer.table.on].stop(SYNCER)
             return
+        yield from self._send_earlier_model()
         self._forget_old_sites()
         sites = [each for each in due if each is not syncer]
         at_once(self._probe, sites)
         at_once(self._restart, sites)
         if not due:
             self.say("run", "is already up, as the file describes it")
+
+    def _send_earlier_model(self) -> Iterator[Progress]:
+        """No site may start before this is done, or the run would begin with that site's model."""
+        assert self._watcher is not None
+        if not self.folder.earlier_model.exists():
+            return
+        from atoll.launch.sent_model import send_model  # deferred: torch takes seconds
+
+        model = Path(self.folder.earlier_model.read_text(encoding="utf-8"))
+        done = note_in(model).share_done
+        where = f"at {done:.0%} of its length" if done < 1 else "for its whole length"
+        self.say("run", f"goes on from {model.name}, {where}")
+        for share in send_model(model, self._watcher.invite):
+            self.progress.last_lines[SYNCER] = f"has received {share:.0%} of {model.name}"
+            yield self.progress
+        self.progress.last_lines.clear()
+        self.folder.earlier_model.unlink()
 
     def _pack_work(self) -> bytes:
         tables = [part.table for part in self.parts.values()]
@@ -267,12 +316,10 @@ class Launch:
                     f"{self.folder.root}: pass that with --dir, use another name, or end that run "
                     f"with `atoll down {self.file.name} --site {on}`"
                 )
-            has_lost_log = (SYNCER, on) in self._recorded and SYNCER not in found
-            if has_lost_log and not self._store and on != HERE and self.folder.has_run.exists():
-                raise EngineError(
-                    "the syncer's folder is gone, and the run's log with it. `atoll down "
-                    f"{self.file.name}` fetches the model from a site's copy. Then start a new run"
-                )
+        if (SYNCER, on) in self._recorded and self.folder.has_run.exists() and not self._store:
+            has_log = has_begun(self.folder.blobs()) if on == HERE else SYNCER in found
+            if not has_log:
+                raise LogLostError(f"the syncer ({on}) has lost the run's log")
         self.states.update({each.name: found[each.name] for each in parts if each.name in found})
 
     def _write_folder(self, run: SyncerSettings) -> None:
@@ -282,7 +329,7 @@ class Launch:
         addresses = [parse_address(address) if address else Address(LOOPBACK, syncer.port or 1)]
         if self._is_new:
             folder.admit(self.file.name, [] if self._store else addresses, False, self._store)
-        if folder.run_file.exists():
+        if folder.resolved.exists():
             folder.resume(run)
         else:
             folder.begin(run)
@@ -295,10 +342,12 @@ class Launch:
             folder.replace_invite(replace(invite, addresses=tuple(addresses), ca_pem=pem))
         folder.places.parent.mkdir(exist_ok=True)
         folder.was_fetched.unlink(missing_ok=True)
+        if self.earlier_model is not None:
+            write_whole(folder.earlier_model, str(self.earlier_model.absolute()))
         if folder.root.parent == RUNS:
             write_whole(folder.root / ".gitignore", "*\n")  # it has the run's keys
         if self.text:
-            write_whole(folder.sites_file, self.text)
+            write_whole(folder.run_file, self.text)
         if not self.continues:  # a change only counts as made once the sites train with it
             self._save_experiment()
 
@@ -384,8 +433,9 @@ class Launch:
                     self.progress.status = look.status
                     return
                 state = self.states[SYNCER]
-                if not state.is_active:
+                if not state.is_active or (self._is_new and state.node.num_crashes):
                     raise self._failure(SYNCER)
+                self._news.show_first_crash(SYNCER, state.node)
                 is_ready = state.node.stage == "running" or syncer not in self._started
                 if is_ready and state.phase == "running":
                     until_s = min(until_s, time.monotonic() + ANSWER_S)
@@ -474,10 +524,12 @@ class Launch:
         look = self._watcher.look() if sites and self._watcher else None
         has_merged = look is not None and (not look.answers or look.status.get("merged", 0) > 0)
         done += [attempt(stop, each) for each in self._started if each.is_syncer]
+        # Otherwise the next `up` would begin with an untrained model.
+        has_model = has_merged or self.earlier_model is not None
         if self._is_new and self.folder.invite.exists():
-            if not has_merged and all(done):
+            if not has_model and all(done):
                 done = [attempt(self._remove, each) for each in self._prepared]
-            if has_merged or not all(done):
+            if has_model or not all(done):
                 self.say(
                     "run", f"is stopped. Repeat this command, or `atoll down {self.file.name}`"
                 )
@@ -508,6 +560,7 @@ class Launch:
             self._poll(1 if self.has_ended else CALM)
             if self.states[SYNCER].phase == "failed":
                 raise self._failure(SYNCER)
+            self._news.show_first_crash(SYNCER, self.states[SYNCER].node)
             for name in sites:
                 self._look_after(name, before.get(name))
             yield self.progress

@@ -221,7 +221,8 @@ def join(
     try:
         # Was anything merged before this learner joined? The first process knows.
         newest = [] if processes.driver is None else list(processes.driver.newest.values())
-        is_under_way = ranks.exchange(any(each.version > 0 for each in newest))[0]
+        has_merged = ranks.exchange(any(each.version > 0 for each in newest))[0]
+        is_under_way = has_merged or run.terms.continues
         restored = restore(
             local.optimizers,
             checkpoint,

@@ -30,7 +30,7 @@ def store_initial(blobs: Blobs, name: str, path: str, layout: Layout, fragment: 
                     raise ValueError(f"{spec.name} is missing")
                 if (shape := tuple(slices[spec.name].get_shape())) != spec.shape:
                     raise ValueError(f"{spec.name} has shape {shape} instead of {spec.shape}")
-            saved = write_full(blobs, name, layout.tiles[fragment], partial(_values, slices))
+            saved = write_full(blobs, name, layout.tiles[fragment], partial(tile_values, slices))
     except (OSError, SafetensorError) as error:
         raise ValueError(f"can't read the initial weights from {path}: {error}") from error
     except ValueError as error:
@@ -38,7 +38,8 @@ def store_initial(blobs: Blobs, name: str, path: str, layout: Layout, fragment: 
     return saved.stored(name, 1)
 
 
-def _values(slices: dict[str, Any], tile: Tile) -> Tensor:
+def tile_values(slices: dict[str, Any], tile: Tile) -> Tensor:
+    """Read a tile from the slices of safetensors files, which are keyed by canonical name."""
     values = torch.zeros(tile.size)
     for span in tile.spans:
         tensor, (first, stop), skipped = slices[span.piece.name], *span.rows

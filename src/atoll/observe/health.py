@@ -86,6 +86,8 @@ class Health:
     def look(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
         merged, budget = status.get("merged", 0), status.get("budget", 0)
+        if status.get("budget_steps"):  # these include the steps of a run that this one continues
+            merged, budget = status["merged_steps"], status["budget_steps"]
         self._count(now_s, status)
         state, why = self._judge(now_s, status)
         if state != self._state:

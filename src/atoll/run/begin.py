@@ -43,7 +43,7 @@ def begin(
         if done.returncode:
             raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
     run = RunFolder(path)
-    command = _command("syncer", run.written_file, "--watch-stdin", "--json")
+    command = _command("syncer", path, "--watch-stdin", "--json")
     syncer = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     atexit.register(_stop_syncer, syncer)
     assert syncer.stdout is not None

@@ -71,6 +71,8 @@ class Parameters:
     source: Source
     files: ModelFiles
     """The model's configuration and tokenizer, if a learner has sent them."""
+    share_done: float = 1.0
+    """How far the run had come, if that is known (`plans.share_done`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,12 +185,12 @@ def from_snapshot(folder: RunFolder, number: int, fp32: bool = False) -> Paramet
 
 
 def _settings(folder: RunFolder) -> SyncerSettings:
-    if not folder.run_file.exists():
+    if not folder.resolved.exists():
         raise NotPublishedError(
             f"no run has started in {folder.root}: start its syncer, or use another folder"
         )
     invite_at(folder.root)  # raises if another version of Atoll created this run
-    return read_run_file(folder.run_file)
+    return read_run_file(folder.resolved)
 
 
 class _LazyTensors(Mapping[str, Tensor]):

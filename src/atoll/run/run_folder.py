@@ -1,6 +1,7 @@
 """The run folder, with everything that belongs to a run.
 
-run.toml        all settings, including defaults
+NAME.toml       the run file, as the user wrote it, or as `atoll init` or `atoll up` did for them
+run.toml        Atoll's record of all settings in force, including the defaults
 run.invite      lets learners join under any name (mode 0600)
 keys/           the run's secret, and the syncer's certificate if the run uses TLS
 state/          the run's log, unless that is in a bucket or a shared folder
@@ -8,7 +9,7 @@ tapes/          recordings of everything that the syncer and the learners decide
 learners/NAME/  a learner's metrics.jsonl, its optimizer's state, and perhaps its own invite
 logs/           what the processes printed
 report.json     how the run went
-up/             what `atoll up` keeps: its run file, where the parts are, and those on this machine
+up/             what `atoll up` keeps: where the parts are, and those on this machine
 
 `atoll up` puts it in `.atoll/runs/NAME`, where no trainer writes.
 """
@@ -84,7 +85,12 @@ class RunFolder:
 
     @property
     def run_file(self) -> Path:
-        """The file with all settings, including defaults."""
+        """The run file. The runs of `atoll demo` and `atoll chaos` have none."""
+        return self.root / run_file_name(read_invite(self.invite).run)
+
+    @property
+    def resolved(self) -> Path:
+        """The record of all settings in force. Only Atoll writes it."""
         return self.root / "run.toml"
 
     @property
@@ -113,11 +119,6 @@ class RunFolder:
         return self.root / "keys" / "tunnel"
 
     @property
-    def sites_file(self) -> Path:
-        """The run file of the last `atoll up`, with its sites."""
-        return self.root / "up" / "run.toml"
-
-    @property
     def places(self) -> Path:
         """The file that says where `atoll up` has put each part."""
         return self.root / "up" / "places.json"
@@ -136,6 +137,11 @@ class RunFolder:
     def claims(self) -> Path:
         """The folder in which the sites on this machine note where they write."""
         return self.root / "up" / "claims"
+
+    @property
+    def earlier_model(self) -> Path:
+        """A file with the path of the model that this run continues, until the syncer has that."""
+        return self.root / "up" / "earlier-model"
 
     @property
     def was_fetched(self) -> Path:
@@ -162,17 +168,6 @@ class RunFolder:
     def is_shared(self) -> bool:
         """Whether the log is in a bucket or shared folder, and learners reach the syncer there."""
         return self.invite.exists() and bool(read_invite(self.invite).store)
-
-    @property
-    def written_file(self) -> Path:
-        """The run file that the user edits, or `run.toml` if there is no other run file."""
-        name = read_invite(self.invite).run if self.invite.exists() else ""
-        found = sorted(
-            self.root.glob("*.toml"), key=lambda path: (path.stem != name, path == self.run_file)
-        )
-        if not found:
-            raise SettingsError(f"{self.root} has no run file: use the run's own folder")
-        return found[0]
 
     def own_secret(self) -> Secret:
         """The run's secret. It grants full access."""
@@ -269,7 +264,7 @@ class RunFolder:
         """Write `run.toml`, and create the subfolders."""
         for folder in (self.root / "logs", self.state, self.tapes):
             folder.mkdir(parents=True, exist_ok=True)
-        write_resolved(self.run_file, settings)
+        write_resolved(self.resolved, settings)
 
     def resume(self, asked: SyncerSettings) -> SyncerSettings:
         """Continue the run in this folder. Raises SettingsError if the settings have changed.
@@ -280,7 +275,8 @@ class RunFolder:
         """
         if self.invite.exists():
             invite_at(self.invite)  # raises if another version of Atoll created this run
-        kept = read_run_file(self.run_file)
+        kept = read_run_file(self.resolved)
+        asked = asked.with_table("run", done_before=kept.run.done_before)  # no file has that
         fixed = [key for key in SYNCER_KEYS if key != "service"]
         old, new = kept.run, asked.run
         is_longer = new.unit == old.unit and new.budget > old.budget
@@ -327,7 +323,7 @@ class RunFolder:
             new,
             tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
             tapes=self.tapes,
-            run_file=self.run_file.read_text(encoding="utf-8"),
+            run_file=self.resolved.read_text(encoding="utf-8"),
             letters=self.is_shared,
             scratch=self.root.absolute(),
         )
@@ -360,8 +356,7 @@ class RunFolder:
 
     def delete(self) -> list[str]:
         """Delete what Atoll has written here. Returns the names of whatever else there is."""
-        written_by_init = self.root / f"{read_invite(self.invite).run}.toml"
-        written_by_init.unlink(missing_ok=True)
+        (self.root / run_file_name(read_invite(self.invite).run)).unlink(missing_ok=True)
         if self.root.parent == RUNS:  # anywhere else, it is the user's
             (self.root / ".gitignore").unlink(missing_ok=True)
         for pattern in OWN_FILES:
@@ -376,6 +371,11 @@ class RunFolder:
         if self.root.parent == RUNS:
             _remove_if_empty([RUNS, RUNS.parent])
         return others
+
+
+def run_file_name(run: str) -> str:
+    """What a run's file is called in its folder. The name `run.toml` is taken."""
+    return f"{run}.toml" if run != "run" else "my-run.toml"
 
 
 def _remove_if_empty(folders: Sequence[Path]) -> None:

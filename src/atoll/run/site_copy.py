@@ -24,6 +24,7 @@ from atoll.learner.island.saved_shard import (
     about_shard,
     fragment_file,
     read_fragment,
+    share_done_in,
 )
 from atoll.run.parameters import NotPublishedError, Parameters
 from atoll.tensors import Layout
@@ -47,10 +48,12 @@ def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = Fal
         division = Division(layout, [description.boxes for _, description in shards])
         versions, stretches = _checked([folder for folder, _ in shards], division, first.run_id)
         files = model_files_in(msgspec.json.encode(first.files))
+        fragments = range(layout.num_fragments)
+        done = max(share_done_in(fragment_file(shards[0][0], fragment)) for fragment in fragments)
     except READ_ERRORS as error:
         raise NotPublishedError(str(error)) from error
     tensors = _CopiedTensors(layout, stretches, ModelFiles() if fp32 else files)
-    return Parameters(first.run, layout, tensors, versions, "site's copy", files)
+    return Parameters(first.run, layout, tensors, versions, "site's copy", files, done)
 
 
 def _newest_shards(

@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from atoll.core.settings import SettingsError
 from atoll.run import plan
-from atoll.run.run_file import SYNCER_TABLES, parse
+from atoll.run.run_file import SYNCER_TABLES, parse, read_run_file, read_toml
 from atoll.syncer.settings import SyncerSettings, from_table
 
 SYNCER, HERE = "syncer", "here"
@@ -159,6 +159,20 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
     file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites))
     file.run_file(price_per_hour=1.0)  # to check the rest. The real prices depend on the engines
     return file
+
+
+def read_sites(path: Path, name: str) -> SitesFile:
+    """Read a run file with its sites. See `sites_in`."""
+    plain = read_toml(path)
+    try:
+        return sites_in(plain, name)
+    except SettingsError as error:
+        raise SettingsError(f"{path}: {error}") from error
+
+
+def read_settings(path: Path, name: str) -> SyncerSettings:
+    """Read a run file with or without sites, for a syncer. Raises SettingsError."""
+    return read_sites(path, name).run_file() if "site" in read_toml(path) else read_run_file(path)
 
 
 def read_setup(path: Path) -> plan.Setup:

@@ -26,6 +26,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from atoll.control.access import site
 from atoll.control.access.addresses import refuse_plain_listener
 from atoll.control.access.passes import run_id
 from atoll.errors import is_temporary
@@ -72,6 +73,8 @@ def serve_run(
             raise
         log.error("can't start the syncer: %s", error)
         return FAILED
+    finally:
+        site.tell("left")
 
 
 @dataclass(frozen=True)
@@ -159,7 +162,10 @@ class _Process:
             return self._resume_after_rollback()
         if service.error is None:
             return STOPPED
-        return FAILED if is_temporary(service.error) else MISTAKE
+        if is_temporary(service.error):
+            return FAILED
+        site.tell("mistake", str(service.error))
+        return MISTAKE
 
     def _serve_once(self, options: SyncerOptions) -> SyncerService:
         """Start a service, and return it when it has stopped."""
@@ -171,6 +177,7 @@ class _Process:
         self._options = replace(self._options, new=False)
         self._settings = replace(self._settings, service=replace(self._settings.service, port=port))
         self._say_ready(service)
+        site.tell("joined")
         self._wait_for_end(service)
         service.stop()
         self._service = None  # a standby may wait for days, and shouldn't keep a merger's state

@@ -245,6 +245,7 @@ class SyncerSettings:
             "tile_numel": self.tile_numel,
             "seed": self.seed,
             "start": run.start,
+            "continues": run.done_before > 0,
             "is_factor_fixed": run.rate_factor != AUTO,
             "data": {
                 "dataset_items": run.dataset_items,

@@ -233,6 +233,9 @@ class TransferDesk:
         if cut_text is None:
             if fragment in driver.open_run().parameters.chains:
                 return UploadTarget(CutId("", 0, 0), fragment, "", is_done=True)
+            if pass_.allows(Role.OPERATOR) and not claimed:  # it continues an earlier run's model
+                cut = CutId("(version 0 from the operator)", 0, 0)
+                return UploadTarget(cut, fragment, "", is_done=False)
             life, learner = driver.initialiser(claimed)
             _check_name(pass_, learner)
             driver.check_invite(learner, pass_)

@@ -55,6 +55,7 @@ def news_for(
     fates = fates_of(state, settings, member)
     # If a cut was refused, its round may still want another one: repeat the call.
     again = {fate.fragment for fate in fates}
+    skipped = state.skipped(run)
     return msg.News(
         state.epoch,
         state.number,
@@ -63,8 +64,8 @@ def news_for(
         life,
         state.phase,
         why=state.why,
-        merged=min(state.spent, state.length(run)),
-        budget=state.length(run),
+        merged=skipped + min(state.spent, state.length(run)),
+        budget=skipped + state.length(run),
         in_steps=run.unit == "steps",
         initialise=state.is_asked_for_initial(member),
         fragments=tuple(

@@ -11,10 +11,10 @@
 **A phase begins when its record is on disk.** Until then it is `proposed`. Learners hear of it
 afterwards, so a restart can't take the run back to a phase before the one they know.
 
-**Version 0** comes from the first trusted learner, or from a file. If that learner dies, or sends
-nothing for `RunSettings.fragment_s`, the syncer asks the next one. Say that a sends 5 of 8
-fragments, and its machine dies. Two minutes later the syncer asks b. The 5 fragments stay, and b
-sends the other 3.
+**Version 0** comes from a file, from the operator, or else from the first trusted learner. If that
+learner dies, or sends nothing for `RunSettings.fragment_s`, the syncer asks the next one. Say that
+a sends 5 of 8 fragments, and its machine dies. Two minutes later the syncer asks b. The 5 fragments
+stay, and b sends the other 3.
 
 Trusted learners with the very same weights are *helpers*. Each begins with another fragment, and
 skips those that are saved. So a site beside the syncer sends nearly all of them, whoever came
@@ -56,7 +56,8 @@ class Phases:
             return
         if state.phase == TRAINING and state.stop_why:
             self._propose(FINISHING, state.stop_why)
-        elif state.phase == TRAINING and state.spent >= (budget := state.length(self.run)):
+        elif state.phase == TRAINING and self._is_budget_spent():
+            budget = state.skipped(self.run) + state.length(self.run)
             text = f"the budget of {budget:,} {self.run.unit} was reached"
             self._propose(FINISHING, text)
         elif state.phase == FINISHING and all(fragment.final for fragment in fragments):
@@ -70,6 +71,10 @@ class Phases:
             if state.initialise_at_s == NEVER:
                 self._name_initialiser()
             self._name_helpers()
+
+    def _is_budget_spent(self) -> bool:
+        """Version 0 may be saved before any learner has joined, and brought the run's length."""
+        return 0 < self.state.length(self.run) <= self.state.spent
 
     def _propose(self, phase: str, why: str, code: str = "", wait: bool = True) -> None:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
@@ -109,9 +114,10 @@ class Phases:
         state.proposed = ""
         self.no_initialiser()
         state.initialiser, state.restarted_s = "", state.now_s
-        if state.phase in (FINISHING, ENDED) and self.run.budget > state.budget - state.extra:
+        is_longer = self.run.budget > 0 and state.length(self.run) > state.budget
+        if state.phase in (FINISHING, ENDED) and is_longer:
             new = f"{self.run.budget:,} {self.run.unit}"
-            self.reopen(f"the budget was raised from {state.budget - state.extra:,} to {new}")
+            self.reopen(f"the budget was raised to {new}")
         if state.phase == FINISHING:
             self._rounds.finish()
 

@@ -310,7 +310,15 @@ class SyncerState:
 
     def length(self, run: RunSettings) -> int:
         """The budget in force: the run file's or else the plans', and what `shares.py` adds."""
-        return (run.budget or self.planned_steps) + self.extra
+        return (run.budget or self.planned_steps) - self.skipped(run) + self.extra
+
+    def skipped(self, run: RunSettings) -> int:
+        """The part of the budget that an earlier run has done. It is no part of `length` or
+        `spent`. Learners and people get it added to both, so that schedules go on where they were.
+        """
+        if run.done_before == 1:
+            return 0
+        return int(run.done_before * (run.budget or self.planned_steps))
 
     @property
     def paced_steps(self) -> int:

@@ -6,6 +6,7 @@ import math
 from typing import TypedDict
 
 from atoll.core.events import NEVER
+from atoll.core.plans import share_done
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import pacing, scaling, shares
@@ -36,6 +37,8 @@ class CoreStatus(TypedDict, total=False):
     budget: int
     merged_steps: int
     budget_steps: int
+    share_done: float
+    """See `plans.share_done`."""
     period: int
     """The most steps that a recent round has had; at least H."""
     pace: str
@@ -79,6 +82,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     if not (pause or waiting) and pacing.is_paused(state):
         pause = f"merging pauses until the link of {enumerated(state.measuring)} has been measured"
     waiting = "" if pause else waiting or _why_delayed(state, settings)
+    spent, length = state.skipped(run) + state.spent, state.skipped(run) + state.length(run)
     return {
         "run": run.run,
         "epoch": state.epoch,
@@ -110,8 +114,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         if state.spent
         else run.budget_tokens,
         # Both are 0 if the budget is in tokens.
-        "merged_steps": 0 if run.budget_tokens else state.spent,
-        "budget_steps": 0 if run.budget_tokens else state.length(run),
+        "merged_steps": 0 if run.budget_tokens else spent,
+        "budget_steps": 0 if run.budget_tokens else length,
+        "share_done": share_done(spent, length, has_ended=state.phase == ENDED),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,

@@ -20,7 +20,7 @@ import queue
 import shutil
 import time
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -80,6 +80,12 @@ def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
     return values, (version, digest)
 
 
+def share_done_in(path: Path) -> float:
+    """How far the run was when this file was written. Raises one of `READ_ERRORS`."""
+    with safe_open(path, "pt") as file:
+        return float((file.metadata() or {}).get("share_done", 1.0))
+
+
 def _crc(values: Tensor, version: str) -> str:
     return str(zlib.crc32(byte_view(values), zlib.crc32(version.encode())))
 
@@ -87,8 +93,15 @@ def _crc(values: Tensor, version: str) -> str:
 class SavedShard:
     """The files in `folder`, if there is one. `about` identifies the run and the shard."""
 
-    def __init__(self, folder: Path | None, about: str, values: Sequence[Tensor]):
+    def __init__(
+        self,
+        folder: Path | None,
+        about: str,
+        values: Sequence[Tensor],
+        share_done: Callable[[], float],
+    ):
         self._folder, self._about, self._values = folder, about, values
+        self._share_done = share_done
         self._saved_s = [-math.inf] * len(values)
         self._current: list[Version | None] = [None] * len(values)
         self._written: list[Version | None] = [None] * len(values)
@@ -178,6 +191,7 @@ class SavedShard:
             write_whole(folder / DESCRIPTION, msgspec.json.encode(self.description).decode())
         text = json.dumps([version.version, version.digest])
         said = {"about": self._about, "version": text, "crc32": _crc(values, text)}
+        said["share_done"] = str(self._share_done())
         with new.open("wb") as file:
             begin_file(file, new, {"values": values}, said)
             file.write(byte_view(values))

@@ -48,7 +48,8 @@ def jobs_for(
     ranks.agreed(lambda: _check_memory(sum(here), len(here)))
     ranks.agreed(model.allocate)
     shard = ModelShard(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
-    saved = SavedShard(folder, about_shard(run_id, division, ranks.rank), shard.values)
+    about = about_shard(run_id, division, ranks.rank)
+    saved = SavedShard(folder, about, shard.values, lambda: mailbox.progress.share_done)
     return Jobs(ranks, model, shard, saved, mailbox.wake.set, mailbox.die)
 
 

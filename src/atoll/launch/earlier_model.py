@@ -1,0 +1,62 @@
+"""The note that `atoll down` leaves with a model, so that a new run can go on from it.
+
+The new run keeps the weights (`sent_model.py`), and how far the earlier run had come. The states of
+the sites' optimizers are gone, and so is the syncer's momentum.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from atoll.core.settings import SettingsError
+from atoll.store.disk import write_whole
+
+if TYPE_CHECKING:  # it imports torch
+    from atoll.run.parameters import Parameters
+
+NOTE = "atoll-continue.json"
+
+
+class EarlierRun(msgspec.Struct, frozen=True):
+    """The note. `names` and `folders` say where each tensor is saved, as in `ModelFiles`."""
+
+    run: str
+    fetched_at: float
+    share_done: float
+    layout: dict[str, Any]
+    names: dict[str, str]
+    folders: dict[str, str]
+
+
+def leave_note(model: Path, parameters: Parameters) -> None:
+    """Make it possible to continue from the export in this folder."""
+    note = EarlierRun(
+        run=parameters.run,
+        fetched_at=time.time(),
+        share_done=parameters.share_done,
+        layout=parameters.layout.to_dict(),
+        names=parameters.files.names,
+        folders=parameters.files.folders,
+    )
+    write_whole(model / NOTE, msgspec.json.encode(note).decode())
+
+
+def note_in(model: Path) -> EarlierRun:
+    """Read a fetched model's note. Raises SettingsError."""
+    try:
+        return msgspec.json.decode((model / NOTE).read_bytes(), type=EarlierRun)
+    except (OSError, msgspec.DecodeError) as error:
+        raise SettingsError(
+            f"can't continue from {model} ({error}): restore that folder"
+        ) from error
+
+
+def last_fetched(run: str) -> Path | None:
+    """The model of this run that was fetched last, among the folders in the working folder."""
+    notes = {path.parent: note_in(path.parent) for path in Path().glob(f"*/{NOTE}")}
+    models = [model for model, note in notes.items() if note.run == run]
+    return max(models, key=lambda model: notes[model].fetched_at, default=None)

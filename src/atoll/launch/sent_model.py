@@ -1,0 +1,83 @@
+"""Sends a fetched model to a new run's syncer, as its version 0.
+
+That is the same upload as a first learner's. So it works at every place, and one tile at a time.
+The sites then download the model like learners that come late.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError, safe_open
+
+from atoll.control.access.invite import Invite
+from atoll.core.settings import SettingsError
+from atoll.launch.earlier_model import EarlierRun, note_in
+from atoll.learner.run_terms import FirstContact
+from atoll.links.choice import transport_for
+from atoll.links.endpoint import endpoint_of
+from atoll.links.transport import Parcel
+from atoll.merger.initial import tile_values
+from atoll.store.interface import Body
+from atoll.tensors import Layout
+from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tiles import Tile
+
+CONTACT_S, CLOSE_S = 60.0, 2.0
+
+
+def send_model(model: Path, invite: Invite) -> Iterator[float]:
+    """Send the model as version 0, and yield the share that is saved. It is safe to repeat.
+
+    `invite` has to be an operator's. Raises LinkError or SettingsError.
+    """
+    note, endpoint = note_in(model), endpoint_of(invite)
+    earlier = Layout.from_dict(note.layout)
+    with ExitStack() as stack:
+        tensors = _open_tensors(model, note, earlier, stack)
+        syncer = stack.enter_context(closing(FirstContact(endpoint, time.monotonic() + CONTACT_S)))
+        # The new run may divide the model differently.
+        terms = syncer.terms().for_model(earlier.numel)
+        layout = Layout.from_specs(
+            earlier.tensors, terms.protocol.P, terms.strategy, earlier.frozen_digests
+        )
+        layout = syncer.agree(replace(layout, tile_numel=terms.tile_numel))
+
+        transport = stack.enter_context(closing(transport_for(endpoint)))
+        stack.callback(transport.stop, CLOSE_S)
+        connection = stack.enter_context(closing(transport.connect()))
+        for fragment, tiles in enumerate(layout.tiles):
+            yield fragment / layout.num_fragments
+            parcel = Parcel(layout, fragment, None, partial(_tile_file, tensors, tiles))
+            transport.upload(connection, parcel, wanted=lambda: True, again=True)
+
+
+def _open_tensors(
+    model: Path, note: EarlierRun, layout: Layout, stack: ExitStack
+) -> dict[str, Any]:
+    """Each tensor by its name in the run, as a slice that is only read on demand."""
+    saved: dict[tuple[Path, str], Any] = {}
+    for path in model.rglob("*.safetensors"):
+        try:
+            file = stack.enter_context(safe_open(path, "pt"))
+        except (OSError, SafetensorError) as error:
+            raise SettingsError(f"can't read {path} ({error}): restore it") from error
+        saved |= {(path.parent, name): file.get_slice(name) for name in file.keys()}  # noqa: SIM118
+    tensors = {}
+    for spec in layout.tensors:
+        folder = model / note.folders.get(spec.name, "")
+        tensor = saved.get((folder, note.names.get(spec.name, spec.name)))
+        if tensor is None or tuple(tensor.get_shape()) != spec.shape:
+            raise SettingsError(f"{model} no longer has the run's {spec.name}: restore that folder")
+        tensors[spec.name] = tensor
+    return tensors
+
+
+def _tile_file(tensors: dict[str, Any], tiles: tuple[Tile, ...], number: int) -> Body:
+    return TileFile.exact(tile_values(tensors, tiles[number])).body
