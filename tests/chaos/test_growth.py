@@ -135,15 +135,17 @@ def test_connection_counts_once_its_other_end_is_gone(growth: Any) -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_only_a_second_event_loop_counts(growth: Any) -> None:
     """Otherwise one look at a disconnected learner makes all later ones seem three too high."""
-    loops = "import asyncio\nkept = []\nwhile not input('>'): kept.append(asyncio.new_event_loop())"
-    counts = []
-    with Popen([sys.executable, "-c", loops], stdin=PIPE, stdout=PIPE, bufsize=0) as child:
-        assert child.stdin and child.stdout
-        for line in (b"\n", b"\n", b"end\n"):
-            child.stdout.read(1)
-            counts.append(growth.usage(child.pid)["descriptors"])
-            child.stdin.write(line)
-    assert counts == [3, 3, 6]
+
+    def num_descriptors(num_loops: int) -> float:
+        code = f"""import asyncio, sys
+loops = [asyncio.new_event_loop() for _ in range({num_loops})]
+print("ready", flush=True)
+sys.stdin.read()"""
+        with Popen([sys.executable, "-c", code], stdin=PIPE, stdout=PIPE) as child:
+            assert child.stdout and child.stdout.readline()
+            return float(growth.usage(child.pid)["descriptors"])
+
+    assert num_descriptors(0) == num_descriptors(1) == num_descriptors(2) - 3
 
 
 def test_live_connections_that_pile_up_are_found(growth: Any) -> None:

@@ -242,7 +242,7 @@ def test_ended_run_only_warns_if_it_had_few_rounds(falls_at_s: float, is_told: b
     run = start(8e9, [NEAR, link(5000)], 600, is_new=True).go(falls_at_s)
     run["b"].island = replace(run["b"].island, link=link(100))
     finish(run)
-    assert ("fewer than 10 rounds" in run.syncer.status()["too_thin"]) == is_told
+    assert ("fewer than 10 rounds" in run.syncer.status()["few_rounds"]) == is_told
 
 
 def test_guest_that_plays_slow_sets_neither_the_pace_nor_the_end() -> None:
@@ -290,6 +290,25 @@ def test_evaluation_does_not_change_who_is_waited_for() -> None:
     assert "b" in run.syncer.state.pace.too_slow
     run["b"].evaluate(30.0)
     assert "b" in run.go(20.0).syncer.state.pace.too_slow
+
+
+def test_brief_outage_does_not_change_who_is_waited_for() -> None:
+    run = start(8e9, [NEAR, link(55)], 300).go(150.0)
+    run["b"].cut_link()
+    assert "b" in run.go(15.0).syncer.state.pace.too_slow
+    run["b"].mend_link()
+    assert "b" in run.go(15.0).syncer.state.pace.too_slow
+
+
+@pytest.mark.parametrize(("done_before", "num_skipped"), [(0.75, 750), (1.0, 0)])
+def test_run_that_continues_another_does_what_is_left(done_before: float, num_skipped: int) -> None:
+    run = start(8e7, [NEAR, NEAR], 500, done_before=done_before).go(10.0)
+    told = run.world.learners["a"].core.state
+    assert num_skipped <= told.merged < num_skipped + 50 and told.budget == 1000
+    finish(run)
+    assert isinstance(run.world.payload, Work)
+    assert run.syncer.state.spent == pytest.approx(1000 - num_skipped, abs=60)
+    assert run.syncer.status()["share_done"] == 1
 
 
 def last_merge(run: Run) -> Merge:

@@ -63,7 +63,7 @@ def test_run_heals_after_kills_and_a_lost_node(user: User) -> None:
     user.assert_no_leak(*machines(lab))
     (node,) = running(lab, TRAINER)
     user.after("a trainer is killed", lambda: node.root(f"pkill -KILL {TRAINER}"), "one")
-    user.after("the syncer is killed", lambda: lab["head"].root("pkill -KILL -f '[a]toll part'"))
+    user.after("the syncer is killed", lambda: lab["head"].root("pkill -KILL -f '[a]toll syncer'"))
     user.after("a site's node is lost", node.switch_off, "one")
 
     lab.ray("node3")

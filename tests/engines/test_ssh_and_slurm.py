@@ -4,10 +4,15 @@ nodes can only reach them through the login node.
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
+from operator import itemgetter
+from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from engines.user import HEAD, TOKEN, User, assert_clean, lab, needs, site
 from lab import ACTIVATE, Lab, ip_of, wait_until
@@ -69,7 +74,10 @@ def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: 
     user.after(
         "all Python of a site is killed", lambda: b.root("pkill -KILL -u u 'atoll|python'"), "b"
     )
-    user.after("the syncer is killed", lambda: a.root("pkill -KILL -f '[a]toll part .*/syncer/'"))
+    user.after("the syncer is killed", lambda: a.root("pkill -KILL -f '[a]toll syncer'"))
+    user.after(
+        "its supervisor is killed", lambda: a.root("pkill -KILL -f '[a]toll part .*/syncer/'")
+    )
     user.after(
         "a Slurm job's trainer is killed", lambda: user.lab["node1"].root(KILL_TRAINER), "login"
     )
@@ -175,6 +183,44 @@ def test_machines_that_reboot_come_back_with_cron_and_with_systemd(user: User) -
         a.root("pkill cron || true")
         b.root("pkill -KILL systemd || true; rm -rf /var/lib/systemd/linger")
     assert user.has_learned() and a.run("crontab -l") == own_lines
+    assert_nothing_is_left(user)
+
+
+def test_a_days_work_with_a_trainer_and_a_wiped_disk(user: User) -> None:
+    def up(options: str, steps: int, patience: int, code: int = 0) -> str:
+        sites = f"--setup '{ACTIVATE}' --site ssh://a --site ssh://b"
+        arguments = f"--max_steps {steps} --patience {patience} --output_dir out"
+        return user.atoll(f"up {sites} {options} -- python train.py {arguments}", code)
+
+    trainer = (Path(__file__).parents[1] / "launch/stops_early.py").read_text()
+    user.laptop.write("reef/train.py", trainer.replace("self.layers(rows)", "self.layer(rows)"))
+    assert "object has no attribute 'layer'" in up("", 100_000, patience=2, code=2)
+    user.laptop.write("reef/train.py", trainer)
+    assert "the training has finished at every site" in up("", 100_000, patience=2)
+
+    user.atoll("down reef")
+    home = user.laptop.path("/home/u/reef")
+    assert "joined run" in (home / "reef-output/b.log").read_text()
+    for site_folder in (home / "reef-output/a", home / "reef-output/b"):
+        paths = site_folder.glob("out/checkpoint-*/trainer_state.json")
+        last = max((json.loads(path.read_text()) for path in paths), key=itemgetter("global_step"))
+        assert (site_folder / last["best_model_checkpoint"] / "model.safetensors").exists()
+
+    # A second experiment, in whose middle the syncer's machine comes back with an empty disk.
+    up("--detach", 3000, patience=0)
+    wait_until(lambda: user.status()["merged_steps"] > 1500, "half of the run")
+    user.lab["a"].root("pkill -KILL -u u; sleep 1; rm -rf /home/u/.atoll")
+    said = up("", 3000, patience=0)
+    assert 25 < int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
+    assert "the budget of 3,000 steps was reached" in said
+
+    user.lab["a"].root("rm -rf /home/u/.atoll")
+    assert "using the copy that b saved" in user.atoll("down reef")
+    layers = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
+    weights = load_file(home / "reef-model-2/model.safetensors")
+    torch.nn.ModuleDict({"layers": layers}).load_state_dict(weights)
+    rows = torch.randn(256, 8)
+    assert (layers(rows) - 2 * rows).square().mean() < 0.01  # at first it is over 4
     assert_nothing_is_left(user)
 
 

@@ -42,6 +42,7 @@ for epoch in range(8):
 torch.save({"losses": test(), "weights": model.state_dict()}, f"{name}.pt")
 torch.save(model, f"{name}-whole.pt")
 torch.export.export(model, (torch.randn(4, 8),))
+print("all is saved")
 """
 
 
@@ -58,8 +59,12 @@ def up(script: str, *options: object) -> int:
 
 
 @pytest.mark.parametrize("options", [(), ("--steps", 300)], ids=["loop ends first", "run does"])
-def test_script_saves_the_final_model(options: tuple[object, ...]) -> None:
+def test_script_saves_the_final_model(
+    options: tuple[object, ...], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert up(SCRIPT, *options) == 0
+    shown = [line for line in capsys.readouterr().err.splitlines() if line.startswith("  | ")]
+    assert shown[-1] == "  | all is saved"
     assert command("down", "reef") == 0
     export = load_file("reef-model/model.safetensors")
     for name in ("here", "here-2"):

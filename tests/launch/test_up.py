@@ -19,12 +19,12 @@ from atoll.launch.engines.here import Here
 from atoll.observe.status import load_status
 from atoll.run import export
 from atoll.run.run_folder import RunFolder, free_port, invite_at
-from atoll.run.watcher import fetch_status
+from atoll.run.watcher import ask_to_stop, fetch_status
 from cli.served import command
 from docs.test_pages import blocks
 from engines.user import TRAIN
 from examples.test_examples import wait_until
-from launch.sites import Run, run
+from launch.sites import Run, pid_of, run
 from leftovers import processes_of
 
 __all__ = ["run"]  # a fixture
@@ -179,6 +179,7 @@ def test_run_that_was_taken_down_goes_on_from_its_model(store: tuple[str, ...]) 
     assert command("down", "reef") == 0
     models = [load_file(f"{name}/model.safetensors") for name in ("first", "reef-model")]
     torch.testing.assert_close(*models)
+    assert not Path("shared/reef").exists()
     assert error_of_model() < 0.1
 
 
@@ -223,6 +224,22 @@ def test_run_of_init_is_started_from_its_own_file_and_survives_its_supervisors()
     wait_until(lambda: lives() == (2, 2))
     assert command("down", "reef") == 0
     assert "[[site]]" in Path("reef-output/reef.toml").read_text()
+
+
+def test_site_that_is_still_loading_at_the_end_stops_without_up() -> None:
+    Path("train.py").write_text(
+        "import os, time\nif os.path.exists('slow-' + os.environ['ATOLL_NAME']): time.sleep(600)"
+        + Path("train.py").read_text()
+    )
+    up = ("up", "--name", "reef", "--steps", 10**6, "--site", "here", "--site", "here", "--detach")
+    assert command(*up, "--", "python", "train.py") == 0
+    Path("slow-here-2").touch()
+    os.kill(pid_of(status()["learners"]["here-2"]), signal.SIGKILL)
+    wait_until(lambda: "starting it again" in (RUN / "logs/here-2.log").read_text())
+    ask_to_stop(invite_at(RUN))
+    wait_until(lambda: not processes_of(RUN.absolute()))
+    assert "ended before this site could join" in (RUN / "logs/here-2.log").read_text()
+    assert command("down", "reef") == 0
 
 
 def test_script_that_fails_later_is_shown_and_does_not_end_the_run(

@@ -10,12 +10,11 @@ import typer
 
 from atoll.cli.output import AsJson, Launched, RunDir, Sites
 from atoll.cli.take_down import stop, stop_with_invite, take_down
-from atoll.cli.up import file_of_run
 from atoll.core.settings import SettingsError
 from atoll.launch.down import WantedExport
 from atoll.launch.engines import engine_at
 from atoll.launch.found_run import FoundRun, found_run
-from atoll.run.run_folder import RunFolder, folder_named, invite_at
+from atoll.run.run_folder import RunFolder, file_of_run, folder_named, invite_at
 from atoll.run.sites import HERE, read_sites
 from atoll.store.log.entries import checked_name
 from atoll.store.places import checked_place

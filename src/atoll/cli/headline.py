@@ -81,7 +81,7 @@ def data_seen(status: Status) -> list[str]:
 
 def quality_warnings(status: Status) -> list[str]:
     """Why the model may be worse than expected."""
-    return [text for text in (status.get("bad_fit"), status.get("too_thin")) if text]
+    return [text for text in (status.get("bad_fit"), status.get("few_rounds")) if text]
 
 
 def figures(status: Status) -> list[str]:

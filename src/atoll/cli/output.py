@@ -36,6 +36,8 @@ def _run_argument(text: str) -> Any:
 OwnFolder = Annotated[Path, _run_argument("The run's name or its own folder.")]
 Operated = Annotated[Path, _run_argument("The run's name or folder, or an operator's invite.")]
 Watched = Annotated[Path, _run_argument("The run's name, folder, invite or bucket.")]
+Served = Annotated[Path, _run_argument("The run's name, its folder, or its run file.")]
+Recorded = Annotated[Path, _run_argument("The run's name or folder, or a folder of recordings.")]
 Launched = Annotated[str, typer.Argument(help="The run's name, file or folder.")]
 RunDir = Annotated[
     Path | None, typer.Option("--dir", help="Run folder. Default: .atoll/runs/NAME.")

@@ -15,6 +15,7 @@ from atoll.core.settings import SettingsError
 from atoll.core.syncer.causes import shown_links, too_few_rounds
 from atoll.core.syncer.pacing import WITH_BITS, reason
 from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
+from atoll.run.run_folder import file_of_run
 from atoll.run.sites import read_setup
 
 
@@ -22,7 +23,7 @@ def plan(
     context: typer.Context,
     description: Annotated[
         Path | None,
-        typer.Argument(help=r"TOML file with [\[site]] tables, if sites differ."),
+        typer.Argument(help=r"A run, or a TOML file with [\[site]] tables, if sites differ."),
     ] = None,
     params: Annotated[str, typer.Option(help="Size of the model, such as 12B.")] = "",
     pretrained: Annotated[
@@ -60,6 +61,7 @@ def plan(
     """Predict what a run will do on your links, and what it will cost."""
     if description is not None:
         _refuse_options(description, context)
+        description = file_of_run(str(description), None) or description
         found = predict(read_setup(description))
     else:
         for option, value in (("--params 12B", params), ("--step-s 3", step_s)):
@@ -143,7 +145,7 @@ def document(plan: Plan) -> dict[str, Any]:
         "uplinks": {site.name: plan.uplink_of(site) for site in plan.setup.sites},
         "downlink": plan.downlink,
         "too_slow": {name: needs for name, (_, needs) in plan.pace.too_slow.items()},
-        "too_thin": {name: needs for name, (_, needs) in plan.pace.too_thin.items()},
+        "few_rounds": {name: needs for name, (_, needs) in plan.pace.few_rounds.items()},
         **{name: getattr(plan, name) for name in FIGURES},
     }
 
@@ -156,7 +158,7 @@ def _show(plan: Plan) -> None:
     if plan.pace.too_slow:
         sites = ", ".join(shown_links(plan.pace.too_slow).values())
         print(f"Too slow to wait for, so left out below: {sites}.\n")
-    if plan.pace.too_thin:
+    if plan.pace.few_rounds:
         print(f"Warning: {too_few_rounds(plan.pace)}.\n")
     fullest = max(setup.sites, key=plan.fullness)
     usual, at_first = plan.fullness(fullest), plan.at_first.fullness(fullest)

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from atoll.cli.headline import data_seen, headline, next_step
-from atoll.cli.output import log_to_stderr
+from atoll.cli.output import Served, log_to_stderr
 from atoll.control.access import site
 from atoll.control.access.addresses import parse_address, refuse_plain_listener
 from atoll.core.settings import SettingsError
@@ -26,7 +26,7 @@ from atoll.syncer.standby import SILENCE_S
 
 
 def syncer(
-    run_file: Annotated[Path, typer.Argument(help="The run's folder, or its run file.")],
+    run_file: Served,
     directory: Annotated[
         Path | None, typer.Option("--dir", help="The run's folder. Default: the run file's folder.")
     ] = None,

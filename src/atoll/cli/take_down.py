@@ -67,7 +67,7 @@ def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bo
             }
         )
     else:
-        _print_results(teardown)
+        _print_results(teardown, discards)
         if rented:
             names = ", ".join(rented)
             print(f"Atoll can't switch off {names}: if you rent them, end that yourself")
@@ -75,7 +75,7 @@ def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bo
         raise typer.Exit(1)
 
 
-def _print_results(teardown: Teardown) -> None:
+def _print_results(teardown: Teardown, discards: bool) -> None:
     found = teardown.run
     if teardown.model:
         print(f"the model is in {teardown.model}, and verified")
@@ -95,7 +95,7 @@ def _print_results(teardown: Teardown) -> None:
     if found.left and found.folder.root.exists():
         warn(f"if those machines are gone for good, delete {found.folder.root}")
     if not (teardown.problems or found.left):
-        print(f"run {found.name!r} is down")
+        print(f"run {found.name!r} is down" + (", and its model is gone" if discards else ""))
 
 
 def _warn_of_left_parts(found: FoundRun) -> None:

@@ -30,7 +30,7 @@ from atoll.launch.outputs import numbered
 from atoll.launch.up import Launch, LogLostError
 from atoll.run.progress import Progress
 from atoll.run.run_file import dump
-from atoll.run.run_folder import RunFolder, folder_named, invite_at
+from atoll.run.run_folder import RunFolder, file_of_run, folder_named, invite_at
 from atoll.run.sites import SYNCER, names_of, read_sites, sites_in
 
 MOST_CHANGES = 5
@@ -237,13 +237,6 @@ def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], g
         site = {"name": taken[-1], "on": place} | ({"gpus": gpus} if gpus else {})
         text += f"\n[[site]]\n{dump(site)}"
     return text
-
-
-def file_of_run(run: str, directory: Path | None) -> Path | None:
-    """The run file for what the user typed: a file, a run's name, or its folder."""
-    folders = (RunFolder(directory) if directory else folder_named(run), RunFolder(Path(run)))
-    kept = [folder.run_file for folder in folders if folder.invite.exists()]
-    return next((path for path in (Path(run), Path(f"{run}.toml"), *kept) if path.is_file()), None)
 
 
 def _folder_of(path: Path) -> RunFolder | None:

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from pathlib import Path
-from typing import Annotated
 
 import typer
 from rich.table import Table
 
-from atoll.cli.output import AsJson, page, print_json
+from atoll.cli.output import AsJson, Recorded, page, print_json
 from atoll.observe.tape import verify as verifier
 
 
 def verify(
-    run_dir: Annotated[Path, typer.Argument(help="A run's folder, or a folder with recordings.")],
+    run_dir: Recorded,
     as_json: AsJson = False,
 ) -> None:
     """Check a run's recordings for wrong decisions and double-counted work.

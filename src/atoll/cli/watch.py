@@ -210,7 +210,8 @@ def view(look: Look, run: str) -> Group:
 def _learners(status: Status) -> Table:
     num_fragments = len(status["fragments"])
     table = Table(box=None, pad_edge=False)
-    for heading in ("learner", "state", "step", "tokens", "s/step", "loss", "merged in"):
+    unit = "inputs" if status.get("budget_steps") else "tokens"  # they may be images, or rows
+    for heading in ("learner", "state", "step", unit, "s/step", "loss", "merged in"):
         table.add_column(heading, justify="left" if heading in ("learner", "state") else "right")
     for name, each in status["learners"].items():
         state = Text(each["state"], style=STATE_COLOURS.get(each["state"], "red"))

@@ -29,7 +29,7 @@ that makes another site worth waiting for. Either way, each uplink and the commo
 if that fits into the round, as site a's uplink does.
 
 **A new model needs `FEWEST_ROUNDS`.** In longer rounds its copies drift too far apart to be
-averaged well. The run can't help that, so it names the links that are `too_thin`.
+averaged well. The run can't help that, so it names those links in `few_rounds`.
 
 This is a pure function of what was measured. `syncer/pacing.py` applies it to a run, and `atoll
 plan` to the links that a user describes.
@@ -124,7 +124,7 @@ class Pace:
     """The fewest bits that the sites which are waited for need, in either direction."""
     down_coding: Coding = USUAL
     up_codings: dict[str, Coding] = field(default_factory=dict, hash=False)
-    too_thin: Speeds = field(default_factory=dict, hash=False)
+    few_rounds: Speeds = field(default_factory=dict, hash=False)
     """The sites that are waited for, although that leaves a new model too few rounds."""
 
     def up_coding(self, name: str) -> Coding:
@@ -200,7 +200,7 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
         coding=coding,
         down_coding=down,
         up_codings=up,
-        too_thin=_too_thin(waited_for, timing, before),
+        few_rounds=_leaving_few_rounds(waited_for, timing, before),
     )
 
 
@@ -214,7 +214,7 @@ def _speeds(sites: Sequence[SiteLink], round_s: float, known: Speeds) -> Speeds:
     }
 
 
-def _too_thin(waited_for: Sequence[SiteLink], timing: Timing, before: Pace) -> Speeds:
+def _leaving_few_rounds(waited_for: Sequence[SiteLink], timing: Timing, before: Pace) -> Speeds:
     """The sites whose speed leaves a new model fewer than `FEWEST_ROUNDS`."""
     if not timing.is_new_model or timing.rounds_done >= FEWEST_ROUNDS:
         return {}
@@ -224,9 +224,9 @@ def _too_thin(waited_for: Sequence[SiteLink], timing: Timing, before: Pace) -> S
     thin = [
         site
         for site in waited_for
-        if site.round_s > longest_s * (RETURN_SHARE if site.name in before.too_thin else 1)
+        if site.round_s > longest_s * (RETURN_SHARE if site.name in before.few_rounds else 1)
     ]
-    return _speeds(thin, RETURN_SHARE * longest_s, before.too_thin)
+    return _speeds(thin, RETURN_SHARE * longest_s, before.few_rounds)
 
 
 def _waited_for(sites: Sequence[SiteLink], round_s: float, size: float = 1.0) -> list[SiteLink]:

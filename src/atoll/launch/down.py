@@ -43,7 +43,7 @@ from atoll.run.watcher import (
 from atoll.store import StoreError
 from atoll.store.log.identity import check_run, delete_run
 from atoll.store.log.reader import has_begun
-from atoll.store.places import store_at
+from atoll.store.places import remove_empty_folders, store_at
 
 END_S = 600.0
 """How long the last round may go without a merge, and how long the trainers may take to save.
@@ -308,6 +308,7 @@ class Teardown:
         if invite is not None and invite.store and run.syncer_on not in run.left:
             check_run(blobs := store_at(invite.store), invite.run_id)
             delete_run(blobs)
+            remove_empty_folders(invite.store)
         if not run.left and run.folder.invite.exists():
             others = run.folder.delete()
             if others:

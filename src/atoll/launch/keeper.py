@@ -2,7 +2,7 @@
 
 The invite is only completed here, because a tunnel's port isn't known earlier. The command starts
 once the syncer answers. A site whose syncer stays silent ends after `max_alone_s`: nobody may be
-left to end it, and it costs money.
+left to end it, and it costs money. So does one that is still loading when the run ends.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import socket
 import time
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from atoll.control.access import site
@@ -38,7 +37,8 @@ from atoll.threads import exit_on_crash, new_thread
 
 PROBE_S = 5.0
 """How long a site tries before it says so. A tunnel gets the time to try each route as well."""
-LOOK_S = 10.0
+LOOK_S, LOADING_LOOK_S = 10.0, 2.0
+"""A site that is still loading asks more often, because the syncer exits soon after the end."""
 
 log = logging.getLogger("atoll.run")
 
@@ -85,30 +85,46 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> Verdict:
         words = shlex.split(part.table.command)
         job = SiteJob(words, invite, str(file), part.name, checkpoint, may_finish=True)
         restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
-        alone: list[str] = []
-        watch = partial(_stop_if_alone, part, watcher, alone)
-        new_thread("alone", watch, on_crash=exit_on_crash).start()
+        stopped_by_us: list[Verdict] = []
+        had_ended = look.status["phase"] == ENDED
+
+        def stop_when_useless() -> None:
+            if verdict := _await_uselessness(part, watcher, report, had_ended):
+                stopped_by_us.append(verdict)
+                os.kill(os.getpid(), signal.SIGTERM)
+
+        new_thread("alone", stop_when_useless, on_crash=exit_on_crash).start()
         verdict = Supervisor(job, restarts, report).run()
-        return Verdict(site.MISTAKE, alone[0]) if alone else verdict
+        return stopped_by_us[0] if stopped_by_us else verdict
 
 
 def _is_alone(part: Part, look: Look) -> bool:
     return 0 < part.max_alone_s < look.silent_s
 
 
-def _stop_if_alone(part: Part, watcher: Watcher, reasons: list[str]) -> None:
+def _await_uselessness(
+    part: Part, watcher: Watcher, report: StateFile, had_ended: bool
+) -> Verdict | None:
+    """Wait until the site only costs money, and say why. None if it will end by itself.
+
+    `had_ended` is for `atoll up --continue`: the run stays ended until this site has joined.
+    """
     try:
         while not _is_alone(part, look := watcher.look()):
-            time.sleep(min(LOOK_S, part.max_alone_s / 4 or LOOK_S))
-        if look.status.get("phase") == ENDED:
-            return  # the command is saving its model
-        reasons.append(
-            f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}. If the run "
-            "isn't over, repeat `atoll up`"
-        )
+            has_ended = look.status.get("phase") == ENDED
+            had_ended = had_ended and has_ended
+            is_loading = report.state.stage != "running"
+            if has_ended and is_loading and not had_ended:
+                return Verdict(0, "the run has ended before this site could join")
+            time.sleep(
+                LOADING_LOOK_S if is_loading else min(LOOK_S, part.max_alone_s / 4 or LOOK_S)
+            )
     except (RefusedHereError, OtherRun) as error:
-        reasons.append(str(error))
-    os.kill(os.getpid(), signal.SIGTERM)
+        return Verdict(site.MISTAKE, str(error))
+    if look.status.get("phase") == ENDED:
+        return None  # the command is saving its model
+    why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
+    return Verdict(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
 
 
 def _fix(part: Part) -> str:

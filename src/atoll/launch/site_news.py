@@ -9,11 +9,14 @@ from atoll.launch.node_state import NodeState
 
 NUM_LINES = 30
 """How much of a failed part's log is shown."""
+NUM_LAST_LINES = 8
+"""How much of a command's output is shown when it has finished."""
 SEARCHED_LINES = 500
 """How much of it is fetched. The command may have printed a lot since its restart."""
 TRACEBACK = "Traceback (most recent call last)"
 LAUNCHERS_ERRORS = ("ChildFailedError", "CalledProcessError")
 """torchrun and accelerate print a traceback of their own after that of the script."""
+_OURS = re.compile(r"^atoll: |\batoll [A-Z]+: |\b[A-Z]+[ :]atoll[.: ]| has ended on \S+ with code ")
 _CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f]")
 
 
@@ -28,6 +31,12 @@ def latest_line(log: str) -> str:
     """What a starting site has printed last. A log goes on after the end of an earlier start."""
     lines = shown_lines(log)
     return lines[-1] if lines and " has ended on " not in lines[-1] else "starting"
+
+
+def own_last_lines(log: str) -> str:
+    """The last lines that the command itself has printed, such as its test results."""
+    lines = [line for line in shown_lines(log) if not _OURS.search(line)]
+    return "\n".join(lines[-NUM_LAST_LINES:])
 
 
 def crash_in(log: str, why: str) -> str:

@@ -40,7 +40,7 @@ from atoll.launch.experiment import Experiment
 from atoll.launch.outputs import remove_part
 from atoll.launch.part import Part, PartState
 from atoll.launch.parts import Places, about, at_once
-from atoll.launch.site_news import SEARCHED_LINES, SiteNews, crash_in, latest_line
+from atoll.launch.site_news import SEARCHED_LINES, SiteNews, crash_in, latest_line, own_last_lines
 from atoll.launch.work import pack_work
 from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
 from atoll.run.progress import Incident, Progress
@@ -60,7 +60,7 @@ from atoll.run.watcher import (
 from atoll.store.disk import write_whole
 from atoll.store.log.identity import delete_run
 from atoll.store.log.reader import has_begun
-from atoll.store.places import checked_place, is_bucket
+from atoll.store.places import checked_place, is_bucket, remove_empty_folders
 from atoll.syncer.settings import SyncerSettings
 
 POLL_S = 0.25
@@ -536,6 +536,7 @@ class Launch:
             else:
                 if self._store:
                     delete_run(self.folder.blobs())
+                    remove_empty_folders(self._store)
                 self.folder.delete()
         yield self.progress
 
@@ -558,9 +559,7 @@ class Launch:
         while self._watcher is not None:
             before = dict(self.states)
             self._poll(1 if self.has_ended else CALM)
-            if self.states[SYNCER].phase == "failed":
-                raise self._failure(SYNCER)
-            self._news.show_first_crash(SYNCER, self.states[SYNCER].node)
+            self._look_after_syncer(before[SYNCER])
             for name in sites:
                 self._look_after(name, before.get(name))
             yield self.progress
@@ -576,6 +575,24 @@ class Launch:
                 "and repeat this command to continue, or end the run with `atoll down`"
             )
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
+        self._show_last_lines(sites)
+        yield self.progress
+
+    def _show_last_lines(self, sites: list[str]) -> None:
+        """All sites end with the same model, so one site's results are enough."""
+        states = {name: self.states.get(name, PartState("stopped")) for name in sites}
+        finished = [name for name in sites if states[name].phase == "over"]
+        lines = own_last_lines(self._log_of(finished[0])) if finished else ""
+        if lines:
+            self.say(finished[0], "has finished with these lines:", lines)
+
+    def _look_after_syncer(self, before: PartState) -> None:
+        state = self.states[SYNCER]
+        if state.phase == "failed":
+            raise self._failure(SYNCER)
+        self._news.show_first_crash(SYNCER, state.node)
+        if before.is_active and not state.is_active and not self.has_ended:
+            self.say(SYNCER, "has stopped. If it doesn't come back, repeat this command")
 
     def _look_after(self, name: str, before: PartState | None) -> None:
         """Show what has happened to a site, and stop it if it is no longer needed."""

@@ -390,6 +390,13 @@ def folder_named(name: str) -> RunFolder:
     return older if older.invite.exists() else RunFolder(RUNS / name)
 
 
+def file_of_run(run: str, directory: Path | None) -> Path | None:
+    """The run file for what the user typed: a file, a run's name, or its folder."""
+    folders = (RunFolder(directory) if directory else folder_named(run), RunFolder(Path(run)))
+    kept = [folder.run_file for folder in folders if folder.invite.exists()]
+    return next((path for path in (Path(run), Path(f"{run}.toml"), *kept) if path.is_file()), None)
+
+
 def folders_here() -> list[RunFolder]:
     """The folders of the runs that were created in the working folder, with `up` or `init`."""
     roots = [root for parent in (RUNS, Path("runs"), Path()) for root in sorted(parent.glob("*/"))]

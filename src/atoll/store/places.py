@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
+from contextlib import suppress
 from pathlib import Path
 
 from atoll.store import LateListing, UnsuitableStore
@@ -41,6 +43,15 @@ def checked_place(address: str) -> str:
 def store_at(address: str, disk: Disk | None = None) -> Blobs:
     """Open the store at this address."""
     return BucketBlobs(address) if is_bucket(address) else FolderBlobs(Path(address), disk)
+
+
+def remove_empty_folders(address: str) -> None:
+    """After a run was deleted from a shared folder. A bucket has no folders."""
+    if is_bucket(address):
+        return
+    for folder, _, _ in os.walk(address, topdown=False):
+        with suppress(OSError):  # it isn't empty
+            Path(folder).rmdir()
 
 
 def copy_folder(folder: Path, address: str) -> None:

@@ -18,7 +18,7 @@ from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Fragment, Missing, Syn
 
 DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
 UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
-TOO_SLOW, TOO_THIN = "too_slow", "too_thin"
+TOO_SLOW, FEW_ROUNDS = "too_slow", "few_rounds"
 
 SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
 CAUSES = {
@@ -38,7 +38,7 @@ CAUSES = {
     "at all. Check the cable, Wi-Fi or VPN there",
     TOO_SLOW: "the link of {who} is too slow to wait for, so little of its work may be merged. "
     "Give it a faster link, or stop it",
-    TOO_THIN: f"the link of {{who}} leaves this run fewer than {FEWEST_ROUNDS} rounds, so a new "
+    FEW_ROUNDS: f"the link of {{who}} leaves this run fewer than {FEWEST_ROUNDS} rounds, so a new "
     "model may end much worse than on one machine. Give it a faster link, or train for longer",
     UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",
     MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
@@ -95,14 +95,14 @@ def link_warnings(pace: Pace) -> dict[str, Reason]:
     """What is wrong with each site's link, if anything."""
     return {
         name: Reason(code, sentence(code, {name: link}))
-        for code, speeds in ((TOO_SLOW, pace.too_slow), (TOO_THIN, pace.too_thin))
+        for code, speeds in ((TOO_SLOW, pace.too_slow), (FEW_ROUNDS, pace.few_rounds))
         for name, link in shown_links(speeds).items()
     }
 
 
 def too_few_rounds(pace: Pace) -> str:
     """The warning about all links that are too thin; empty if none is."""
-    return sentence(TOO_THIN, shown_links(pace.too_thin)) if pace.too_thin else ""
+    return sentence(FEW_ROUNDS, shown_links(pace.few_rounds)) if pace.few_rounds else ""
 
 
 def shown_speed(mbit_s: float) -> str:
@@ -172,7 +172,7 @@ def causes_of(
         },
         **{code: [each.name for each in members if code in each.said.troubles] for code in TOLD},
         TOO_SLOW: {name: link for name, link in too_slow.items() if name in here},
-        TOO_THIN: shown_links(state.pace.too_thin),
+        FEW_ROUNDS: shown_links(state.pace.few_rounds),
         UNMERGED: unmerged,
         MISSING: missing,
     }

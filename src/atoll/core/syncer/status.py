@@ -48,7 +48,7 @@ class CoreStatus(TypedDict, total=False):
     by_shares: bool
     bad_fit: str
     """See `shares.bad_fit`."""
-    too_thin: str
+    few_rounds: str
     """A warning if links leave a new model too few rounds."""
     rate_factor: float
     scaling: str
@@ -120,7 +120,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
-        "too_thin": too_few_rounds(state.pace),
+        "few_rounds": too_few_rounds(state.pace),
         "rate_factor": state.rate_factor,
         "scaling": scaling.explained(state, run),
         "seen": shares.seen(state, settings, run),
@@ -166,7 +166,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         return f"the run has ended: {state.why}"
     if state.phase == FINISHING:
         final = len([1 for fragment in state.fragments if fragment.final])
-        return f"{state.why}; {final} of {len(state.fragments)} fragments are finished"
+        return f"{state.why}; merging the last work, {final} of {len(state.fragments)} parts done"
     if state.roster.count(LIVE) and not trusted_live(state):
         return (
             "only guests are live, and their work is only merged with that of a trusted learner: "

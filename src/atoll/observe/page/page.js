@@ -176,7 +176,7 @@ function drawHead() {
   const details = [];
   if (!isOver && islands.length) {
     details.push(`${there.length} of ${status.expected} learners connected`);
-    if (health.tokens_per_s) details.push(`${short(health.tokens_per_s)} tokens/s`);
+    if (health.tokens_per_s) details.push(`${short(health.tokens_per_s)} ${inputs()}/s`);
     if (health.last_merge_s !== null) details.push(`last merge ${ago(health.last_merge_s)}`);
   }
   if (status.cost) {
@@ -272,7 +272,7 @@ function totals({ tally, ...status }) {
   const dropped = Object.entries(tally.dropped).map(([why, count]) => `${count} ${why.replaceAll("_", " ")}`);
   return [
     [`${unit} merged`, short(merged) + (merged < budget ? ` of ${short(budget)}` : "")],
-    ["share of trained tokens merged", percent(Math.min(1, status.merged / status.trained || 0))],
+    ["share of the training merged", percent(Math.min(1, status.merged / status.trained || 0))],
     ["merges", tally.merges],
     ["merges with under half the expected work", tally.thin],
     ["merges with only one learner", tally.solo],
@@ -381,6 +381,8 @@ const ownId = (name) => `own ${name}`; // no other element has such an id
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
 // Hues far apart, light enough for a dark page and dark enough for a light one.
 const colourOfSite = (number) => `oklch(0.62 0.15 ${(250 + 137.5 * number) % 360})`;
+// In a run that is counted in steps, the "tokens" may be images or rows.
+const inputs = () => (past.status.budget_steps ? "inputs" : "tokens");
 const counted = () => ({ steps: STEPS, tokens: TRAINED })[$("over").value]; // undefined for time
 const placeOf = (at) => (counted() ? (rowAt(at)?.[counted()] ?? 0) : at);
 let charts = {};
@@ -468,7 +470,7 @@ function chart(id, series, y, value, more = {}, paint = () => {}) {
     values: (_, all) => all.map(counted() ? short : stamp(all.at(-1) - all[0])),
   };
   const at = {
-    label: $("over").value,
+    label: $("over").selectedOptions[0].text,
     value: (_, each) => (Number.isFinite(each) ? (counted() ? short : clock)(each) : "–"),
   };
   const options = {
@@ -545,6 +547,7 @@ function drawMarks(chart) {
 
 function drawCharts() {
   shown = columns();
+  setText($("inputs"), inputs());
   if (past.status.budget_steps && $("steps").hidden) [$("steps").hidden, $("over").value] = [false, "steps"];
   const names = [shown.sites, shown.evaluations].map((curves) => curves.map(({ name }) => name));
   ifChanged($("curves"), [names, Object.keys(shown.own), $("over").value], makeCharts);
@@ -601,7 +604,7 @@ function pointed(chart) {
   const events = past.events
     .filter(([when]) => Math.abs(when - at) <= near_s)
     .map(([, , name, text]) => `${name} ${text}`.trim());
-  const figures = `${clock(at)}, ${short(shown.rows[index]?.[TRAINED] ?? 0)} tokens, loss ${digits(shown.loss[index])}`;
+  const figures = `${clock(at)}, ${short(shown.rows[index]?.[TRAINED] ?? 0)} ${inputs()}, loss ${digits(shown.loss[index])}`;
   setText($("then"), at ? [figures, ...events].join(" · ") : "");
 }
 
