@@ -292,11 +292,10 @@ def test_evaluation_does_not_change_who_is_waited_for() -> None:
     assert "b" in run.go(20.0).syncer.state.pace.too_slow
 
 
-def test_brief_outage_does_not_change_who_is_waited_for() -> None:
+def test_site_that_is_too_slow_is_not_waited_for_after_an_outage_either() -> None:
     run = start(8e9, [NEAR, link(55)], 300).go(150.0)
     run["b"].cut_link()
-    assert "b" in run.go(15.0).syncer.state.pace.too_slow
-    run["b"].mend_link()
+    run.go(15.0)["b"].mend_link()
     assert "b" in run.go(15.0).syncer.state.pace.too_slow
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from atoll.launch import part as parts
-from atoll.launch.restarts import Failure, Restarts
+from atoll.launch.restarts import FailedStart, Restarts
 from atoll.run.sites import SiteTable
 from atoll.store import bucket
 from cli.served import command
@@ -29,7 +29,7 @@ def test_syncer_that_starts_during_an_outage_of_its_bucket_may_work_later(
     assert "the store can't be reached" in capsys.readouterr().err
 
 
-def failing(first: Failure, then: Failure, may_move: bool) -> tuple[Restarts, float]:
+def failing(first: FailedStart, then: FailedStart, may_move: bool) -> tuple[Restarts, float]:
     """The rule and the time, once a command that fails at once is given up."""
     restarts, now_s = Restarts(may_move), 0.0
     restarts.failed(now_s, first)
@@ -41,27 +41,29 @@ def failing(first: Failure, then: Failure, may_move: bool) -> tuple[Restarts, fl
 
 @pytest.mark.parametrize("may_move", [False, True])
 def test_command_that_has_never_worked_is_a_mistake(may_move: bool) -> None:
-    restarts, _ = failing(Failure(), Failure(), may_move)
+    restarts, _ = failing(FailedStart(), FailedStart(), may_move)
     assert (restarts.exit_code, restarts.num_failures) == (2, 3)
 
 
-@pytest.mark.parametrize("first", [Failure(worked_s=600), Failure(is_outage=True)])
-def test_command_that_may_work_moves_to_another_node_or_gets_an_hour(first: Failure) -> None:
-    restarts, _ = failing(first, Failure(), may_move=True)
+@pytest.mark.parametrize("first", [FailedStart(worked_s=600), FailedStart(is_outage=True)])
+def test_command_that_may_work_moves_to_another_node_or_gets_an_hour(first: FailedStart) -> None:
+    restarts, _ = failing(first, FailedStart(), may_move=True)
     assert (restarts.exit_code, restarts.num_failures) == (1, 10)
-    restarts, took_s = failing(first, Failure(), may_move=False)
+    restarts, took_s = failing(first, FailedStart(), may_move=False)
     assert restarts.exit_code == 2 and restarts.pause_s == 60 and 3600 <= took_s < 3660
 
 
 def test_killed_command_is_started_at_once_but_not_for_ever() -> None:
-    restarts, took_s = failing(Failure(worked_s=600), Failure(was_killed=True), may_move=False)
+    restarts, took_s = failing(
+        FailedStart(worked_s=600), FailedStart(was_killed=True), may_move=False
+    )
     assert (restarts.exit_code, restarts.pause_s, took_s) == (2, 1, 3600)
 
 
 def test_a_good_minute_clears_the_record() -> None:
     restarts = Restarts(may_move=False)
     for hour in range(100):
-        restarts.failed(3600 * hour, Failure(worked_s=60 if hour % 9 == 0 else 0))
+        restarts.failed(3600 * hour, FailedStart(worked_s=60 if hour % 9 == 0 else 0))
         assert restarts.exit_code is None
 
 

@@ -245,6 +245,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "chaos/orders.py": "for faults on purpose",
         "observe/page/history.py": "shown: when something happened",
         "run/watcher.py": "shown: whether a syncer still writes; by its changes, too",
+        "launch/earlier_model.py": "orders the models that one machine has fetched",
         "launch/model_search.py": "shown: when a site saved its copy",
         "launch/up.py": "shown: the same in the terminal",
         "syncer/bill.py": "what the machines cost while no syncer ran",

@@ -27,7 +27,7 @@ from atoll.launch.node_state import StateFile
 from atoll.launch.part import CAN_MOVE, PART, Part
 from atoll.launch.restarts import Restarts
 from atoll.launch.site_job import SiteJob
-from atoll.launch.supervisor import Supervisor, Verdict
+from atoll.launch.supervisor import ExitReason, Supervisor
 from atoll.launch.tunnel import CONNECT_S, Forward, tunnel_commands
 from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.run.sites import HERE
@@ -43,7 +43,7 @@ LOOK_S, LOADING_LOOK_S = 10.0, 2.0
 log = logging.getLogger("atoll.run")
 
 
-def keep_site(part: Part, home: Path, only_probe: bool) -> Verdict:
+def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
     """Run a site on this node, in its folder `home`."""
     invite = invite_in(part.invite.encode(), home / PART)
     own = home / f"node-{socket.gethostname()}"  # nodes may share the folder
@@ -63,15 +63,15 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> Verdict:
             if look.silent_s > (PROBE_S if tunnel_why else probe_s):
                 why = f"can't reach the syncer ({tunnel_why or look.why}): {_fix(part)}"
                 if only_probe or _is_alone(part, look):
-                    return Verdict(site.MISTAKE, why)
+                    return ExitReason(site.MISTAKE, why)
                 if report.state.stage != "unreachable":
                     log.warning("%s", why)
                 report.update(stage="unreachable", why=why)
             time.sleep(0.5)
         if only_probe:
-            return Verdict(0, "the syncer answers")
+            return ExitReason(0, "the syncer answers")
         if look.status["phase"] == ENDED and not (part.continues and look.answers):
-            return Verdict(0, "the run is over")
+            return ExitReason(0, "the run is over")
         log.info("the syncer answers")
         if part.continues and look.status["phase"] in (FINISHING, ENDED):
             os.environ[site.MUST_TRAIN] = "1"
@@ -85,17 +85,17 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> Verdict:
         words = shlex.split(part.table.command)
         job = SiteJob(words, invite, str(file), part.name, checkpoint, may_finish=True)
         restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
-        stopped_by_us: list[Verdict] = []
+        stopped_by_us: list[ExitReason] = []
         had_ended = look.status["phase"] == ENDED
 
         def stop_when_useless() -> None:
-            if verdict := _await_uselessness(part, watcher, report, had_ended):
-                stopped_by_us.append(verdict)
+            if reason := _await_uselessness(part, watcher, report, had_ended):
+                stopped_by_us.append(reason)
                 os.kill(os.getpid(), signal.SIGTERM)
 
         new_thread("alone", stop_when_useless, on_crash=exit_on_crash).start()
-        verdict = Supervisor(job, restarts, report).run()
-        return stopped_by_us[0] if stopped_by_us else verdict
+        reason = Supervisor(job, restarts, report).run()
+        return stopped_by_us[0] if stopped_by_us else reason
 
 
 def _is_alone(part: Part, look: Look) -> bool:
@@ -104,7 +104,7 @@ def _is_alone(part: Part, look: Look) -> bool:
 
 def _await_uselessness(
     part: Part, watcher: Watcher, report: StateFile, had_ended: bool
-) -> Verdict | None:
+) -> ExitReason | None:
     """Wait until the site only costs money, and say why. None if it will end by itself.
 
     `had_ended` is for `atoll up --continue`: the run stays ended until this site has joined.
@@ -115,16 +115,16 @@ def _await_uselessness(
             had_ended = had_ended and has_ended
             is_loading = report.state.stage != "running"
             if has_ended and is_loading and not had_ended:
-                return Verdict(0, "the run has ended before this site could join")
+                return ExitReason(0, "the run has ended before this site could join")
             time.sleep(
                 LOADING_LOOK_S if is_loading else min(LOOK_S, part.max_alone_s / 4 or LOOK_S)
             )
     except (RefusedHereError, OtherRun) as error:
-        return Verdict(site.MISTAKE, str(error))
+        return ExitReason(site.MISTAKE, str(error))
     if look.status.get("phase") == ENDED:
         return None  # the command is saving its model
     why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
-    return Verdict(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
+    return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
 
 
 def _fix(part: Part) -> str:

@@ -26,7 +26,7 @@ KEEPS_FAILING = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class FailedStart:
     """How one start of a command has ended."""
 
     worked_s: float = 0.0
@@ -51,7 +51,7 @@ class Restarts:
     _may_work: bool = False
     _failing_since_s: float = 0.0
 
-    def failed(self, now_s: float, failure: Failure) -> None:
+    def failed(self, now_s: float, failure: FailedStart) -> None:
         """Decide what happens next."""
         is_healthy = failure.worked_s >= self.healthy_s
         if is_healthy or self.num_failures == 0:

@@ -16,7 +16,7 @@ from atoll.control.access.invite import Invite
 from atoll.core.reasons import ENDED
 from atoll.core.settings import LEAVE_S
 from atoll.core.syncer.state import FINISHING
-from atoll.launch.supervisor import Attempt, Command, Verdict
+from atoll.launch.supervisor import Attempt, CommandLine, ExitReason
 from atoll.observe.page.history import HELD_OUT
 from atoll.observe.status import load_status
 from atoll.run.watcher import announce_final_loss, fetch_status, tell_done, tell_final_loss
@@ -37,7 +37,7 @@ log = logging.getLogger("atoll.run")
 
 @dataclass(frozen=True, slots=True)
 class SiteJob:
-    """A `Job`. `place` is where `invite` was read from. `Command` explains the other fields."""
+    """A `Job`. `place` is where `invite` was read from. `CommandLine` explains the other fields."""
 
     words: Sequence[str]
     invite: Invite
@@ -55,11 +55,11 @@ class SiteJob:
         """Once the site has seen the run end, this file has the run's id."""
         return self.checkpoint.with_suffix(".over")
 
-    def command(self) -> Command | Verdict:
+    def command(self) -> CommandLine | ExitReason:
         """See `Job`."""
         if self._was_over():
-            return Verdict(0, OVER_ALREADY)
-        return Command(
+            return ExitReason(0, OVER_ALREADY)
+        return CommandLine(
             self.words, self._environment(), self.leave_s, self.start_s, self.keeps_stdout
         )
 
@@ -111,29 +111,29 @@ class SiteJob:
         """See `Job`."""
         return bool(attempt.last("unreachable"))
 
-    def ended(self, attempt: Attempt) -> Verdict | None:
+    def ended(self, attempt: Attempt) -> ExitReason | None:
         """See `Job`."""
         if attempt.has("over"):
             self._note_end(attempt)
         if why := attempt.last("mistake"):
-            return Verdict(site.MISTAKE, why)
+            return ExitReason(site.MISTAKE, why)
         if attempt.has("over") and attempt.status == 0:
-            return Verdict(0, "the run is over")
+            return ExitReason(0, "the run is over")
         if attempt.is_stopped:
-            return Verdict(site.TOLD_TO_STOP, "it was told to stop, and has left the run")
+            return ExitReason(site.TOLD_TO_STOP, "it was told to stop, and has left the run")
         if attempt.has("over"):
             why = f"the run is over, but then the command {attempt.ending}"
-            return Verdict(site.MISTAKE, f"{why}: `atoll export` saves the model")
+            return ExitReason(site.MISTAKE, f"{why}: `atoll export` saves the model")
         if attempt.status is None:
             why = f"the command hasn't joined within --start-s {self.start_s:g}"
-            return Verdict(site.MISTAKE, f"{why}: {self.why_not_joining(attempt)}")
+            return ExitReason(site.MISTAKE, f"{why}: {self.why_not_joining(attempt)}")
         if attempt.status == 0 and attempt.has("joined"):
             return self._finished_early(attempt)
         if attempt.status in (0, site.MISTAKE) and not attempt.has("joining"):
             why = f"the command {attempt.ending} without joining the run"
             if attempt.status == 0:
                 why += f": {self.why_not_joining(attempt)}"
-            return Verdict(site.MISTAKE, why)
+            return ExitReason(site.MISTAKE, why)
         return None
 
     def _note_end(self, attempt: Attempt) -> None:
@@ -142,21 +142,21 @@ class SiteJob:
             self._over_file.write_text(self.invite.run_id)
         tell_final_loss(self.invite, self.name, _final_loss(attempt))
 
-    def _finished_early(self, attempt: Attempt) -> Verdict:
+    def _finished_early(self, attempt: Attempt) -> ExitReason:
         """The command has exited with 0, but hasn't seen the run end."""
         if self.may_finish and attempt.has("done"):
             tell_done(self.invite, self.name)
-            return Verdict(0, "the command has finished. The run ends when all sites have")
+            return ExitReason(0, "the command has finished. The run ends when all sites have")
         until_s = time.monotonic() + LAST_WORK_S
         while fetch_status(self.invite).get("phase") not in (FINISHING, ENDED):
             if time.monotonic() > until_s:
-                return Verdict(
+                return ExitReason(
                     site.MISTAKE,
                     "the command has finished, but the run isn't over. Let its loop run for longer "
                     "than the run, or end the run with `atoll down`",
                 )
             time.sleep(POLL_S)
-        return Verdict(0, "the run is over")
+        return ExitReason(0, "the run is over")
 
 
 def _final_loss(attempt: Attempt) -> float | None:

@@ -30,7 +30,7 @@ from typing import NamedTuple, Protocol
 
 from atoll.control.access import site
 from atoll.launch.node_state import StateFile
-from atoll.launch.restarts import Failure, Restarts
+from atoll.launch.restarts import FailedStart, Restarts
 
 REMIND_S = 45.0
 """When to say that the command hasn't joined yet. The interval then doubles."""
@@ -44,18 +44,18 @@ MAY_BE_OVER = "If the run has ended meanwhile, there is nothing left to do for t
 log = logging.getLogger("atoll.run")
 
 
-class Verdict(NamedTuple):
+class ExitReason(NamedTuple):
     """The supervisor's exit code, and its reason."""
 
     code: int
     why: str
 
 
-STOPPED = Verdict(site.TOLD_TO_STOP, "it was told to stop")
+STOPPED = ExitReason(site.TOLD_TO_STOP, "it was told to stop")
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class CommandLine:
     """What to start."""
 
     words: Sequence[str]
@@ -113,7 +113,7 @@ class Attempt:
 class Job(Protocol):
     """What differs between a site and the syncer."""
 
-    def command(self) -> Command | Verdict:
+    def command(self) -> CommandLine | ExitReason:
         """What to start next, or why there is nothing left to do."""
 
     def why_not_joining(self, attempt: Attempt) -> str:
@@ -122,11 +122,11 @@ class Job(Protocol):
     def joined(self) -> None:
         """It has joined the run."""
 
-    def ended(self, attempt: Attempt) -> Verdict | None:
+    def ended(self, attempt: Attempt) -> ExitReason | None:
         """Its processes are gone. Returns None if that was a failure."""
 
     def is_outage(self, attempt: Attempt) -> bool:
-        """See `Failure.is_outage`."""
+        """See `FailedStart.is_outage`."""
 
 
 class Supervisor:
@@ -138,18 +138,18 @@ class Supervisor:
         """When it was told to stop."""
         self._is_hurried = False
 
-    def run(self) -> Verdict:
+    def run(self) -> ExitReason:
         """Run the job until it is over, is stopped, or is given up."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
                 signal.signal(number, self._on_signal)
         while not self._is_stopping:
             command = self._job.command()
-            if isinstance(command, Verdict):
+            if isinstance(command, ExitReason):
                 return command
             attempt = self._attempt(command)
-            if verdict := self._job.ended(attempt) or self._after_failure(attempt):
-                return verdict
+            if reason := self._job.ended(attempt) or self._after_failure(attempt):
+                return reason
         return STOPPED
 
     @property
@@ -163,10 +163,10 @@ class Supervisor:
         elif number == signal.SIGINT:
             self._is_hurried = True
 
-    def _after_failure(self, attempt: Attempt) -> Verdict | None:
+    def _after_failure(self, attempt: Attempt) -> ExitReason | None:
         """Give up, or wait until the next start is due."""
         restarts = self._restarts
-        failure = Failure(
+        failure = FailedStart(
             worked_s=attempt.worked_s,
             is_outage=self._job.is_outage(attempt),
             was_killed=attempt.status is not None and attempt.status < 0,
@@ -177,7 +177,7 @@ class Supervisor:
             why += f", and has failed {restarts.num_failures} times in a row: see its output above"
             if attempt.last("unreachable"):
                 why += f". {MAY_BE_OVER}"
-            return Verdict(restarts.exit_code, why)
+            return ExitReason(restarts.exit_code, why)
         log.warning("%s; starting it again in %g s", why, restarts.pause_s)
         num_crashes = self._report.state.num_crashes + int(attempt.has_crashed)
         self._report.update(stage="restarting", why=why, num_crashes=num_crashes)
@@ -186,7 +186,7 @@ class Supervisor:
             time.sleep(LOOK_S)
         return None
 
-    def _attempt(self, command: Command) -> Attempt:
+    def _attempt(self, command: CommandLine) -> Attempt:
         """Run the command once. None of its processes outlives this call for long."""
         attempt = Attempt()
         self._report.update(stage="starting")

@@ -17,7 +17,7 @@ from atoll.core.reasons import ENDED
 from atoll.launch.node_state import StateFile
 from atoll.launch.part import STOP_S, Part
 from atoll.launch.restarts import Restarts
-from atoll.launch.supervisor import EXIT_S, STOPPED, Attempt, Command, Supervisor, Verdict
+from atoll.launch.supervisor import EXIT_S, STOPPED, Attempt, CommandLine, ExitReason, Supervisor
 from atoll.observe.status import load_status
 from atoll.run.run_file import parse
 from atoll.run.run_folder import RunFolder
@@ -30,7 +30,7 @@ FENCED = 3
 POLL_S = 60.0
 
 
-def keep_syncer(part: Part, home: Path) -> Verdict:
+def keep_syncer(part: Part, home: Path) -> ExitReason:
     """Run the syncer on this node, in its folder `home`."""
     if part.table.on == HERE:  # it uses the user's own run folder
         folder = RunFolder(Path(part.table.folder))
@@ -55,10 +55,10 @@ class SyncerJob:
     part: Part
     folder: RunFolder
 
-    def command(self) -> Command:
+    def command(self) -> CommandLine:
         """See `Job`."""
         words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
-        return Command(words, dict(os.environ), leave_s=STOP_S - 2 * EXIT_S)
+        return CommandLine(words, dict(os.environ), leave_s=STOP_S - 2 * EXIT_S)
 
     def why_not_joining(self, attempt: Attempt) -> str:
         """See `Job`."""
@@ -71,15 +71,17 @@ class SyncerJob:
         """See `Job`. Its errors are temporary unless they say otherwise."""
         return True
 
-    def ended(self, attempt: Attempt) -> Verdict | None:
+    def ended(self, attempt: Attempt) -> ExitReason | None:
         """See `Job`."""
         if attempt.status == FENCED:
-            return Verdict(site.MISTAKE, "another syncer has taken over the run")
+            return ExitReason(site.MISTAKE, "another syncer has taken over the run")
         if attempt.status == site.MISTAKE:
-            return Verdict(site.MISTAKE, attempt.last("mistake") or "see the syncer's error above")
+            return ExitReason(
+                site.MISTAKE, attempt.last("mistake") or "see the syncer's error above"
+            )
         has_not_failed = attempt.status == 0 or attempt.is_stopped
         if has_not_failed and not self.part.keeps_serving and self._has_run_ended():
-            return Verdict(0, "the run is over")
+            return ExitReason(0, "the run is over")
         return STOPPED if attempt.is_stopped else None
 
     def stop_after_end(self) -> None:
