@@ -213,3 +213,11 @@ def test_page_of_a_run_in_a_store_opens_from_an_invite(tmp_path, monkeypatch):
     assert watch(folder.invite, "--open", "--once") == 1
     (page,) = tmp_path.rglob("page.html")
     assert opened == [page.resolve().as_uri()]
+
+
+def test_ended_run_in_a_store_is_shown_from_its_invite(tmp_path):
+    folder = RunFolder(tmp_path / "reef")
+    assert command("init", folder.root, "--at", tmp_path / "shared") == 0
+    health = {**STATUS["health"], "state": "finished"}
+    save_status(folder.blobs(), {**STATUS, "phase": "ended", "health": health, "times": {}})
+    assert watch(folder.invite, "--once") == 0

@@ -77,7 +77,8 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     shutil.rmtree(boxes / "a/.atoll")
     (copy,) = boxes.glob("b/.atoll/reef/b/learners/b/*.model/0.safetensors")
     copy.rename(boxes / "aside")
-    assert command(*up) == 1 and command("down", "reef") == 1, "nothing may be deleted"
+    assert command(*up) == 2 and command("up", "--continue", *up[1:]) == 1
+    assert command("down", "reef") == 1, "without a whole copy, nothing may be deleted"
     (boxes / "aside").rename(copy)
 
     assert command("down", "reef") == 0

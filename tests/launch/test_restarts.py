@@ -69,7 +69,7 @@ def test_a_good_minute_clears_the_record() -> None:
 
 @pytest.mark.parametrize(
     ("supervisor", "can_move", "code", "num_starts"),
-    [("kill -9 $$", "", 2, 2), ("exit 1", "1", 1, 1), ("exit 75", "", 75, 1)],
+    [("kill -9 $$", "", 2, 2), ("exit 1", "1", 1, 1), ("exit 2", "", 2, 1)],
 )
 def test_script_only_replaces_a_supervisor_that_has_died(
     supervisor: str,
@@ -79,7 +79,7 @@ def test_script_only_replaces_a_supervisor_that_has_died(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(parts, "MAX_SUPERVISORS", 2)
+    monkeypatch.setattr(parts, "MAX_DEATHS", 2)
     monkeypatch.setattr(parts, "REPLACE_S", 0)
     monkeypatch.setenv(parts.CAN_MOVE, can_move)
     part = parts.Part("reef", SiteTable(), atoll=("sh", "-c", f"echo started; {supervisor}"))

@@ -166,18 +166,17 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
 def test_run_that_was_taken_down_goes_on_from_its_model(store: tuple[str, ...]) -> None:
     up = ("up", "--name", "reef", "--site", "here", *store)
     assert command(*up, "--steps", 300, "--", "python", "train.py") == 0
-    assert command("down", "reef", "--out", "first") == 0
+    assert command("down", "reef", "--out", "models/first") == 0
 
     # With this rate, the sites can only hand back what they were given.
     Path("train.py").write_text(Path("train.py").read_text().replace("0.02", "0.0"))
     again = (*up, "--steps", 50, "--continue", "--", "python", "train.py")
-    Path("elsewhere").mkdir()
-    Path("first").rename("elsewhere/first")
+    Path("models").rename("elsewhere")
     assert command(*again) == 2, "it mustn't begin with an untrained model instead"
-    Path("first").symlink_to("elsewhere/first")
+    Path("elsewhere").rename("models")
     assert command(*again) == 0
     assert command("down", "reef") == 0
-    models = [load_file(f"{name}/model.safetensors") for name in ("first", "reef-model")]
+    models = [load_file(f"{name}/model.safetensors") for name in ("models/first", "reef-model")]
     torch.testing.assert_close(*models)
     assert not Path("shared/reef").exists()
     assert error_of_model() < 0.1
@@ -192,7 +191,8 @@ def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFi
         here.stop(name)
     shutil.rmtree(RUN / "state")
 
-    assert command(*up, "--", "python", "train.py") == 0
+    assert command(*up, "--", "python", "train.py") == 2, "the disk may come back"
+    assert command(*up, "--continue", "--", "python", "train.py") == 0
     said = " ".join(capsys.readouterr().err.split())
     assert 25 <= int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
     last = load_status(RunFolder(RUN).blobs())

@@ -125,3 +125,10 @@ def test_settings_stay_unchanged_if_the_disk_is_full(
     assert read_run_file(folder.resolved) == run_file
     assert folder.resume(changed) == changed
     assert read_run_file(folder.resolved) == changed
+
+
+def test_longer_run_skips_the_same_steps_of_an_earlier_one(tmp_path: Path) -> None:
+    folder, short = RunFolder(tmp_path), parse({"run": {"run": "reef", "budget_steps": 1000}})
+    folder.begin(short.with_table("run", done_before=0.6))
+    assert folder.resume(short).run.done_before == 0.6
+    assert folder.resume(short.with_table("run", budget_steps=2000)).run.done_before == 0.3

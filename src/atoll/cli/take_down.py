@@ -90,7 +90,8 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         warn(f"atoll: {problem}")
     if teardown.problems:
         what = "clean up anyway" if teardown.model else "give up the model"
-        warn(f"Nothing was deleted: repeat this command, or {what} with --discard")
+        discard = f"`atoll down {found.name} --discard`"
+        warn(f"Nothing was deleted: repeat this command, or {what} with {discard}")
     _warn_of_left_parts(found)
     if found.left and found.folder.root.exists():
         warn(f"if those machines are gone for good, delete {found.folder.root}")

@@ -23,7 +23,7 @@ from atoll.cli.output import JsonLines, Opens, RunDir, print_json
 from atoll.cli.take_down import take_down, warn
 from atoll.core.settings import SettingsError
 from atoll.launch.down import WantedExport
-from atoll.launch.earlier_model import last_fetched, note_in
+from atoll.launch.earlier_model import NOTE, last_fetched
 from atoll.launch.experiment import experiment_of, saved_experiment
 from atoll.launch.found_run import found_run
 from atoll.launch.outputs import numbered
@@ -142,13 +142,14 @@ def up(
     try:
         _show(launched, as_json, opens)
     except LogLostError as error:
+        if not continues:
+            _confirm_rescue(error, file.name)
         warn(f"{error}: fetching a site's copy of the model, to go on from that")
         rescued = next(path for path in numbered(f"{file.name}-rescued") if not path.exists())
-        _take_down_earlier(file.name, folder, WantedExport(rescued, fp32=True), as_json)
+        wanted = WantedExport(rescued, partial=True, fp32=True)
+        _take_down_earlier(file.name, folder, wanted, as_json)
+        warn("if the run doesn't start now, repeat this command with --continue")
         model = _fetched_model(file.name)
-        if model is not None and note_in(model).share_done == 1 and not continues:
-            warn(f"run {file.name!r} had finished already, so there is nothing left to train")
-            return
         launched = Launch(file, folder, text, detach, experiment=experiment, earlier_model=model)
         _show(launched, as_json, opens)
     _print_result(launched, as_json)
@@ -183,7 +184,7 @@ def _asked_to_continue(name: str, changes: list[str]) -> bool:
     text = f"run {name!r} was started with another experiment: " + "; ".join(changes[:MOST_CHANGES])
     if len(changes) > MOST_CHANGES:
         text += f"; and {len(changes) - MOST_CHANGES} more"
-    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+    if not _can_ask():
         raise SettingsError(
             f"{text}. Add --continue to train its model on with these changes, or --new to fetch "
             "its model and start a new run"
@@ -193,6 +194,20 @@ def _asked_to_continue(name: str, changes: list[str]) -> bool:
     while (answer := typer.prompt(question, err=True).lower()[:1]) not in ("c", "n"):
         pass
     return bool(answer == "c")
+
+
+def _confirm_rescue(error: LogLostError, name: str) -> None:
+    """Raise unless the user wants to give up the log. Its disk may just not be mounted yet."""
+    if _can_ask() and typer.confirm(f"{error}. Go on from a site's copy of the model?", err=True):
+        return
+    raise SettingsError(
+        f"{error}. If you can bring that back, do so and repeat this command. Otherwise add "
+        f"--continue to go on from a site's copy of the model, or fetch it: atoll down {name}"
+    ) from error
+
+
+def _can_ask() -> bool:
+    return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def _take_down_earlier(name: str, folder: RunFolder, wanted: WantedExport, as_json: bool) -> None:
@@ -205,11 +220,13 @@ def _take_down_earlier(name: str, folder: RunFolder, wanted: WantedExport, as_js
 def _fetched_model(name: str) -> Path | None:
     """The model of a run that was taken down. None if its first start has failed."""
     model = last_fetched(name)
-    if model is None and Path(f"{name}-output").exists():
+    if model is None and any(Path(f"{name}-{what}").exists() for what in ("model", "output")):
         raise SettingsError(
-            f"run {name!r} was taken down, and no folder here has the model that `atoll down` has "
-            "fetched: move it back or link to it, or remove --continue to start anew"
+            f"run {name!r} was taken down, and no folder here has its model with the file {NOTE}: "
+            "move that back or link to it, or remove --continue to start anew"
         )
+    if model is None:
+        warn(f"run {name!r} has no model yet, so it starts from the beginning")
     return model
 
 

@@ -21,6 +21,7 @@ from rich.text import Text
 from atoll.cli.headline import COLOURS, figures, headline, next_step, truncated
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
+from atoll.control.access import AccessError
 from atoll.core.settings import SettingsError
 from atoll.observe.page import saved
 from atoll.observe.status import LearnerStatus, Status
@@ -104,7 +105,7 @@ def _raised_budget(folder: RunFolder) -> str:
         new = read_settings(file, file.stem).run
         text = documents.load(folder.blobs(), documents.RUN_FILE).decode()
         old = parse(tomllib.loads(text)).run
-    except (ValueError, StoreError):  # this isn't the run's folder, or the file is being edited
+    except (AccessError, ValueError, StoreError):  # not the run's folder, or a half-written file
         return ""
     if new.unit == old.unit and new.budget > old.budget:
         return f"the budget in {file} was raised to {new.budget:,} {new.unit}"

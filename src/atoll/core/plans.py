@@ -28,8 +28,8 @@ NO_LENGTH = Reason(
     "budget_steps in its run file",
 )
 NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted learner has joined")
-NEARLY_DONE = 0.9
-"""Loops that end by themselves leave their last steps unmerged. Their run is complete even so."""
+ALL_FINISHED = "the training has finished at every site"
+"""Why a run ends whose loops have all ended by themselves, as with early stopping."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +91,6 @@ def length_of(plans: Iterable[SitePlan]) -> int:
         else:
             fixed = max(fixed, plan.steps)
     return min(LARGEST_BUDGET, max(fixed, total(by_data.values())))
-
-
-def share_done(spent: int, length: int, has_ended: bool) -> float:
-    """How far a run has come, for a later run that continues its model (`done_before`)."""
-    share = min(1.0, spent / length) if length else 0.0
-    return 1.0 if has_ended and share >= NEARLY_DONE else share
 
 
 def difference(plans: Mapping[str, SitePlan]) -> str:

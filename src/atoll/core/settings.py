@@ -252,6 +252,11 @@ class RunSettings:
         return self.budget_tokens or self.budget_steps
 
     @property
+    def skips_share(self) -> float:
+        """The share of the budget that this run leaves out, because an earlier run has done it."""
+        return self.done_before if self.done_before < 1 else 0.0
+
+    @property
     def unit(self) -> str:
         """What the budget counts."""
         return "tokens" if self.budget_tokens else "steps"

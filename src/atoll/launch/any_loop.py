@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import os
 import secrets
 from collections.abc import Iterable
@@ -44,8 +45,8 @@ FOUND = (
 )
 WHOLE_LOOP = "the run has no --steps, so each site goes through its whole loop: up to %d steps"
 PART_OF_LOOP = (
-    "the run is shorter than this loop's %d steps. If the learning rate has a schedule, that will "
-    "be cut off, which harms the model: then shorten the loop instead"
+    "what is left of the run is shorter than this loop's %d steps. If the learning rate has a "
+    "schedule, that will be cut off, which harms the model: then shorten the loop instead"
 )
 WRAPPERS = (
     "DataParallel",
@@ -130,9 +131,10 @@ class AnyLoop:
             raise SystemExit(f"atoll: {error}") from None
         if learner.data_group.group == 0:
             log.warning(FOUND, _names(models), _names(working))
+            steps_left = learner.run_steps * (1 - learner.progress)
             if loop is not None and plan is not None:
                 log.warning(WHOLE_LOOP, loop.num_steps)
-            elif loop is not None and 0 < learner.run_steps < (loop.num_steps or 0):
+            elif loop is not None and 0 < steps_left < (loop.num_steps or 0):
                 log.warning(PART_OF_LOOP, loop.num_steps)
         forwards, last_lines = Forwards(learner), LastLines(learner, model, loop)
         last_lines.watch(models)
@@ -158,7 +160,8 @@ def _plan_for(loop: ScriptLoop | None) -> SitePlan | None:
     """
     if loop is None or loop.num_steps is None or site.NUM_LOOPS not in os.environ:
         return None
-    return SitePlan(min(LARGEST_BUDGET, loop.num_steps * int(os.environ[site.NUM_LOOPS])))
+    num_steps = math.ceil(loop.num_steps * float(os.environ[site.NUM_LOOPS]))
+    return SitePlan(min(LARGEST_BUDGET, num_steps))
 
 
 def shuffle_per_site(loader: DataLoader[Any]) -> None:

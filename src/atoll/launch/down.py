@@ -22,7 +22,7 @@ from atoll.control.access.passes import Role
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
-from atoll.launch.earlier_model import leave_note
+from atoll.launch.earlier_model import LINK, leave_note
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.found_run import FoundRun
 from atoll.launch.outputs import LOG_LINES, Node, OutputFolder, nodes_of, numbered, remove_part
@@ -30,7 +30,7 @@ from atoll.launch.parts import about, at_once
 from atoll.launch.up import ANSWER_S, POLL_S
 from atoll.links import LinkError
 from atoll.observe.page import saved
-from atoll.run.run_folder import refuse_taken
+from atoll.run.run_folder import delete_stored_run, refuse_taken
 from atoll.run.sites import HERE, SYNCER
 from atoll.run.watcher import (
     Look,
@@ -41,9 +41,7 @@ from atoll.run.watcher import (
     has_syncer,
 )
 from atoll.store import StoreError
-from atoll.store.log.identity import check_run, delete_run
 from atoll.store.log.reader import has_begun
-from atoll.store.places import remove_empty_folders, store_at
 
 END_S = 600.0
 """How long the last round may go without a merge, and how long the trainers may take to save.
@@ -278,6 +276,8 @@ class Teardown:
                 self.say(f"fetching the model into {out}")
                 write_verified(out, found.parameters, wanted.base, wanted.partial)
                 leave_note(out, found.parameters)
+                if out.resolve().parent != Path.cwd():  # `up --continue` only looks nearby
+                    output.link(LINK, out)
                 self.model = out
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
@@ -305,10 +305,8 @@ class Teardown:
             if (name, on) in self._stopped:
                 with run.noting(on):
                     self.kept += remove_part(run.places[on], name, self._nodes.get((name, on)))
-        if invite is not None and invite.store and run.syncer_on not in run.left:
-            check_run(blobs := store_at(invite.store), invite.run_id)
-            delete_run(blobs)
-            remove_empty_folders(invite.store)
+        if invite is not None and run.syncer_on not in run.left:
+            delete_stored_run(invite)
         if not run.left and run.folder.invite.exists():
             others = run.folder.delete()
             if others:

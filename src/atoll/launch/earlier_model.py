@@ -19,6 +19,8 @@ if TYPE_CHECKING:  # it imports torch
     from atoll.run.parameters import Parameters
 
 NOTE = "atoll-continue.json"
+LINK = "fetched.model"
+"""In the output folder, it leads to a model that was saved elsewhere. No site has such a name."""
 
 
 class EarlierRun(msgspec.Struct, frozen=True):
@@ -56,7 +58,8 @@ def note_in(model: Path) -> EarlierRun:
 
 
 def last_fetched(run: str) -> Path | None:
-    """The model of this run that was fetched last, among the folders in the working folder."""
-    notes = {path.parent: note_in(path.parent) for path in Path().glob(f"*/{NOTE}")}
+    """The model of this run that was fetched last, in the working folder or linked from it."""
+    paths = [*Path().glob(f"*/{NOTE}"), *Path().glob(f"*/{LINK}/{NOTE}")]
+    notes = {path.parent.resolve(): note_in(path.parent) for path in paths}
     models = [model for model, note in notes.items() if note.run == run]
     return max(models, key=lambda model: notes[model].fetched_at, default=None)

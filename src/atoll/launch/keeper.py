@@ -86,10 +86,9 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         job = SiteJob(words, invite, str(file), part.name, checkpoint, may_finish=True)
         restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
         stopped_by_us: list[ExitReason] = []
-        had_ended = look.status["phase"] == ENDED
 
         def stop_when_useless() -> None:
-            if reason := _await_uselessness(part, watcher, report, had_ended):
+            if reason := _await_uselessness(part, watcher, report):
                 stopped_by_us.append(reason)
                 os.kill(os.getpid(), signal.SIGTERM)
 
@@ -102,19 +101,14 @@ def _is_alone(part: Part, look: Look) -> bool:
     return 0 < part.max_alone_s < look.silent_s
 
 
-def _await_uselessness(
-    part: Part, watcher: Watcher, report: StateFile, had_ended: bool
-) -> ExitReason | None:
-    """Wait until the site only costs money, and say why. None if it will end by itself.
-
-    `had_ended` is for `atoll up --continue`: the run stays ended until this site has joined.
-    """
+def _await_uselessness(part: Part, watcher: Watcher, report: StateFile) -> ExitReason | None:
+    """Wait until the site only costs money, and say why. None if it will end by itself."""
     try:
         while not _is_alone(part, look := watcher.look()):
-            has_ended = look.status.get("phase") == ENDED
-            had_ended = had_ended and has_ended
+            # After `atoll up --continue`, the site's new config may make the run longer.
+            may_reopen = part.continues and not report.state.has_stepped
             is_loading = report.state.stage != "running"
-            if has_ended and is_loading and not had_ended:
+            if look.status.get("phase") == ENDED and is_loading and not may_reopen:
                 return ExitReason(0, "the run has ended before this site could join")
             time.sleep(
                 LOADING_LOOK_S if is_loading else min(LOOK_S, part.max_alone_s / 4 or LOOK_S)

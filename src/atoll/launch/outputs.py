@@ -136,6 +136,13 @@ class OutputFolder:
             self._create()
             (self.root / name).write_text(text, encoding="utf-8")
 
+    def link(self, name: str, target: Path) -> None:
+        """Add a link, if the file system has them."""
+        self._create()
+        with suppress(OSError):
+            (self.root / name).unlink(missing_ok=True)
+            (self.root / name).symlink_to(target.resolve())
+
     def fetch(self, parts: Sequence[Sequence[Node]]) -> None:
         """Download the parts' logs and files. Raises EngineError, SettingsError and OSError."""
         nodes = [node for of_part in parts for node in of_part]

@@ -33,8 +33,9 @@ CAN_MOVE = "ATOLL_CAN_MOVE"
 """An engine sets this to 1 if it restarts a part that has exited with 1, perhaps elsewhere."""
 STOP_S = 45
 """How long a part gets after SIGTERM. A learner takes up to 25 s to send its remaining work."""
-MAX_SUPERVISORS, REPLACE_S = 10, 3
-"""How often a supervisor may die on one node, as when memory runs out, and the pause after that."""
+MAX_DEATHS, REPLACE_S = 10, 3
+"""How often in a row a supervisor may die, as when memory or the disk is full. The pause is
+`REPLACE_S` times the square of the count, which makes a quarter of an hour in all."""
 
 
 class SshTunnel(msgspec.Struct, frozen=True):
@@ -169,7 +170,7 @@ def script_of(part: Part) -> str:
         setup=table.setup.strip() or ": no setup",
         checks="".join(checks),
         atoll=atoll,
-        max_supervisors=MAX_SUPERVISORS,
+        max_deaths=MAX_DEATHS,
         replace_s=REPLACE_S,
         can_move=CAN_MOVE,
     )
@@ -228,15 +229,18 @@ trap - EXIT
 [ "$atoll_mode" = probe ] && exec {atoll} part --probe "$atoll_home/part.json"
 
 # The supervisor decides about restarts. This loop only replaces a supervisor that has died itself.
-for _ in {{1..{max_supervisors}}}; do
+deaths=0
+while :; do
+    began=$SECONDS
     {atoll} part "$atoll_home/part.json" &
     trap 'kill $! 2>/dev/null; wait $! && finish 0; finish 75' TERM
     wait $!
     code=$?
-    case $code,${can_move} in 0,* | 2,* | 75,* | 1,1) finish $code ;; esac
+    case $code,${can_move} in 0,* | 2,* | 1,1) finish $code ;; esac
+    deaths=$((SECONDS - began > 60 ? 1 : deaths + 1))
+    ((deaths < {max_deaths})) || refuse "its supervisor keeps dying: repeat 'atoll up'"
     echo "atoll: the supervisor of {part.name} has died with code $code" >&2
-    sleep {replace_s} &
+    sleep $(({replace_s} * deaths * deaths)) &
     wait $!
 done
-refuse "the supervisor of {part.name} keeps dying: see above, then repeat 'atoll up'"
 """

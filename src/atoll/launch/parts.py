@@ -134,7 +134,8 @@ def bare_parts(
         if table in file.sites[1:]:
             env[KEEPS_OFF_HUB] = "1"
         if not run.run.budget:
-            env[NUM_LOOPS] = str(run.protocol.M)
+            # A plain loop always starts from its beginning, so nothing of it may be skipped.
+            env[NUM_LOOPS] = str(run.protocol.M / (1 - run.run.skips_share))
         atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
         table = replace(
             table,

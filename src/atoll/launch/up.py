@@ -45,7 +45,15 @@ from atoll.launch.work import pack_work
 from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
 from atoll.run.progress import Incident, Progress
 from atoll.run.run_file import read_run_file
-from atoll.run.run_folder import LOOPBACK, RUNS, RunFolder, free_port, invite_at, refuse_taken
+from atoll.run.run_folder import (
+    LOOPBACK,
+    RUNS,
+    RunFolder,
+    delete_stored_run,
+    free_port,
+    invite_at,
+    refuse_taken,
+)
 from atoll.run.sites import HERE, SYNCER, SitesFile
 from atoll.run.watcher import (
     RefusedHereError,
@@ -58,9 +66,8 @@ from atoll.run.watcher import (
     page_address,
 )
 from atoll.store.disk import write_whole
-from atoll.store.log.identity import delete_run
 from atoll.store.log.reader import has_begun
-from atoll.store.places import checked_place, is_bucket, remove_empty_folders
+from atoll.store.places import checked_place, is_bucket
 from atoll.syncer.settings import SyncerSettings
 
 POLL_S = 0.25
@@ -196,6 +203,8 @@ class Launch:
         run = run.with_table("service", host=LOOPBACK, port=0 if self._store else port)
         if self.earlier_model is not None:
             run = run.with_table("run", done_before=note_in(self.earlier_model).share_done)
+        elif kept:
+            run = run.with_table("run", done_before=kept.run.done_before)
         if run.service.ray and not self._store:
             raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
         if self._store and not is_bucket(self._store):
@@ -319,7 +328,7 @@ class Launch:
         if (SYNCER, on) in self._recorded and self.folder.has_run.exists() and not self._store:
             has_log = has_begun(self.folder.blobs()) if on == HERE else SYNCER in found
             if not has_log:
-                raise LogLostError(f"the syncer ({on}) has lost the run's log")
+                raise LogLostError(f"the syncer's disk ({on}) no longer has the run's log")
         self.states.update({each.name: found[each.name] for each in parts if each.name in found})
 
     def _write_folder(self, run: SyncerSettings) -> None:
@@ -534,9 +543,7 @@ class Launch:
                     "run", f"is stopped. Repeat this command, or `atoll down {self.file.name}`"
                 )
             else:
-                if self._store:
-                    delete_run(self.folder.blobs())
-                    remove_empty_folders(self._store)
+                delete_stored_run(invite_at(self.folder.invite))
                 self.folder.delete()
         yield self.progress
 
@@ -582,6 +589,7 @@ class Launch:
         """All sites end with the same model, so one site's results are enough."""
         states = {name: self.states.get(name, PartState("stopped")) for name in sites}
         finished = [name for name in sites if states[name].phase == "over"]
+        finished.sort(key=lambda name: not states[name].node.has_stepped)
         lines = own_last_lines(self._log_of(finished[0])) if finished else ""
         if lines:
             self.say(finished[0], "has finished with these lines:", lines)

@@ -222,7 +222,7 @@ def join(
         # Was anything merged before this learner joined? The first process knows.
         newest = [] if processes.driver is None else list(processes.driver.newest.values())
         has_merged = ranks.exchange(any(each.version > 0 for each in newest))[0]
-        is_under_way = has_merged or run.terms.continues
+        is_under_way = has_merged or run.terms.done_before > 0
         restored = restore(
             local.optimizers,
             checkpoint,
@@ -587,7 +587,7 @@ def _seed_the_process(who: Membership, incarnation: int) -> None:
     Scripts usually have the same seed at every site. Without this, all learners would draw the same
     batches, and a restarted learner would repeat its earlier batches.
     """
-    seed = who.seed(f"{torch.initial_seed()}/{who.name}/{incarnation}")
+    seed = who.own_seed(f"{torch.initial_seed()}/{who.name}/{incarnation}")
     torch.manual_seed(seed)
     random.seed(seed)
     if "numpy" in sys.modules:

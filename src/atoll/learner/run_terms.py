@@ -172,8 +172,8 @@ class RunTerms:
     layout: str = ""
     """The fingerprint of the run's layout; empty until a learner has sent one."""
     start: StartSetting = "auto"
-    continues: bool = False
-    """Whether version 0 is the model of an earlier run."""
+    done_before: float = 0.0
+    """Above 0 if version 0 is the model of an earlier run. See `RunSettings`."""
     is_factor_fixed: bool = False
     """Whether the run file sets the factor for the learning rate. Then it has no ceiling."""
 

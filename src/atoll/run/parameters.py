@@ -72,7 +72,7 @@ class Parameters:
     files: ModelFiles
     """The model's configuration and tokenizer, if a learner has sent them."""
     share_done: float = 1.0
-    """How far the run had come, if that is known (`plans.share_done`)."""
+    """How far the run had come, if that is known. See `RunSettings.done_before`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,9 +52,9 @@ from atoll.run.run_file import (
 )
 from atoll.store.disk import Disk
 from atoll.store.interface import Blobs
-from atoll.store.log.identity import check_run, reserve
+from atoll.store.log.identity import check_run, delete_run, reserve
 from atoll.store.log.reader import blobs_of, has_begun
-from atoll.store.places import address_of, store_at
+from atoll.store.places import address_of, remove_empty_folders, store_at
 from atoll.syncer.settings import SyncerSettings
 
 if TYPE_CHECKING:
@@ -276,7 +276,7 @@ class RunFolder:
         if self.invite.exists():
             invite_at(self.invite)  # raises if another version of Atoll created this run
         kept = read_run_file(self.resolved)
-        asked = asked.with_table("run", done_before=kept.run.done_before)  # no file has that
+        asked = asked.with_table("run", done_before=kept.run.done_before)  # `up` has set that
         fixed = [key for key in SYNCER_KEYS if key != "service"]
         old, new = kept.run, asked.run
         is_longer = new.unit == old.unit and new.budget > old.budget
@@ -302,6 +302,8 @@ class RunFolder:
         budget = {key: getattr(wanted, key) for key in BUDGET_KEYS}
         run = replace(kept.run, **budget)
         is_longer = run != kept.run
+        if is_longer and kept.run.budget and run.skips_share:  # it skips the same steps as before
+            run = replace(run, done_before=run.done_before * kept.run.budget / run.budget)
         run = replace(run, **{key: getattr(wanted, key) for key in RUN_MAY_CHANGE})
         needs = {key: getattr(asked.protocol, key) for key in MAY_CHANGE}
         protocol = replace(kept.protocol, **needs)
@@ -371,6 +373,15 @@ class RunFolder:
         if self.root.parent == RUNS:
             _remove_if_empty([RUNS, RUNS.parent])
         return others
+
+
+def delete_stored_run(invite: Invite) -> None:
+    """Delete a run from its bucket or shared folder, if it has one. Raises OtherRun."""
+    if invite.store:
+        blobs = store_at(invite.store)
+        check_run(blobs, invite.run_id)
+        delete_run(blobs)
+        remove_empty_folders(invite.store)
 
 
 def run_file_name(run: str) -> str:

@@ -194,6 +194,8 @@ class SyncerSettings:
         is_from_site = self.run.start == "auto" and self.run.initial == "learner"
         if start == "new" and is_from_site and training in NOT_NEW:
             start, evidence = "trained", "the first site has loaded it by name"
+        if start == "new" and is_from_site and self.run.done_before:
+            start, evidence = "trained", "it is from an earlier run"
         if not self.auto_keys:
             why = "as set in the run file"
             if start in ("trained", "adapter"):
@@ -245,7 +247,7 @@ class SyncerSettings:
             "tile_numel": self.tile_numel,
             "seed": self.seed,
             "start": run.start,
-            "continues": run.done_before > 0,
+            "done_before": run.done_before,
             "is_factor_fixed": run.rate_factor != AUTO,
             "data": {
                 "dataset_items": run.dataset_items,

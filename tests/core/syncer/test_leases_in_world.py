@@ -167,3 +167,12 @@ def test_first_trainers_data_is_shared_without_a_setting_and_after_a_restart() -
     run["c"].revive()
     run.go(30)
     assert [run[name].core.state.lease_items for name in "abc"] == [10, 10, 0]
+
+
+def test_run_that_continues_another_leaves_out_the_rows_that_were_read() -> None:
+    run = sail(run={"budget_tokens": 0, "budget_steps": ITEMS // 5, "done_before": 0.5})
+    run.world.payload = Trainers()
+    run.go(1.5).world.syncer.kill()
+    run.world.syncer.start()
+    book = book_of(run.go(1.0))
+    assert book.num_dealt * book.size >= ITEMS // 2 and not book.free

@@ -316,9 +316,7 @@ class SyncerState:
         """The part of the budget that an earlier run has done. It is no part of `length` or
         `spent`. Learners and people get it added to both, so that schedules go on where they were.
         """
-        if run.done_before == 1:
-            return 0
-        return int(run.done_before * (run.budget or self.planned_steps))
+        return int(run.skips_share * (run.budget or self.planned_steps))
 
     @property
     def paced_steps(self) -> int:
@@ -472,6 +470,7 @@ class SyncerState:
         if member.plan and "lease_items" in fields and not self.leases.offers_data:
             size = int(fields["lease_items"])
             self.leases = LeaseBook(member.plan.rows, size, data=member.plan.data)
+            self.leases.num_dealt = int(fields.get("skipped_rows", 0)) // size
         self.roster.members[name] = member
         self.schedule.add(name, 0, settings)
 

@@ -6,7 +6,7 @@ import math
 from typing import TypedDict
 
 from atoll.core.events import NEVER
-from atoll.core.plans import share_done
+from atoll.core.plans import ALL_FINISHED
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import pacing, scaling, shares
@@ -38,7 +38,7 @@ class CoreStatus(TypedDict, total=False):
     merged_steps: int
     budget_steps: int
     share_done: float
-    """See `plans.share_done`."""
+    """How far the run has come, for one that continues it. See `RunSettings.done_before`."""
     period: int
     """The most steps that a recent round has had; at least H."""
     pace: str
@@ -116,7 +116,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         # Both are 0 if the budget is in tokens.
         "merged_steps": 0 if run.budget_tokens else spent,
         "budget_steps": 0 if run.budget_tokens else length,
-        "share_done": share_done(spent, length, has_ended=state.phase == ENDED),
+        "share_done": 1.0 if state.why == ALL_FINISHED else min(1.0, spent / max(1, length)),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
