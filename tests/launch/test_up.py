@@ -223,7 +223,8 @@ def test_run_of_init_is_started_from_its_own_file_and_survives_its_supervisors()
             os.kill(pid, signal.SIGKILL)
     wait_until(lambda: lives() == (2, 2))
     assert command("down", "reef") == 0
-    assert "[[site]]" in Path("reef-output/reef.toml").read_text()
+    assert command("up", "reef", "--continue", "--detach") == 0, "its file has come home"
+    assert command("down", "reef") == 0
 
 
 def test_site_that_is_still_loading_at_the_end_stops_without_up() -> None:

@@ -10,6 +10,7 @@ import tomllib
 import webbrowser
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
+from itertools import takewhile
 from pathlib import Path
 from types import FrameType
 from typing import Annotated, Any, NoReturn
@@ -30,7 +31,7 @@ from atoll.launch.outputs import numbered
 from atoll.launch.up import Launch, LogLostError
 from atoll.run.progress import Progress
 from atoll.run.run_file import dump
-from atoll.run.run_folder import RunFolder, file_of_run, folder_named, invite_at
+from atoll.run.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
 from atoll.run.sites import SYNCER, names_of, read_sites, sites_in
 
 MOST_CHANGES = 5
@@ -119,7 +120,10 @@ def up(
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")
     else:
         assert words is not None
-        path = file_of_run(words[0], directory) or Path(words[0])
+        path = file_of_run(words[0], directory)
+        if path is None and continues:
+            path = _fetched_run_file(words[0])
+        path = path or Path(words[0])
         file, text = read_sites(path, path.stem), path.read_text(encoding="utf-8")
         folder = RunFolder(directory) if directory else _folder_of(path) or folder_named(file.name)
     if only_print:
@@ -228,6 +232,13 @@ def _fetched_model(name: str) -> Path | None:
     if model is None:
         warn(f"run {name!r} has no model yet, so it starts from the beginning")
     return model
+
+
+def _fetched_run_file(name: str) -> Path | None:
+    """The copy that `atoll down` has saved last."""
+    outputs = takewhile(Path.exists, numbered(f"{name}-output"))
+    copies = [folder / run_file_name(name) for folder in outputs]
+    return next((path for path in reversed(copies) if path.exists()), None)
 
 
 def _down(launched: Launch) -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from atoll.control.wire.model_files import ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.store.disk import write_whole
 
@@ -24,14 +25,13 @@ LINK = "fetched.model"
 
 
 class EarlierRun(msgspec.Struct, frozen=True):
-    """The note. `names` and `folders` say where each tensor is saved, as in `ModelFiles`."""
+    """The note. `files` says under which names the tensors are saved."""
 
     run: str
     fetched_at: float
     share_done: float
     layout: dict[str, Any]
-    names: dict[str, str]
-    folders: dict[str, str]
+    files: ModelFiles
 
 
 def leave_note(model: Path, parameters: Parameters) -> None:
@@ -41,8 +41,7 @@ def leave_note(model: Path, parameters: Parameters) -> None:
         fetched_at=time.time(),
         share_done=parameters.share_done,
         layout=parameters.layout.to_dict(),
-        names=parameters.files.names,
-        folders=parameters.files.folders,
+        files=parameters.files,
     )
     write_whole(model / NOTE, msgspec.json.encode(note).decode())
 

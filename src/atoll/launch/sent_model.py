@@ -48,6 +48,7 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
             earlier.tensors, terms.protocol.P, terms.strategy, earlier.frozen_digests
         )
         layout = syncer.agree(replace(layout, tile_numel=terms.tile_numel))
+        syncer.send_model_files(note.files)  # so that a site with another tokenizer is refused
 
         transport = stack.enter_context(closing(transport_for(endpoint)))
         stack.callback(transport.stop, CLOSE_S)
@@ -71,8 +72,8 @@ def _open_tensors(
         saved |= {(path.parent, name): file.get_slice(name) for name in file.keys()}  # noqa: SIM118
     tensors = {}
     for spec in layout.tensors:
-        folder = model / note.folders.get(spec.name, "")
-        tensor = saved.get((folder, note.names.get(spec.name, spec.name)))
+        folder = model / note.files.folders.get(spec.name, "")
+        tensor = saved.get((folder, note.files.names.get(spec.name, spec.name)))
         if tensor is None or tuple(tensor.get_shape()) != spec.shape:
             raise SettingsError(f"{model} no longer has the run's {spec.name}: restore that folder")
         tensors[spec.name] = tensor

@@ -48,6 +48,8 @@ TEXT = """\
 # still raise the budget and change data, shares, max_held_s, K, on_quorum_loss, guest_share and
 # [service] (except host, port and standby). Changes take effect when you restart the syncer.
 
+# To have `atoll up {run}` start everything, add a [[site]] table for each site (docs/up.md).
+
 # The defaults: "default", or "paper" for the settings of the Decoupled DiLoCo paper.
 recipe = "{recipe}"
 

@@ -116,7 +116,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         # Both are 0 if the budget is in tokens.
         "merged_steps": 0 if run.budget_tokens else spent,
         "budget_steps": 0 if run.budget_tokens else length,
-        "share_done": 1.0 if state.why == ALL_FINISHED else min(1.0, spent / max(1, length)),
+        "share_done": _share_done(state, run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
@@ -130,6 +130,15 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "repeated_streams": book.stream_repeats,
         "data_pass": book.turn,
     }
+
+
+def _share_done(state: SyncerState, run: RunSettings) -> float:
+    if not state.spent:
+        return run.done_before
+    if state.why == ALL_FINISHED:
+        return 1.0
+    skipped = state.skipped(run)
+    return min(1.0, (skipped + state.spent) / (skipped + state.length(run)))
 
 
 def _downloading(state: SyncerState) -> str:

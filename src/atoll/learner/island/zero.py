@@ -45,14 +45,20 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
     if kind is None:
         return None
     # We may be given the engine, the model inside it or bare tensors, with or without an optimizer.
-    # Those needn't refer to their engine, so look for it among all objects.
+    # Those needn't refer to their engine, but every engine refers to its class. A list of all
+    # objects would crash any other thread that is in the middle of building a tuple.
     places = set(map(place_of, parameters))
-    for engine in [each for each in gc.get_objects() if issubclass(type(each), kind)]:
+    referrers = gc.get_referrers(*_with_subclasses(kind))
+    for engine in [each for each in referrers if issubclass(type(each), kind)]:
         if not places.isdisjoint(map(place_of, engine.parameters())):
             if why := _why_not(engine):
                 raise JoinError(f"this DeepSpeed setup can't join a run: {why}")
             return engine if _flat_copies(engine.optimizer) else None
     return None
+
+
+def _with_subclasses(kind: type) -> list[type]:
+    return [kind, *(found for sub in kind.__subclasses__() for found in _with_subclasses(sub))]
 
 
 def _why_not(engine: Any) -> str:
