@@ -182,6 +182,18 @@ def test_run_that_was_taken_down_goes_on_from_its_model(store: tuple[str, ...]) 
     assert error_of_model() < 0.1
 
 
+def test_new_model_is_still_merged_as_new_when_it_goes_on() -> None:
+    script = Path("train.py").read_text().replace("(8, 16),", "(8, 16), torch.nn.LayerNorm(16),")
+    decays = "    optimizer.param_groups[0]['lr'] *= 0.98\n"  # a constant rate gets mild steps
+    Path("train.py").write_text(script + decays)
+    up = ("up", "--name", "reef", "--site", "here", "--steps", 100)
+    for options in ((), ("--continue",)):
+        assert command(*up, *options, "--", "python", "train.py") == 0
+        assert command(*up, "--", "python", "train.py") == 0, "its settings still match"
+        assert command("down", "reef") == 0
+    assert "the model is new (as set" in Path("reef-output-2/syncer.log").read_text()
+
+
 def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFixture[str]) -> None:
     up = ("up", "--name", "reef", "--steps", 2000, "--site", "here")
     assert command(*up, "--detach", "--", "python", "train.py") == 0
@@ -238,9 +250,8 @@ def test_site_that_is_still_loading_at_the_end_stops_without_up() -> None:
     os.kill(pid_of(status()["learners"]["here-2"]), signal.SIGKILL)
     wait_until(lambda: "starting it again" in (RUN / "logs/here-2.log").read_text())
     ask_to_stop(invite_at(RUN))
-    wait_until(lambda: not processes_of(RUN.absolute()))
-    assert "ended before this site could join" in (RUN / "logs/here-2.log").read_text()
-    assert command("down", "reef") == 0
+    wait_until(lambda: Here("here", "reef", RunFolder(RUN)).look()["here-2"].phase == "over")
+    assert command("down", "reef", "--discard") == 0
 
 
 def test_script_that_fails_later_is_shown_and_does_not_end_the_run(

@@ -30,6 +30,7 @@ class EarlierRun(msgspec.Struct, frozen=True):
     run: str
     fetched_at: float
     share_done: float
+    merges_as_new: bool
     layout: dict[str, Any]
     files: ModelFiles
 
@@ -40,6 +41,7 @@ def leave_note(model: Path, parameters: Parameters) -> None:
         run=parameters.run,
         fetched_at=time.time(),
         share_done=parameters.share_done,
+        merges_as_new=parameters.merges_as_new,
         layout=parameters.layout.to_dict(),
         files=parameters.files,
     )

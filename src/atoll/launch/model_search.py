@@ -85,8 +85,11 @@ class ModelSearch:
         except EngineError as error:
             self.log_error = str(error)
         if self.parameters is not None:
-            done = self.past.status.get("share_done", 1.0)
-            self.parameters = replace(self.parameters, share_done=done)
+            self.parameters = replace(
+                self.parameters,
+                share_done=self.past.status.get("share_done", 1.0),
+                merges_as_new=self.past.status.get("merges_as_new", False),
+            )
             return
         if run.syncer is None and run.folder.was_fetched.exists():
             return  # an earlier `down` may have removed the syncer, and left a site that was away

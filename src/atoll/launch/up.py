@@ -28,7 +28,7 @@ from atoll.control.access.addresses import Address, parse_address
 from atoll.control.access.invite import Invite, read_invite
 from atoll.control.access.tls import make_certificate, write_credentials
 from atoll.core.reasons import ENDED
-from atoll.core.settings import SettingsError
+from atoll.core.settings import SettingsError, StartSetting
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.launch import parts as making
 from atoll.launch.advice import under_up
@@ -201,16 +201,28 @@ class Launch:
         run = file.run_file(kept.protocol.M if kept else 0, **prices)
         port = (kept or run).service.port or port
         run = run.with_table("service", host=LOOPBACK, port=0 if self._store else port)
-        if self.earlier_model is not None:
-            run = run.with_table("run", done_before=note_in(self.earlier_model).share_done)
-        elif kept:
-            run = run.with_table("run", done_before=kept.run.done_before)
+        run = self._as_continuation(run, kept)
         if run.service.ray and not self._store:
             raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
         if self._store and not is_bucket(self._store):
             for each in (each for each in (syncer, *file.sites) if each.on.startswith("sky:")):
                 raise SettingsError(f"{each.name} ({each.on}) can't see a folder: {USE_BUCKET}")
         return run, making.bare_parts(file, syncer, run, self.places)
+
+    def _as_continuation(self, run: SyncerSettings, kept: SyncerSettings | None) -> SyncerSettings:
+        """Add what a run takes over from the one that it continues. No run file says that."""
+        start: StartSetting
+        if self.earlier_model is not None:
+            note = note_in(self.earlier_model)
+            # By its weights, the model would now count as pretrained, and learn more slowly.
+            done, start = note.share_done, "new" if note.merges_as_new else "auto"
+        elif kept is not None and kept.run.done_before:
+            done, start = kept.run.done_before, kept.run.start
+        else:
+            return run
+        if run.run.start != "auto":
+            start = run.run.start
+        return run.with_table("run", done_before=done, start=start)
 
     def _check_prepared_by_hand(self, invite: Invite) -> None:
         """A run of `atoll init` can be started from its own run file, unless it is running."""

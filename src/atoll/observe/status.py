@@ -92,6 +92,7 @@ class Status(CoreStatus, total=False):
     contributions: dict[str, int]
     layout: str
     merging: str
+    merges_as_new: bool
     entry: int
     notes: list[str]
     events: list[tuple[float, str, str, str]]

@@ -73,6 +73,8 @@ class Parameters:
     """The model's configuration and tokenizer, if a learner has sent them."""
     share_done: float = 1.0
     """How far the run had come, if that is known. See `RunSettings.done_before`."""
+    merges_as_new: bool = False
+    """Whether the run is known to have taken the large outer steps of a new model."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,7 +58,10 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
 
 
 def _with_subclasses(kind: type) -> list[type]:
-    return [kind, *(found for sub in kind.__subclasses__() for found in _with_subclasses(sub))]
+    kinds = [kind]
+    for known in kinds:  # it grows meanwhile
+        kinds += known.__subclasses__()
+    return kinds
 
 
 def _why_not(engine: Any) -> str:
