@@ -90,13 +90,14 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         warn(f"atoll: {problem}")
     if teardown.problems:
         what = "clean up anyway" if teardown.model else "give up the model"
-        discard = f"`atoll down {found.name} --discard`"
-        warn(f"Nothing was deleted: repeat this command, or {what} with {discard}")
+        warn(f"Nothing was deleted: repeat this command, or {what} with `atoll down --discard`")
     _warn_of_left_parts(found)
     if found.left and found.folder.root.exists():
         warn(f"if those machines are gone for good, delete {found.folder.root}")
     if not (teardown.problems or found.left):
-        print(f"run {found.name!r} is down" + (", and its model is gone" if discards else ""))
+        print(
+            f"run {found.name!r} is down" + (", and what it had was discarded" if discards else "")
+        )
 
 
 def _warn_of_left_parts(found: FoundRun) -> None:

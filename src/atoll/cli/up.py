@@ -98,7 +98,8 @@ def up(
     sites, and shows the run. Repeating it only starts what is missing, and removes sites that you
     have left out. If the command, the code or a config has changed, you choose between --continue
     and --new. Ctrl-C stops the sites on this machine; all others go on, and heal by themselves.
-    `atoll down` fetches the model, and the files that the sites have written.
+    `atoll down` fetches the model, and the files that the sites have written. After that,
+    --continue goes on from the fetched model.
     """
     launch = {"setup": setup, "secrets": secrets, "image": image, "at": at}
     if continues and is_new:

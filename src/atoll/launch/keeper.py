@@ -87,12 +87,12 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
         stopped_by_us: list[ExitReason] = []
 
-        def stop_when_useless() -> None:
-            if reason := _await_uselessness(part, watcher, report):
+        def stop_if_needless() -> None:
+            if reason := _await_reason_to_stop(part, watcher, report):
                 stopped_by_us.append(reason)
                 os.kill(os.getpid(), signal.SIGTERM)
 
-        new_thread("alone", stop_when_useless, on_crash=exit_on_crash).start()
+        new_thread("alone", stop_if_needless, on_crash=exit_on_crash).start()
         reason = Supervisor(job, restarts, report).run()
         return stopped_by_us[0] if stopped_by_us else reason
 
@@ -101,8 +101,9 @@ def _is_alone(part: Part, look: Look) -> bool:
     return 0 < part.max_alone_s < look.silent_s
 
 
-def _await_uselessness(part: Part, watcher: Watcher, report: StateFile) -> ExitReason | None:
+def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> ExitReason | None:
     """Wait until the site only costs money, and say why. None if it will end by itself."""
+    usual_pause_s = min(LOOK_S, part.max_alone_s / 4 or LOOK_S)
     try:
         while not _is_alone(part, look := watcher.look()):
             # After `atoll up --continue`, the site's new config may make the run longer.
@@ -110,9 +111,7 @@ def _await_uselessness(part: Part, watcher: Watcher, report: StateFile) -> ExitR
             is_loading = report.state.stage != "running"
             if look.status.get("phase") == ENDED and is_loading and not may_reopen:
                 return ExitReason(0, "the run has ended before this site could join")
-            time.sleep(
-                LOADING_LOOK_S if is_loading else min(LOOK_S, part.max_alone_s / 4 or LOOK_S)
-            )
+            time.sleep(LOADING_LOOK_S if is_loading else usual_pause_s)
     except (RefusedHereError, OtherRun) as error:
         return ExitReason(site.MISTAKE, str(error))
     if look.status.get("phase") == ENDED:

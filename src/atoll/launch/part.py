@@ -72,8 +72,6 @@ class Part(msgspec.Struct, frozen=True):
     """Start the command even if the run has ended: its new config may make the run longer."""
 
     # The rest is only for the syncer.
-    host: str = ""
-    """The address to listen on."""
     settings: str = ""
     """All settings of the run, as TOML."""
     files: dict[str, str] = {}

@@ -201,7 +201,7 @@ def with_keys(
     }
     settings = dump(to_plain(read_run_file(folder.resolved).with_table("service", host=host)))
     lent = public_key(key) if key and not syncer.table.address else ""
-    found = [_with(syncer, host=host, public_key=lent, settings=settings, files=files)]
+    found = [_with(syncer, public_key=lent, settings=settings, files=files)]
     for part in parts[1:]:
         own, way = replace(invite, pass_=_own_invite(folder, part.name).pass_), ways.get(part.name)
         if isinstance(way, Address):
