@@ -88,8 +88,8 @@ class Life:
 class Growth:
     """Call `look` regularly during a campaign, then `report`."""
 
-    lives: dict[int, Life] = field(default_factory=dict)
-    """Processes by their id."""
+    lives: dict[tuple[int, str], Life] = field(default_factory=dict)
+    """Processes by their id and their start. A busy machine uses an id again within the hour."""
     processes: Points = field(default_factory=list)
     state_files: Points = field(default_factory=list)
     _last_s: float = float("-inf")
@@ -100,9 +100,9 @@ class Growth:
             return
         self._last_s = now_s
         for role, name, pid in _processes(campaign):
-            used = usage(pid)
-            if used:
-                self.lives.setdefault(pid, Life(role, name)).looks.append((now_s, used))
+            used, start = usage(pid), start_of(pid)
+            if used and start:
+                self.lives.setdefault((pid, start), Life(role, name)).looks.append((now_s, used))
         self.processes.append((now_s, float(len(children_of(os.getpid())))))
         files = campaign.session.folder.state.rglob("*")
         num_files = len([1 for path in files if path.is_file()])
@@ -244,6 +244,14 @@ def usage(pid: int) -> dict[str, float]:
         "threads": num_threads(names),
         "connections": float(num_live),
     }
+
+
+def start_of(pid: int) -> str:
+    """When a process has started, in the kernel's ticks. Empty if it is gone."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
+    except OSError:
+        return ""
 
 
 def open_files(home: Path) -> list[str]:
