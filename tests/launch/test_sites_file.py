@@ -150,6 +150,16 @@ def test_working_folder_travels_without_keys_environments_and_ignored_files(
     assert Path(".git").exists() == is_repository
 
 
+def test_gitignore_counts_without_git_and_in_subfolders(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    for name in ("a.log", "own/a.log", "own/b.log", "own/big", "big"):
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).touch()
+    Path(".gitignore").write_text("*.log\n.gitignore")
+    Path("own/.gitignore").write_text("!a.log\n/big")
+    assert packed_names() == {"own/a.log", "big"}
+
+
 def test_env_files_only_travel_if_they_are_named() -> None:
     for name in (".env", ".env.prod", "train.py"):
         Path(name).touch()

@@ -15,8 +15,9 @@ import subprocess
 import tarfile
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import NamedTuple
+
+from pathspec import GitIgnoreSpec
 
 from atoll.control.access.invite import INVITE
 from atoll.core.settings import SettingsError
@@ -72,19 +73,30 @@ def pack_private(files: Mapping[str, bytes]) -> bytes:
 
 
 def _ignored_in(root: Path) -> set[Path]:
-    """The files and folders that Git ignores. Raises SettingsError if only Git could tell."""
-    if shutil.which("git") is None:
-        if (root / ".gitignore").exists():
-            raise SettingsError("this machine has no `git`, which reads .gitignore: install it")
-        return set()
-    ask = ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
-    done = subprocess.run(["git", *ask], cwd=root, capture_output=True, check=False)
-    if done.returncode:  # this isn't a repository, so lend it an empty one
-        with TemporaryDirectory() as lent:
-            subprocess.run(["git", "init", "--bare", lent], capture_output=True, check=True)
-            git = ["git", f"--git-dir={lent}", "--work-tree=."]
-            done = subprocess.run([*git, *ask], cwd=root, capture_output=True, check=True)
-    return {root / os.fsdecode(name) for name in done.stdout.split(b"\0") if name} - {root}
+    """What Git ignores, or would ignore. In a repository, only Git knows all the rules."""
+    if shutil.which("git") is not None:
+        ask = ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
+        done = subprocess.run(["git", *ask], cwd=root, capture_output=True, check=False)
+        if done.returncode == 0:
+            return {root / os.fsdecode(name) for name in done.stdout.split(b"\0") if name} - {root}
+    return set(_listed_in_gitignores(root, {}))
+
+
+def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> Iterator[Path]:
+    """What the `.gitignore` files list. `outer` has those of the folders around this one."""
+    specs = dict(outer)
+    if (file := folder / ".gitignore").is_file():
+        specs[folder] = GitIgnoreSpec.from_lines(os.fsdecode(file.read_bytes()).splitlines())
+    for path in folder.iterdir():
+        is_folder, is_listed = path.is_dir() and not path.is_symlink(), False
+        for base, spec in specs.items():  # the innermost file has the last word
+            name = path.relative_to(base).as_posix() + ("/" if is_folder else "")
+            if (answer := spec.check_file(name).include) is not None:
+                is_listed = answer
+        if is_listed:
+            yield path
+        elif is_folder and os.access(path, os.R_OK) and not _is_left_out(path, is_named=True):
+            yield from _listed_in_gitignores(path, specs)
 
 
 def _files_in(root: Path, skipped: Collection[Path], named: Collection[Path]) -> Iterator[Path]:
