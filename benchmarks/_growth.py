@@ -88,7 +88,7 @@ class Life:
 class Growth:
     """Call `look` regularly during a campaign, then `report`."""
 
-    lives: dict[tuple[int, str], Life] = field(default_factory=dict)
+    lives: dict[tuple[int, int], Life] = field(default_factory=dict)
     """Processes by their id and their start. A busy machine uses an id again within the hour."""
     processes: Points = field(default_factory=list)
     state_files: Points = field(default_factory=list)
@@ -101,7 +101,7 @@ class Growth:
         self._last_s = now_s
         for role, name, pid in _processes(campaign):
             used, start = usage(pid), start_of(pid)
-            if used and start:
+            if used and start is not None:
                 self.lives.setdefault((pid, start), Life(role, name)).looks.append((now_s, used))
         self.processes.append((now_s, float(len(children_of(os.getpid())))))
         files = campaign.session.folder.state.rglob("*")
@@ -246,12 +246,12 @@ def usage(pid: int) -> dict[str, float]:
     }
 
 
-def start_of(pid: int) -> str:
-    """When a process has started, in the kernel's ticks. Empty if it is gone."""
+def start_of(pid: int) -> int | None:
+    """When a process has started, in the kernel's ticks. None if it is gone."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     except OSError:
-        return ""
+        return None
 
 
 def open_files(home: Path) -> list[str]:

@@ -20,7 +20,6 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
-from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from common import parser_of, write_results
@@ -43,12 +42,11 @@ def call(command: str, folder: Path) -> None:
 
 
 @torch.no_grad()
-def loss_of(adapter: Path | None, texts: list[str]) -> float:
-    """The loss per token on these texts."""
+def loss_of(saved: str | Path, texts: list[str]) -> float:
+    """The loss per token on these texts. `saved` may be an adapter, which names its base model."""
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
     tokenizer.pad_token = tokenizer.eos_token
-    model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
-    model = PeftModel.from_pretrained(model, adapter) if adapter else model
+    model = AutoModelForCausalLM.from_pretrained(saved, dtype=torch.float32).eval()
     ended = [text + tokenizer.eos_token for text in texts]
     batch = tokenizer(ended, padding=True, return_tensors="pt")
     labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)
@@ -70,7 +68,7 @@ def main() -> int:
             call("atoll down same", work)
         together = loss_of(work / "same-model", held_out)
         call(TRL, work)
-        before, alone = loss_of(None, held_out), loss_of(work / "out", held_out)
+        before, alone = loss_of(MODEL, held_out), loss_of(work / "out", held_out)
     share = round((before - together) / (before - alone), 3)
     print(f"before {before}, one machine {alone}, four sites {together}: {share:.0%} of the gain")
     if arguments.write:

@@ -187,9 +187,10 @@ def test_machines_that_reboot_come_back_with_cron_and_with_systemd(user: User) -
 
 
 def test_a_days_work_with_a_trainer_and_a_wiped_disk(user: User) -> None:
-    def up(options: str, steps: int, patience: int, code: int = 0) -> str:
+    def up(options: str, steps: int, patience: int, code: int = 0, rate: float = 0.02) -> str:
         sites = f"--setup '{ACTIVATE}' --site ssh://a --site ssh://b"
         arguments = f"--max_steps {steps} --patience {patience} --output_dir out"
+        arguments += f" --learning_rate {rate}"
         return user.atoll(f"up {sites} {options} -- python train.py {arguments}", code)
 
     trainer = (Path(__file__).parents[1] / "launch/stops_early.py").read_text()
@@ -210,7 +211,7 @@ def test_a_days_work_with_a_trainer_and_a_wiped_disk(user: User) -> None:
     up("--detach", 3000, patience=0)
     wait_until(lambda: user.status()["merged_steps"] > 1500, "half of the run")
     user.lab["a"].root("pkill -KILL -u u; sleep 1; rm -rf /home/u/.atoll")
-    said = up("--continue", 3000, patience=0)
+    said = up("--continue", 3000, patience=0, rate=0)  # so that it can't learn the task again
     assert 25 < int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
     assert "the budget of 3,000 steps was reached" in said
 

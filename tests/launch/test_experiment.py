@@ -16,9 +16,10 @@ OTHERS = ["reef.toml", "notes.md", "out/config.json", "out/more/a.json", "env/a.
 BESIDE = ["out/model.safetensors", "env/pyvenv.cfg", "net/table.pt", "net/deep/__init__.py"]
 
 
-def experiment(command: str = COMMAND, names: str = "a", **env: str) -> Experiment:
+def experiment(command: str = COMMAND, names: str = "a", setup: str = "", **env: str) -> Experiment:
     sites = [{"name": name, "on": "here"} for name in names]
-    file = sites_in({"launch": {"command": command, "env": env}, "site": sites}, "reef")
+    launch = {"command": command, "env": env, "setup": setup}
+    file = sites_in({"launch": launch, "site": sites}, "reef")
     return experiment_of(file, Path("reef.toml"), RunFolder(Path(".atoll")))
 
 
@@ -44,3 +45,11 @@ def test_command_and_variables_count_but_more_sites_do_not() -> None:
     assert len(experiment(f"{COMMAND} --second", names="ab").changes_since(before)) == 1
     assert experiment(f"{COMMAND} --second", names="c").changes_since(before)
     assert experiment(LR="0.1").changes_since(before)
+    assert experiment(setup="export LR=0.1").changes_since(before)
+
+
+def test_deleted_config_counts() -> None:
+    before = experiment()
+    for name in ("conf/lr.yaml", "out/config.json"):
+        Path(name).unlink()
+    assert experiment().changes_since(before) == ["conf/lr.yaml was deleted"]

@@ -102,6 +102,29 @@ def test_inputs_stay_out_and_odd_names_and_places_come_home(engine: Engine) -> N
     assert not list(Path.home().iterdir())
 
 
+def test_repeated_copy_repeats_edits_and_deletions_and_spares_results(engine: Engine) -> None:
+    for name in ("trial [1].pt", "tidied.pt", "override.yaml", "edited twice.py", "lost.py"):
+        Path(name).write_text("home")
+    written = {"trial [1].pt": "site", "tidied.pt": "site", "edited twice.py": "site"}
+    train(engine, "a", written)
+    work = Path.home() / ".atoll/reef/a/work"
+    (work / "lost.py").unlink()
+    for name in ("tidied.pt", "override.yaml"):
+        Path(name).unlink()
+    edits = {"edited twice.py": "edit", "new.py": "edit"}
+    for name, text in edits.items():
+        Path(name).write_text(text)
+    Path("train.py").chmod(0o755)
+
+    others = {"lost.py": "home", "train.py": "train()", "data/downloaded": "rows\n"}
+    for _ in range(2):
+        prepare(engine, "a", setup="")
+        assert texts_in(work) == written | edits | others
+    assert os.access(work / "train.py", os.X_OK)
+    down(engine, "a")
+    assert texts_in(Path("reef-output/a")) == {"trial [1].pt": "site", "tidied.pt": "site"}
+
+
 def test_files_that_are_not_fetched_stay_on_the_disk_that_was_chosen(engine: Engine) -> None:
     train(engine, "a", {"out/metrics.json": "{}"}, folder="scratch")
     remove_part(engine, "a")

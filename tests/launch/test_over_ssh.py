@@ -30,6 +30,10 @@ test ! -e ~/mirror-is-down"""
 TRAINER = Path(__file__).with_name("stops_early.py").read_text()
 UP = ("up", "--setup", SETUP, "--site", "ssh://a", "--site", "ssh://b")
 WRITES = "open('metrics.json', 'w').write('{}')"
+LOCKS_US_OUT = """
+    if (count := globals().get("count", 0) + 1) == 100 and os.environ["ATOLL_NAME"] == "b":
+        os.system("mv ~/.ssh ~/away")
+"""
 
 
 @pytest.fixture
@@ -51,11 +55,16 @@ def assert_same_model(folder: str, other: str) -> None:
 
 
 def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_disk(
-    boxes: Path, capsys: pytest.CaptureFixture[str]
+    boxes: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # b's machine stops answering in the middle of the run, and `up` ends without it.
+    Path("train.py").write_text(Path("train.py").read_text() + LOCKS_US_OUT)
+    monkeypatch.setattr("atoll.launch.up.SILENT_S", 1.0)
     up = (*UP, "--steps", 800, "--", "python", "train.py")
     assert command(*up) == 0
-    capsys.readouterr()
+    assert "ssh://b doesn't answer" in capsys.readouterr().err
+    (boxes / "b/away").rename(boxes / "b/.ssh")
+    until(lambda: (boxes / "b/.atoll/reef/b/ended").exists(), "the end of b")
     assert command("ls", "--json") == 0
     (listed,) = json.loads(capsys.readouterr().out)["runs"]
     assert (listed["state"], listed["progress"]) == ("finished", 1.0)
@@ -74,6 +83,8 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert_same_model("from-copy", "from-disk")
     keys.rename(boxes / "a/.ssh/authorized_keys")
 
+    shutil.rmtree(*boxes.glob("a/.atoll/reef/syncer/run-*"))
+    assert command(*up) == 2 and "no longer has the run's log" in capsys.readouterr().err
     shutil.rmtree(boxes / "a/.atoll")
     (copy,) = boxes.glob("b/.atoll/reef/b/learners/b/*.model/0.safetensors")
     copy.rename(boxes / "aside")

@@ -8,6 +8,7 @@ import shlex
 import shutil
 import signal
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +16,15 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from atoll.control.access.invite import Invite
+from atoll.launch import sent_model
 from atoll.launch.engines.here import Here
+from atoll.launch.part import Part
+from atoll.launch.sent_model import send_model
 from atoll.observe.status import load_status
 from atoll.run import export
 from atoll.run.run_folder import RunFolder, free_port, invite_at
+from atoll.run.sites import SiteTable
 from atoll.run.watcher import ask_to_stop, fetch_status
 from cli.served import command
 from docs.test_pages import blocks
@@ -51,6 +57,16 @@ def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 
 def status() -> dict[str, Any]:
     return fetch_status(invite_at(RUN))
+
+
+def kill_processes(command_line: bytes, folder: Path = RUN) -> None:
+    """Kill the run's processes that have this in their command line."""
+    pids = processes_of(folder.absolute())
+    lines = {pid: Path(f"/proc/{pid}/cmdline").read_bytes() for pid in pids}
+    victims = [pid for pid in pids if command_line in lines[pid]]
+    assert victims
+    for pid in victims:
+        os.kill(pid, signal.SIGKILL)
 
 
 def error_of_model() -> float:
@@ -152,7 +168,9 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
     Path("train.py").write_text(f"print('second'){script}")
     assert up("--steps", 300) == 2
     assert "train.py was edited" in capsys.readouterr().err
-    assert up("--steps", 800, "--continue") == 0
+    assert up("--steps", 800, "--continue", "--detach") == 0
+    assert "repeat this command (without --continue)" in capsys.readouterr().out
+    assert up("--steps", 800) == 0
     assert "second" in (RUN / "logs/here.log").read_text()
     assert up("--steps", 800) == 0
 
@@ -163,7 +181,9 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("store", [(), ("--at", "shared")])
-def test_run_that_was_taken_down_goes_on_from_its_model(store: tuple[str, ...]) -> None:
+def test_run_that_was_taken_down_goes_on_from_its_model(
+    store: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
     up = ("up", "--name", "reef", "--site", "here", *store)
     assert command(*up, "--steps", 300, "--", "python", "train.py") == 0
     assert command("down", "reef", "--out", "models/first") == 0
@@ -174,6 +194,17 @@ def test_run_that_was_taken_down_goes_on_from_its_model(store: tuple[str, ...]) 
     Path("models").rename("elsewhere")
     assert command(*again) == 2, "it mustn't begin with an untrained model instead"
     Path("elsewhere").rename("models")
+
+    def send_through_a_bad_day(model: Path, invite: Invite) -> Iterator[float]:
+        shares = send_model(model, invite)
+        yield from islice(shares, 2)
+        kill_processes(b"atoll\0syncer")
+        yield from islice(shares, 1)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sent_model, "send_model", send_through_a_bad_day)
+        assert command(*again) == 130
     assert command(*again) == 0
     assert command("down", "reef") == 0
     models = [load_file(f"{name}/model.safetensors") for name in ("models/first", "reef-model")]
@@ -204,6 +235,9 @@ def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFi
     shutil.rmtree(RUN / "state")
 
     assert command(*up, "--", "python", "train.py") == 2, "the disk may come back"
+    Path("train.py").write_text(
+        Path("train.py").read_text().replace("0.02", "0.0")
+    )  # no relearning
     assert command(*up, "--continue", "--", "python", "train.py") == 0
     said = " ".join(capsys.readouterr().err.split())
     assert 25 <= int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100
@@ -230,13 +264,27 @@ def test_run_of_init_is_started_from_its_own_file_and_survives_its_supervisors()
         return (now["epoch"], ann["incarnation"]) if ann and ann["merged_in"] else (0, 0)
 
     wait_until(lambda: lives() == (1, 1))
-    for pid in processes_of(Path("runs/reef").absolute()):
-        if b"part.json" in Path(f"/proc/{pid}/cmdline").read_bytes():
-            os.kill(pid, signal.SIGKILL)
+    kill_processes(b"part.json", Path("runs/reef"))
     wait_until(lambda: lives() == (2, 2))
     assert command("down", "reef") == 0
     assert command("up", "reef", "--continue", "--detach") == 0, "its file has come home"
     assert command("down", "reef") == 0
+
+
+def test_tied_part_whose_processes_were_killed_is_not_running() -> None:
+    """The process that ties it to `up` survives, because it only waits for `up` to end."""
+    here = Here("here", "reef", RunFolder(Path("folder")))
+    here.to_tie = {"ann"}
+    waits = ("sh", "-c", "echo $$ >supervisor; exec sleep 600")
+    part = Part("reef", SiteTable(name="ann", on="here"), atoll=waits)
+    here.prepare(part, None)
+    here.start(part)
+    wait_until(lambda: Path("supervisor").exists() and Path("supervisor").read_text())
+    for file in ("folder/up/here/ann/pid", "supervisor"):
+        os.kill(int(Path(file).read_text()), signal.SIGKILL)
+    wait_until(lambda: here.look()["ann"].phase == "stopped")
+    here.close()
+    wait_until(lambda: not processes_of(Path.cwd()))
 
 
 def test_site_that_is_still_loading_at_the_end_stops_without_up() -> None:
@@ -264,6 +312,17 @@ def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
     assert command(*up) == 2
     said = " ".join(capsys.readouterr().err.split())
     assert "here has crashed" in said and "| no such label" in said and "run isn't over" in said
+    assert command("down", "reef") == 0
+
+
+def test_script_that_fails_after_its_loop_fails_up(capsys: pytest.CaptureFixture[str]) -> None:
+    loop = "for _ in torch.utils.data.DataLoader(range(10**6))"
+    script = Path("train.py").read_text().replace("while True", loop)
+    Path("train.py").write_text(script + "torch.safe(model, 'last.pt')\n")
+    up = ("up", "--name", "reef", "--steps", 50, "--site", "here", "--", "python", "train.py")
+    assert command(*up) == 2
+    said = " ".join(capsys.readouterr().err.split())
+    assert "no attribute 'safe'" in said and "hasn't succeeded at any site" in said
     assert command("down", "reef") == 0
 
 

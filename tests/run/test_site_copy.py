@@ -72,7 +72,7 @@ def save(home: Path, sharding: Sharding, versions: tuple[int, ...] = (7, 7)) -> 
 def test_copy_is_exact_or_has_the_dtypes_of_the_site(tmp_path: Path, sharding: Sharding) -> None:
     folders = save(tmp_path, sharding)
     exact = from_site_copy(folders, "id", fp32=True)
-    assert exact.versions == (7, 7) and exact.run == "reef"
+    assert exact.versions == (7, 7) and exact.run == "reef" and exact.share_done == 0.25
     torch.testing.assert_close(dict(exact.tensors), MODEL, rtol=0, atol=0)
     rounded = MODEL | {"tall": MODEL["tall"].bfloat16()}
     torch.testing.assert_close(dict(from_site_copy(folders, "id").tensors), rounded, rtol=0, atol=0)

@@ -10,6 +10,7 @@ import tomllib
 import webbrowser
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType
@@ -24,11 +25,11 @@ from atoll.cli.output import JsonLines, Opens, RunDir, print_json
 from atoll.cli.take_down import take_down, warn
 from atoll.core.settings import SettingsError
 from atoll.launch.down import WantedExport
-from atoll.launch.earlier_model import NOTE, last_fetched
+from atoll.launch.earlier_model import NOTE, last_fetched, note_new_start
 from atoll.launch.experiment import experiment_of, saved_experiment
 from atoll.launch.found_run import found_run
 from atoll.launch.outputs import numbered
-from atoll.launch.up import Launch, LogLostError
+from atoll.launch.up import REPEAT, Launch, LogLostError
 from atoll.run.progress import Progress
 from atoll.run.run_file import dump
 from atoll.run.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
@@ -104,6 +105,9 @@ def up(
     launch = {"setup": setup, "secrets": secrets, "image": image, "at": at}
     if continues and is_new:
         raise SettingsError("pass either --continue or --new")
+    repeat = REPEAT
+    if continues or is_new:
+        repeat += f" (without {'--new' if is_new else '--continue'})"
     path = None
     if sites and words:
         launch["command"] = shlex.join(words)
@@ -139,11 +143,14 @@ def up(
             experiment = msgspec.structs.replace(experiment, files=earlier.files)
     if is_new and folder.invite.exists():
         _take_down_earlier(file.name, folder, WantedExport(), as_json)
-    launched = Launch(file, folder, text, detach, experiment=experiment)
-    if continues and folder.invite.exists():
-        launched.continues = True
+    launch_run = partial(Launch, file, folder, text, detach, experiment=experiment, repeat=repeat)
+    launched = launch_run()
+    if folder.invite.exists():
+        launched.continues = continues
     elif continues:
         launched.earlier_model = _fetched_model(file.name)
+    else:
+        note_new_start(file.name)
     try:
         _show(launched, as_json, opens)
     except LogLostError as error:
@@ -154,8 +161,7 @@ def up(
         wanted = WantedExport(rescued, partial=True, fp32=True)
         _take_down_earlier(file.name, folder, wanted, as_json)
         warn("if the run doesn't start now, repeat this command with --continue")
-        model = _fetched_model(file.name)
-        launched = Launch(file, folder, text, detach, experiment=experiment, earlier_model=model)
+        launched = launch_run(earlier_model=_fetched_model(file.name))
         _show(launched, as_json, opens)
     _print_result(launched, as_json)
 
@@ -248,9 +254,7 @@ def _down(launched: Launch) -> str:
 
 
 def _next(launched: Launch) -> str:
-    return (
-        f"repeat this command to see it again. To fetch the model and clean up: {_down(launched)}"
-    )
+    return f"{launched.repeat} to see it again. To fetch the model and clean up: {_down(launched)}"
 
 
 def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], gpus: str) -> str:

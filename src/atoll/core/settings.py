@@ -252,7 +252,7 @@ class RunSettings:
         return self.budget_tokens or self.budget_steps
 
     @property
-    def skips_share(self) -> float:
+    def share_skipped(self) -> float:
         """The share of the budget that this run leaves out, because an earlier run has done it."""
         return self.done_before if self.done_before < 1 else 0.0
 

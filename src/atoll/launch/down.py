@@ -22,7 +22,7 @@ from atoll.control.access.passes import Role
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
-from atoll.launch.earlier_model import LINK, leave_note
+from atoll.launch.earlier_model import RECEIPT, leave_note
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.found_run import FoundRun
 from atoll.launch.outputs import LOG_LINES, Node, OutputFolder, nodes_of, numbered, remove_part
@@ -275,9 +275,8 @@ class Teardown:
                 out = wanted.out or next(free)
                 self.say(f"fetching the model into {out}")
                 write_verified(out, found.parameters, wanted.base, wanted.partial)
-                leave_note(out, found.parameters)
-                if out.resolve().parent != Path.cwd():  # `up --continue` only looks nearby
-                    output.link(LINK, out)
+                receipt = leave_note(out, found.parameters)
+                output.save(RECEIPT, receipt)
                 self.model = out
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")

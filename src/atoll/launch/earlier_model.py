@@ -6,9 +6,10 @@ the sites' optimizers are gone, and so is the syncer's momentum.
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -20,8 +21,9 @@ if TYPE_CHECKING:  # it imports torch
     from atoll.run.parameters import Parameters
 
 NOTE = "atoll-continue.json"
-LINK = "fetched.model"
-"""In the output folder, it leads to a model that was saved elsewhere. No site has such a name."""
+RECEIPT, STARTED_ANEW = "fetched-model.json", "started-anew.txt"
+"""Files in the output folder. No site's folder has such a name."""
+T = TypeVar("T")
 
 
 class EarlierRun(msgspec.Struct, frozen=True):
@@ -35,8 +37,16 @@ class EarlierRun(msgspec.Struct, frozen=True):
     files: ModelFiles
 
 
-def leave_note(model: Path, parameters: Parameters) -> None:
-    """Make it possible to continue from the export in this folder."""
+class Receipt(msgspec.Struct, frozen=True):
+    """In the output folder, it says where the model was saved."""
+
+    run: str
+    fetched_at: float
+    folder: str
+
+
+def leave_note(model: Path, parameters: Parameters) -> str:
+    """Make it possible to continue from the export in this folder. Returns the receipt's text."""
     note = EarlierRun(
         run=parameters.run,
         fetched_at=time.time(),
@@ -46,21 +56,59 @@ def leave_note(model: Path, parameters: Parameters) -> None:
         files=parameters.files,
     )
     write_whole(model / NOTE, msgspec.json.encode(note).decode())
+    return msgspec.json.encode(Receipt(note.run, note.fetched_at, str(model))).decode()
 
 
 def note_in(model: Path) -> EarlierRun:
     """Read a fetched model's note. Raises SettingsError."""
-    try:
-        return msgspec.json.decode((model / NOTE).read_bytes(), type=EarlierRun)
-    except (OSError, msgspec.DecodeError) as error:
-        raise SettingsError(
-            f"can't continue from {model} ({error}): restore that folder"
-        ) from error
+    return _read(model / NOTE, EarlierRun)
+
+
+def note_new_start(run: str) -> None:
+    """The models that were fetched so far belong to an earlier experiment.
+
+    A run that crashes at once leaves nothing else behind. Without this mark, `--continue` after
+    fixing the typo would silently train the earlier experiment's model.
+    """
+    for path in _receipts_of(run):
+        path.with_name(STARTED_ANEW).touch()
 
 
 def last_fetched(run: str) -> Path | None:
-    """The model of this run that was fetched last, in the working folder or linked from it."""
-    paths = [*Path().glob(f"*/{NOTE}"), *Path().glob(f"*/{LINK}/{NOTE}")]
-    notes = {path.parent.resolve(): note_in(path.parent) for path in paths}
-    models = [model for model, note in notes.items() if note.run == run]
-    return max(models, key=lambda model: notes[model].fetched_at, default=None)
+    """The model of this run that was fetched last. Raises SettingsError if that is in doubt.
+
+    Users rename and move models, and delete output folders. So notes and receipts both count.
+    """
+    receipts = _receipts_of(run)
+    folders = [*Path().glob("*/"), *(Path(receipt.folder) for receipt in receipts.values())]
+    # os.path doesn't raise for another user's folder.
+    notes = {folder: note_in(folder) for folder in folders if os.path.exists(folder / NOTE)}  # noqa: PTH110
+    models = {note.fetched_at: folder for folder, note in notes.items() if note.run == run}
+    newest_at = max(models, default=0.0)
+    for path, receipt in receipts.items():
+        if receipt.fetched_at > newest_at:
+            raise SettingsError(
+                f"the model of run {run!r} is no longer in {receipt.folder}: move it back or link "
+                f"to it, or remove --continue. To go on from an older model, delete {path}"
+            )
+        mark = path.with_name(STARTED_ANEW)
+        if receipt.fetched_at == newest_at and mark.exists():
+            raise SettingsError(
+                f"run {run!r} was started anew, and has left no model: remove --continue to start "
+                f"it again. To go on from the earlier {models[newest_at]} instead, delete {mark}"
+            )
+    return models.get(newest_at)
+
+
+def _receipts_of(run: str) -> dict[Path, Receipt]:
+    receipts = {path: _read(path, Receipt) for path in Path().glob(f"*/{RECEIPT}")}
+    return {path: receipt for path, receipt in receipts.items() if receipt.run == run}
+
+
+def _read(path: Path, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except (OSError, msgspec.DecodeError) as error:
+        raise SettingsError(
+            f"can't continue from {path.parent} ({error}): restore that folder"
+        ) from error

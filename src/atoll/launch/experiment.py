@@ -31,11 +31,12 @@ LARGEST_BYTES = 10**7
 
 
 class Experiment(msgspec.Struct, frozen=True):
-    """Each site's command and variables, and the digest of each file."""
+    """Each site's command, variables and setup, and the digest of each file."""
 
     commands: dict[str, str]
     variables: dict[str, dict[str, str]]
     files: dict[str, str]
+    setups: dict[str, str] = {}
 
     @property
     def digest(self) -> str:
@@ -50,11 +51,15 @@ class Experiment(msgspec.Struct, frozen=True):
                 changes.append(f"the command was `{earlier.commands[name]}`, and is `{command}`")
             if earlier.variables.get(name, self.variables[name]) != self.variables[name]:
                 changes.append(f"the env of {name} has changed")
+            if earlier.setups.get(name, self.setups[name]) != self.setups[name]:
+                changes.append("the setup has changed")
         all_sites_are_new = self.commands.keys().isdisjoint(earlier.commands)
         if all_sites_are_new and {*self.commands.values()}.isdisjoint(earlier.commands.values()):
             changes.append("all sites and their commands are new")
-        for path, digest in self.files.items():
-            if earlier.files.get(path, digest) != digest:
+        for path, digest in earlier.files.items():
+            if not Path(path).exists():
+                changes.append(f"{path} was deleted")
+            elif self.files.get(path, digest) != digest:
                 changes.append(f"{path} was edited")
         return list(dict.fromkeys(changes))
 
@@ -81,7 +86,8 @@ def experiment_of(file: SitesFile, run_file: Path | None, folder: RunFolder) -> 
         with suppress(OSError):  # a name may only exist at the sites
             if path.stat().st_size <= LARGEST_BYTES and not (run_file and path.samefile(run_file)):
                 files[str(path)] = hashlib.sha256(path.read_bytes()).hexdigest()
-    return Experiment(commands, {site.name: site.env for site in file.sites}, files)
+    variables = {site.name: site.env for site in file.sites}
+    return Experiment(commands, variables, files, {site.name: site.setup for site in file.sites})
 
 
 def _files_beside_code() -> Iterator[Path]:

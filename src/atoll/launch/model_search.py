@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import msgspec
@@ -28,10 +28,10 @@ from atoll.core.syncer.state import INITIAL
 from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.part_files import PartFile, PartFiles
 from atoll.launch.found_run import FoundRun
-from atoll.launch.part import Part
+from atoll.launch.part import Part, syncers_store
 from atoll.launch.parts import about
 from atoll.launch.site_news import NUM_LINES
-from atoll.launch.up import ANSWER_S, POLL_S, START_S
+from atoll.launch.up import ANSWER_S, POLL_S, START_S, has_lost_log
 from atoll.observe.page.history import Past, load_history
 from atoll.run.parameters import NotPublishedError, Parameters, from_store, from_syncer
 from atoll.run.site_copy import from_site_copy
@@ -127,6 +127,8 @@ class ModelSearch:
         elif run.syncer_on in ("", HERE) and run.folder.invite.exists():
             self._read_log(invite, run.folder.blobs())
         elif run.syncer is not None:
+            if has_lost_log(run.places[run.syncer_on], has_syncer_part=True):
+                return  # a syncer would begin a new log, which says that there is no model
             try:
                 with about(SYNCER, run.syncer_on):
                     self._ask_syncer(run.syncer, invite)
@@ -176,7 +178,7 @@ class ModelSearch:
 
     def _download_log(self, node: PartFiles, invite: Invite) -> Blobs:
         """Copy the run's log, but of all the model's versions only the newest."""
-        there, here = PurePosixPath(f"run-{invite.run_id}/state/{invite.run}"), self._new_folder()
+        there, here = syncers_store(invite.run, invite.run_id), self._new_folder()
         files = [file for file in node.listed() if file.path.is_relative_to(there)]
         names = {file: str(file.path.relative_to(there)) for file in files}
         versions = {file for file in files if names[file].startswith(f"{VERSIONS}/")}

@@ -29,7 +29,7 @@ from pathlib import Path, PurePosixPath
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import Engine
 from atoll.launch.engines.part_files import PartFile, PartFiles
-from atoll.launch.engines.shell import SET_UP
+from atoll.launch.engines.shell import COPIED, SET_UP
 from atoll.launch.node_state import STATE
 from atoll.launch.part import PART, SCRIPT, SECRETS, WORK
 from atoll.launch.parts import about
@@ -40,7 +40,7 @@ LARGE_BYTES = 20 * 10**6
 LOG_LINES = 10**6
 """How much of a log is saved if the engine has no file for it."""
 LOG, WORKING_FOLDER = PurePosixPath("log"), "work"
-OURS = (SCRIPT, PART, SECRETS, WORK, SET_UP, STATE, "log", "stamp", "ended", "learners")
+OURS = (SCRIPT, PART, SECRETS, WORK, COPIED, SET_UP, STATE, "log", "stamp", "ended", "learners")
 """What Atoll puts into a site's folder, besides `node-HOST`."""
 OPTIMIZER_STATE = re.compile(
     r"(.*/)?(optimizer[^/]*\.(pt|bin)|optimizer_\d+/.*|.*optim_states\.pt)"
@@ -131,17 +131,10 @@ class OutputFolder:
         (self.root / ORIGIN).write_text(self._origin, encoding="utf-8")
 
     def save(self, name: str, text: str) -> None:
-        """Save a log or the page, unless it is empty."""
+        """Save a file of ours, such as a log, unless it is empty."""
         if text:
             self._create()
             (self.root / name).write_text(text, encoding="utf-8")
-
-    def link(self, name: str, target: Path) -> None:
-        """Add a link, if the file system has them."""
-        self._create()
-        with suppress(OSError):
-            (self.root / name).unlink(missing_ok=True)
-            (self.root / name).symlink_to(target.resolve())
 
     def fetch(self, parts: Sequence[Sequence[Node]]) -> None:
         """Download the parts' logs and files. Raises EngineError, SettingsError and OSError."""

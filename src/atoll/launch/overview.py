@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from atoll.control.access.invite import Invite
 from atoll.core.reasons import ENDED
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.found_run import FoundRun, found_run
+from atoll.launch.part import syncers_store
 from atoll.launch.tunnel import CONNECT_S
 from atoll.launch.up import POLL_S
 from atoll.observe.page.history import load_history
@@ -78,7 +79,7 @@ def _saved_status(run: FoundRun, invite: Invite) -> Status:
         return _status_in(run.folder.blobs())
     if run.syncer_on in run.left:
         return {}
-    log = PurePosixPath(f"run-{invite.run_id}/state/{invite.run}")
+    log = syncers_store(invite.run, invite.run_id)
     documents = [log / "doc" / name for name in (STATUS, HISTORY)]
     with suppress(EngineError), TemporaryDirectory() as copy:
         for node in run.places[run.syncer_on].files(SYNCER):

@@ -17,6 +17,7 @@ from __future__ import annotations
 import hashlib
 import shlex
 import zlib
+from pathlib import PurePosixPath
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -118,6 +119,16 @@ class Part(msgspec.Struct, frozen=True):
         }
 
 
+def syncers_folder(run_id: str) -> PurePosixPath:
+    """Where a syncer on another machine has its run folder, within the folder of its part."""
+    return PurePosixPath(f"run-{run_id}")
+
+
+def syncers_store(run: str, run_id: str) -> PurePosixPath:
+    """Where it has the run's log and versions."""
+    return syncers_folder(run_id) / "state" / run
+
+
 def part_in(raw: bytes | str) -> Part:
     """Read `part.json`. Raises msgspec.DecodeError."""
     return msgspec.json.decode(raw, type=Part)
@@ -204,7 +215,8 @@ finish() {{
 refuse() {{ echo "atoll: $*" >&2; finish 2; }}
 trap 'finish 75' TERM
 if [ "$atoll_mode" = tied ]; then
-    {{ read -r _; kill $$; }} <&0 &
+    # Without the part's lock, or the part would seem to run on after this script was killed.
+    {{ eval "exec $ATOLL_LOCK>&-"; read -r _; kill $$; }} <&0 &
     atoll_watcher=$!
 fi
 exec </dev/null

@@ -134,8 +134,10 @@ def bare_parts(
         if table in file.sites[1:]:
             env[KEEPS_OFF_HUB] = "1"
         if not run.run.budget:
-            # A plain loop always starts from its beginning, so nothing of it may be skipped.
-            env[NUM_LOOPS] = str(run.protocol.M / (1 - run.run.skips_share))
+            # A plain loop starts from its beginning even in a continued run. So if that skips 60%
+            # of its length, two sites ask for five loops, of which two are left.
+            share_left = 1 - run.run.share_skipped
+            env[NUM_LOOPS] = str(run.protocol.M / share_left)
         atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
         table = replace(
             table,

@@ -20,16 +20,20 @@ from atoll.control.access.invite import Invite
 from atoll.core.settings import SettingsError
 from atoll.launch.earlier_model import EarlierRun, note_in
 from atoll.learner.run_terms import FirstContact
+from atoll.links import LinkError
 from atoll.links.choice import transport_for
 from atoll.links.endpoint import endpoint_of
-from atoll.links.transport import Parcel
+from atoll.links.transfer_threads import Connection
+from atoll.links.transport import Parcel, Transport
 from atoll.merger.initial import tile_values
 from atoll.store.interface import Body
 from atoll.tensors import Layout
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
 
-CONTACT_S, CLOSE_S = 60.0, 2.0
+CONTACT_S = 120.0
+"""How long the syncer may be out of reach."""
+PAUSE_S, CLOSE_S = 1.0, 2.0
 
 
 def send_model(model: Path, invite: Invite) -> Iterator[float]:
@@ -56,7 +60,20 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
         for fragment, tiles in enumerate(layout.tiles):
             yield fragment / layout.num_fragments
             parcel = Parcel(layout, fragment, None, partial(_tile_file, tensors, tiles))
+            _upload(transport, connection, parcel)
+
+
+def _upload(transport: Transport, connection: Connection, parcel: Parcel) -> None:
+    """Send a fragment, also across a broken link or a restart of the syncer."""
+    transport.up.note_progress()
+    while True:
+        try:
             transport.upload(connection, parcel, wanted=lambda: True, again=True)
+            return
+        except LinkError as error:
+            if not error.retryable or time.monotonic() > transport.up.moved_s + CONTACT_S:
+                raise
+        time.sleep(PAUSE_S)
 
 
 def _open_tensors(

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 
 from atoll.launch.node_state import NodeState
+from atoll.launch.supervisor import STARTING_AGAIN
 
 NUM_LINES = 30
 """How much of a failed part's log is shown."""
@@ -34,7 +35,10 @@ def latest_line(log: str) -> str:
 
 
 def own_last_lines(log: str) -> str:
-    """The last lines that the command itself has printed, such as its test results."""
+    """The last lines that the command has printed since its last start, such as test results."""
+    _, is_restarted, last_start = log.rpartition(STARTING_AGAIN)
+    if is_restarted:
+        log = last_start.partition("\n")[2]
     lines = [line for line in shown_lines(log) if not _OURS.search(line)]
     return "\n".join(lines[-NUM_LAST_LINES:])
 

@@ -39,6 +39,7 @@ EXIT_S = 3.0
 LOOK_S = 0.1
 WARNINGS_S, MOST_WARNINGS = 2.0, 20
 """How often to look for new warnings while the command trains, and how many to pass on."""
+STARTING_AGAIN = "starting it again"
 MAY_BE_OVER = "If the run has ended meanwhile, there is nothing left to do for this site"
 
 log = logging.getLogger("atoll.run")
@@ -178,7 +179,7 @@ class Supervisor:
             if attempt.last("unreachable"):
                 why += f". {MAY_BE_OVER}"
             return ExitReason(restarts.exit_code, why)
-        log.warning("%s; starting it again in %g s", why, restarts.pause_s)
+        log.warning("%s; %s in %g s", why, STARTING_AGAIN, restarts.pause_s)
         num_crashes = self._report.state.num_crashes + int(attempt.has_crashed)
         self._report.update(stage="restarting", why=why, num_crashes=num_crashes)
         until_s = time.monotonic() + restarts.pause_s

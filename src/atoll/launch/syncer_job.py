@@ -15,7 +15,7 @@ from atoll.control.access import site
 from atoll.control.access.private import replace_private
 from atoll.core.reasons import ENDED
 from atoll.launch.node_state import StateFile
-from atoll.launch.part import STOP_S, Part
+from atoll.launch.part import STOP_S, Part, syncers_folder
 from atoll.launch.restarts import Restarts
 from atoll.launch.supervisor import EXIT_S, STOPPED, Attempt, CommandLine, ExitReason, Supervisor
 from atoll.observe.status import load_status
@@ -35,7 +35,7 @@ def keep_syncer(part: Part, home: Path) -> ExitReason:
     if part.table.on == HERE:  # it uses the user's own run folder
         folder = RunFolder(Path(part.table.folder))
     else:
-        folder = RunFolder(home / f"run-{part.run_id}")
+        folder = RunFolder(home / syncers_folder(part.run_id))
         for name, text in part.files.items():
             (folder.root / name).parent.mkdir(parents=True, exist_ok=True)
             replace_private(folder.root / name, text.encode())

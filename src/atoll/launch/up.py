@@ -33,12 +33,12 @@ from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.launch import parts as making
 from atoll.launch.advice import under_up
 from atoll.launch.earlier_model import note_in
-from atoll.launch.engines import USE_BUCKET
+from atoll.launch.engines import USE_BUCKET, Engine
 from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.here import Here
 from atoll.launch.experiment import Experiment
 from atoll.launch.outputs import remove_part
-from atoll.launch.part import Part, PartState
+from atoll.launch.part import Part, PartState, syncers_store
 from atoll.launch.parts import Places, about, at_once
 from atoll.launch.site_news import SEARCHED_LINES, SiteNews, crash_in, latest_line, own_last_lines
 from atoll.launch.work import pack_work
@@ -66,7 +66,7 @@ from atoll.run.watcher import (
     page_address,
 )
 from atoll.store.disk import write_whole
-from atoll.store.log.reader import has_begun
+from atoll.store.log.reader import LOG, has_begun
 from atoll.store.places import checked_place, is_bucket
 from atoll.syncer.settings import SyncerSettings
 
@@ -79,7 +79,10 @@ START_S = 3600.0
 """How long a syncer may take to get its machine, run its setup and read the run."""
 CUT_OFF_S = 10.0
 """How long a new site may say that it can't reach the syncer. New routes take a moment."""
+SILENT_S = 60.0
+"""How long a place may fail to answer before `up` no longer waits for its sites."""
 SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
+REPEAT = "repeat this command"
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
 
 
@@ -94,6 +97,19 @@ def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
     if not folder.places.exists():
         return []
     return [(name, on) for name, on in json.loads(folder.places.read_text(encoding="utf-8"))]
+
+
+def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
+    """Whether the syncer has run at this place, and its disk no longer has the log."""
+    folder = engine.folder
+    if not folder.has_run.exists():
+        return False
+    if engine.on == HERE:
+        return not has_begun(folder.blobs())
+    nodes = engine.files(SYNCER)
+    if not nodes:  # we can't look at its disk
+        return not has_syncer_part
+    return not nodes[0].has_files_in(syncers_store(engine.run, folder.run_id) / LOG)
 
 
 @dataclass
@@ -114,6 +130,8 @@ class Launch:
     """Whether to train on with a changed experiment, even if the run has ended."""
     earlier_model: Path | None = None
     """For a new run: the fetched model that it goes on from."""
+    repeat: str = REPEAT
+    """How to tell the user to run `up` again, without starting the run's sites anew."""
     progress: Progress = field(default_factory=Progress)
     began_s: float = field(default_factory=time.monotonic)
     parts: dict[str, Part] = field(default_factory=dict)
@@ -127,6 +145,10 @@ class Launch:
         self._started: list[Part] = []
         self._news = SiteNews(self.say, self._log_of)
         self._looked_s: dict[str, float] = {}
+        self._failing_since_s: dict[str, float] = {}
+        self._silent: set[str] = set()
+        """The places that don't answer. Their parts keep the states that were last seen."""
+        self._has_site_failed = False
         self._last_event_at = math.inf
         self._stack = ExitStack()
         self._watcher: Watcher | None = None
@@ -138,7 +160,8 @@ class Launch:
     def say(self, name: str, what: str, output: str = "") -> None:
         """Add an incident."""
         at_s = time.monotonic() - self.began_s
-        self.progress.incidents.append(Incident(at_s, name, under_up(what), output))
+        what = under_up(what).replace(REPEAT, self.repeat)
+        self.progress.incidents.append(Incident(at_s, name, what, output))
 
     def render(self) -> str:
         """What would be started. This contacts nothing."""
@@ -337,9 +360,8 @@ class Launch:
                     f"{self.folder.root}: pass that with --dir, use another name, or end that run "
                     f"with `atoll down {self.file.name} --site {on}`"
                 )
-        if (SYNCER, on) in self._recorded and self.folder.has_run.exists() and not self._store:
-            has_log = has_begun(self.folder.blobs()) if on == HERE else SYNCER in found
-            if not has_log:
+            has_log_there = (SYNCER, on) in self._recorded and not self._store
+            if has_log_there and has_lost_log(engine, has_syncer_part=SYNCER in found):
                 raise LogLostError(f"the syncer's disk ({on}) no longer has the run's log")
         self.states.update({each.name: found[each.name] for each in parts if each.name in found})
 
@@ -492,7 +514,7 @@ class Launch:
                 has_stepped = bool(site and site["process"] != processes.get(name) and site["step"])
                 if has_stepped and self.has_remote_parts:
                     self.say(name, "has joined")
-                if has_stepped or state.phase in ("waiting", "over"):
+                if has_stepped or state.phase in ("waiting", "over") or self._is_silent(name):
                     new.remove(name)
                     self.progress.last_lines.pop(name, None)
                 elif self.parts[name].table.on in looked:
@@ -552,7 +574,7 @@ class Launch:
                 done = [attempt(self._remove, each) for each in self._prepared]
             if has_model or not all(done):
                 self.say(
-                    "run", f"is stopped. Repeat this command, or `atoll down {self.file.name}`"
+                    "run", f"is stopped: repeat this command, or `atoll down {self.file.name}`"
                 )
             else:
                 delete_stored_run(invite_at(self.folder.invite))
@@ -582,7 +604,7 @@ class Launch:
             for name in sites:
                 self._look_after(name, before.get(name))
             yield self.progress
-            if not any(self.states[name].is_active for name in sites):
+            if not any(map(self._is_awaited, sites)):
                 self._looked_s.clear()
                 self._poll(1)
                 if not self._is_about_to_end(sites):
@@ -591,11 +613,25 @@ class Launch:
         if not self.has_ended:
             raise EngineError(
                 f"no site is left, but the run isn't over: see `atoll logs {self.file.name} SITE`, "
-                "and repeat this command to continue, or end the run with `atoll down`"
+                f"and {self.repeat} to continue, or end the run with `atoll down`"
+            )
+        if self._has_site_failed and all(self.states[name].phase != "over" for name in sites):
+            raise EngineError(
+                "the run is over, but the command hasn't succeeded at any site: see its error "
+                f"above. `atoll down {self.file.name}` still fetches the model"
             )
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
         self._show_last_lines(sites)
         yield self.progress
+
+    def _is_silent(self, name: str) -> bool:
+        return self.parts[name].table.on in self._silent
+
+    def _is_awaited(self, name: str) -> bool:
+        """A machine that is away may come back, but after the run's end that no longer matters."""
+        if self.has_ended and self._is_silent(name):
+            return False
+        return self.states[name].is_active
 
     def _show_last_lines(self, sites: list[str]) -> None:
         """All sites end with the same model, so one site's results are enough."""
@@ -620,11 +656,12 @@ class Launch:
         if state.is_active:
             self._news.show_first_crash(name, state.node)
         elif before is not None and before.is_active and state.phase == "failed":
-            error = self._failure(name)
-            self.say("site", f"{error}. To start it again, repeat this command", error.output)
+            error, self._has_site_failed = self._failure(name), True
+            advice = "" if self.has_ended else ". To start it again, repeat this command"
+            self.say("site", f"{error}{advice}", error.output)
         # A node that is setting up may just be unable to report, as on SkyPilot.
         is_late = state.phase == "waiting" or state.node.stage in ("starting", "restarting")
-        if self.has_ended and state.is_active and is_late:
+        if self.has_ended and is_late and self._is_awaited(name):
             self.places[self.parts[name].table.on].stop(name)
             self.states[name] = PartState("stopped")
 
@@ -665,10 +702,16 @@ class Launch:
             return False
         try:
             found = engine.look()
-        except EngineError:  # this machine may be offline for a while
+        except EngineError as error:  # this machine may be offline for a while
+            since_s = self._failing_since_s.setdefault(on, time.monotonic())
+            if on not in self._silent and time.monotonic() > since_s + SILENT_S:
+                self._silent.add(on)
+                self.say(on, f"doesn't answer, so its sites may be gone: {error}")
             return False
         finally:
             self._looked_s[on] = time.monotonic()
+        self._failing_since_s.pop(on, None)
+        self._silent.discard(on)
         for name in (name for name, each in self.parts.items() if each.table.on == on):
             state = found.get(name, PartState("stopped"))
             if state.phase == "waiting" != self.states.get(name, PartState("stopped")).phase:

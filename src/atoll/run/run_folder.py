@@ -302,7 +302,7 @@ class RunFolder:
         budget = {key: getattr(wanted, key) for key in BUDGET_KEYS}
         run = replace(kept.run, **budget)
         is_longer = run != kept.run
-        if is_longer and kept.run.budget and run.skips_share:  # it skips the same steps as before
+        if is_longer and kept.run.budget and run.share_skipped:  # it skips the same steps as before
             run = replace(run, done_before=run.done_before * kept.run.budget / run.budget)
         run = replace(run, **{key: getattr(wanted, key) for key in RUN_MAY_CHANGE})
         needs = {key: getattr(asked.protocol, key) for key in MAY_CHANGE}

@@ -122,8 +122,8 @@ class Members:
                 fields["sets_length"] = "yes"
             if said.plan.rows and said.plan.step_rows and name not in state.guests:
                 fields["lease_items"] = str(lease_size(said.plan, self.settings.M))
-                if self.run.skips_share:  # the earlier run has read the first rows
-                    steps = self.run.skips_share * (self.run.budget_steps or said.plan.steps)
+                if self.run.share_skipped:  # the earlier run has read the first rows
+                    steps = self.run.share_skipped * (self.run.budget_steps or said.plan.steps)
                     fields["skipped_rows"] = str(int(steps) * said.plan.step_rows)
         self.out.record("incarnation", fields, Reason("hello", f"{name} joins"), wait=True)
 

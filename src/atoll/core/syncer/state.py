@@ -316,7 +316,7 @@ class SyncerState:
         """The part of the budget that an earlier run has done. It is no part of `length` or
         `spent`. Learners and people get it added to both, so that schedules go on where they were.
         """
-        return int(run.skips_share * (run.budget or self.planned_steps))
+        return int(run.share_skipped * (run.budget or self.planned_steps))
 
     @property
     def paced_steps(self) -> int:

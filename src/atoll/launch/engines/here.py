@@ -89,7 +89,7 @@ class Here(Engine):
                 stdin=subprocess.PIPE if is_tied else subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
-                env=self._environment(part),
+                env=self._environment(part) | {"ATOLL_LOCK": str(lock.fileno())},
                 pass_fds=[lock.fileno()],
                 start_new_session=True,
             )

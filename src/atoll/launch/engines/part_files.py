@@ -50,6 +50,11 @@ class PartFiles:
             files.append(PartFile(path, int(size), float(modified_s)))
         return sorted(files)
 
+    def has_files_in(self, folder: PurePosixPath) -> bool:
+        """Whether this folder exists, and isn't empty."""
+        code = f'ls -A "$part"/{quote(str(folder))} 2>/dev/null | head -n 1'
+        return bool(self._shell.run(code, self._name))
+
     def download(self, targets: Mapping[PartFile, Path]) -> None:
         """Copy files to this machine, and verify them. Those that are here already are skipped."""
         if not targets:

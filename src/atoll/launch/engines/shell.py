@@ -17,9 +17,9 @@ from typing import IO
 from atoll.core.settings import SettingsError
 from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
 from atoll.launch.node_state import STATE, node_state_in
-from atoll.launch.part import PART, Part, PartState, part_in
+from atoll.launch.part import PART, WORK, Part, PartState, part_in
 from atoll.launch.tunnel import SSH
-from atoll.launch.work import pack_private
+from atoll.launch.work import digests_in, pack_private
 from atoll.run.sites import SYNCER
 
 READ_CODE = 'IFS= read -rd "" code; eval "$code"'
@@ -28,6 +28,20 @@ BEGIN = "--- atoll ---"
 SSH_FAILED = 255
 SET_UP = "set-up"
 """An empty file in a part's folder. Whatever is older was copied there or made by the setup."""
+COPIED, COPYING = "copied", "copying"
+"""The digests of the files in the last copy of the working folder, and in a new one."""
+# A repeated copy has to repeat what the user has done at home, and nothing else. Say that a trial
+# at home has left best.pt, and the site has since written its own: that one stays.
+_UNPACK_WORK = rf"""export LC_ALL=C
+    mkdir -p "$part/work" && cd "$part/work" && touch ../{COPIED} || exit
+    names() {{ cut -c67-; }}
+    found=$(names <../{COPIED} | xargs -rd '\n' sha256sum -- 2>/dev/null)
+    untouched=$(grep -xFf ../{COPIED} <<<"$found")
+    grep -vxFf ../{COPYING} <<<"$untouched" | names | xargs -rd '\n' rm -f --
+    grep -vxFf ../{COPIED} <<<"$found" | names >../written
+    grep -xFf ../{COPIED} ../{COPYING} | names | grep -xFf ../written >../spared
+    tar -xzf ../{WORK} --anchored --no-wildcards -X ../spared || exit
+    mv ../{COPYING} ../{COPIED} && rm ../{WORK} ../written ../spared"""
 _LOGIN = re.compile(r"(?P<login>([\w.][\w.@-]*@)?\w[\w.-]*)(:(?P<port>[0-9]{1,5}))?")
 
 
@@ -94,10 +108,14 @@ class Shell:
             real = quote(f"{part.table.folder.removeprefix('~/')}/atoll-{part.run}-{part.name}")
             make = f'mkdir -p "$run" {real}; [ -e "$part" ] || ln -sfn "$(realpath {real})" "$part"'
         unpack = f'cd; umask 077; {make}; chmod 700 "$part"; tar -xmf - --no-same-owner -C "$part"'
+        files, unpack_work = part.to_files(work), "true"
+        if work is not None:
+            files[COPYING], unpack_work = digests_in(work), _UNPACK_WORK
         code = f"""(set -e; {unpack}); [ $? = 0 ] || exit
+            ({unpack_work}) || exit
             bash "$part/start.sh" check; code=$?
             [ -e "$part/stamp" ] || touch "$part/{SET_UP}"; exit $code"""
-        self.run(code, part.name, pack_private(part.to_files(work)), is_slow=True)
+        self.run(code, part.name, pack_private(files), is_slow=True)
 
     def probe(self, name: str) -> None:
         """Check that a site reaches the syncer from this machine."""
