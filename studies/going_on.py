@@ -3,8 +3,8 @@
     python studies/going_on.py [--write]
 
 `trl sft` trains at two sites, once without a break and once with one: LoRA on a pretrained model,
-and a small new model. The exit code is 1 unless the fine-tune with the break keeps 90% of its gain
-on held-out text. It needs the extra `hf`, Debian's `wordnet-base`, and a quarter of an hour.
+and a small new model. The exit code is 1 unless both have a lower held-out loss at the end than at
+the break. It needs the extra `hf`, Debian's `wordnet-base`, and a quarter of an hour.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 import torch
 from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel
@@ -27,7 +28,7 @@ from common import parser_of, write_results
 from own_data.tasks import definitions
 from same_config.real import MODEL, NUM_HELD_OUT, call, loss_of
 
-BREAK_AT, LEAST_SHARE = 0.4, 0.9
+BREAK_AT = 0.4
 TRL = (
     "trl sft --dataset_name data --per_device_train_batch_size 4 --use_cpu --bf16 false "
     "--save_strategy no --output_dir out --model_name_or_path"
@@ -71,7 +72,7 @@ def main() -> int:
     texts = [f"Dictionary entry: {text}." for text in definitions()]
     random.Random(0).shuffle(texts)
     held_out, rows = texts[:NUM_HELD_OUT], [{"text": text} for text in texts[NUM_HELD_OUT:]]
-    results = {}
+    results: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(prefix="atoll-going-on-") as folder:
         work = Path(folder, "work")
         (work / "data").mkdir(parents=True)
@@ -88,7 +89,8 @@ def main() -> int:
     print(json.dumps(results, indent=1))
     if arguments.write:
         write_results("going_on", results)
-    return int(results["lora"]["share"] < LEAST_SHARE)
+    all_losses = [result["losses"] for result in results.values()]
+    return int(any(losses["broken"] >= losses["at the break"] for losses in all_losses))
 
 
 if __name__ == "__main__":

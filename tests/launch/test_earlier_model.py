@@ -47,10 +47,12 @@ def test_model_is_found_nearby_under_any_name_and_without_its_receipt() -> None:
 
 
 def test_older_model_only_stands_in_if_the_user_says_so() -> None:
+    Path("reef-output", STARTED_ANEW).touch()
     Path("models").rename("elsewhere")
     with pytest.raises(SettingsError, match=f"models/second: .* delete reef-output-2/{RECEIPT}"):
         last_fetched("reef")
     Path("reef-output-2", RECEIPT).unlink()
+    Path("reef-output", STARTED_ANEW).unlink()
     assert last_fetched("reef") == Path("first")
 
 

@@ -169,7 +169,9 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
     assert up("--steps", 300) == 2
     assert "train.py was edited" in capsys.readouterr().err
     assert up("--steps", 800, "--continue", "--detach") == 0
-    assert "repeat this command (without --continue)" in capsys.readouterr().out
+    said = capsys.readouterr()
+    assert "repeat this command (without --continue)" in said.out
+    assert "isn't coming back" not in " ".join(said.err.split())
     assert up("--steps", 800) == 0
     assert "second" in (RUN / "logs/here.log").read_text()
     assert up("--steps", 800) == 0
@@ -316,13 +318,14 @@ def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
 
 
 def test_script_that_fails_after_its_loop_fails_up(capsys: pytest.CaptureFixture[str]) -> None:
-    loop = "for _ in torch.utils.data.DataLoader(range(10**6))"
+    loop = "loader = torch.utils.data.DataLoader(range(10**6))\nfor _ in loader"
     script = Path("train.py").read_text().replace("while True", loop)
     Path("train.py").write_text(script + "torch.safe(model, 'last.pt')\n")
     up = ("up", "--name", "reef", "--steps", 50, "--site", "here", "--", "python", "train.py")
     assert command(*up) == 2
     said = " ".join(capsys.readouterr().err.split())
     assert "no attribute 'safe'" in said and "hasn't succeeded at any site" in said
+    assert command(*up) == 2, "a retry mustn't pass"
     assert command("down", "reef") == 0
 
 

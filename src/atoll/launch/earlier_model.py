@@ -91,6 +91,7 @@ def last_fetched(run: str) -> Path | None:
                 f"the model of run {run!r} is no longer in {receipt.folder}: move it back or link "
                 f"to it, or remove --continue. To go on from an older model, delete {path}"
             )
+    for path, receipt in receipts.items():
         mark = path.with_name(STARTED_ANEW)
         if receipt.fetched_at == newest_at and mark.exists():
             raise SettingsError(

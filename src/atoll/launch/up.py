@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -148,7 +148,6 @@ class Launch:
         self._failing_since_s: dict[str, float] = {}
         self._silent: set[str] = set()
         """The places that don't answer. Their parts keep the states that were last seen."""
-        self._has_site_failed = False
         self._last_event_at = math.inf
         self._stack = ExitStack()
         self._watcher: Watcher | None = None
@@ -506,7 +505,7 @@ class Launch:
         processes = {name: site["process"] for name, site in known.items()}
         reached_s = dict.fromkeys(new, time.monotonic())
         while new and (self.continues or not self.has_ended):
-            looked = self._poll(1)
+            looked = self._poll(1, starting=new)
             if not self.states[SYNCER].is_active and not self.has_ended:
                 raise self._failure(SYNCER)
             for name in list(new):
@@ -615,14 +614,23 @@ class Launch:
                 f"no site is left, but the run isn't over: see `atoll logs {self.file.name} SITE`, "
                 f"and {self.repeat} to continue, or end the run with `atoll down`"
             )
-        if self._has_site_failed and all(self.states[name].phase != "over" for name in sites):
-            raise EngineError(
-                "the run is over, but the command hasn't succeeded at any site: see its error "
-                f"above. `atoll down {self.file.name}` still fetches the model"
-            )
+        states = {name: self.states.get(name, PartState("stopped")) for name in sites}
+        self._check_success(states)
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
-        self._show_last_lines(sites)
+        self._show_last_lines(states)
         yield self.progress
+
+    def _check_success(self, states: dict[str, PartState]) -> None:
+        """Raise if the command has trained, and then failed wherever we saw it end."""
+        if any(state.phase == "over" for state in states.values()):
+            return
+        run = self.file.name
+        for name, state in states.items():
+            if state.phase == "failed" and state.node.has_stepped:
+                raise EngineError(
+                    "the run is over, but the command hasn't succeeded at any site: see "
+                    f"`atoll logs {run} {name}`. `atoll down {run}` still fetches the model"
+                )
 
     def _is_silent(self, name: str) -> bool:
         return self.parts[name].table.on in self._silent
@@ -633,10 +641,9 @@ class Launch:
             return False
         return self.states[name].is_active
 
-    def _show_last_lines(self, sites: list[str]) -> None:
+    def _show_last_lines(self, states: dict[str, PartState]) -> None:
         """All sites end with the same model, so one site's results are enough."""
-        states = {name: self.states.get(name, PartState("stopped")) for name in sites}
-        finished = [name for name in sites if states[name].phase == "over"]
+        finished = [name for name in states if states[name].phase == "over"]
         finished.sort(key=lambda name: not states[name].node.has_stepped)
         lines = own_last_lines(self._log_of(finished[0])) if finished else ""
         if lines:
@@ -656,7 +663,7 @@ class Launch:
         if state.is_active:
             self._news.show_first_crash(name, state.node)
         elif before is not None and before.is_active and state.phase == "failed":
-            error, self._has_site_failed = self._failure(name), True
+            error = self._failure(name)
             advice = "" if self.has_ended else ". To start it again, repeat this command"
             self.say("site", f"{error}{advice}", error.output)
         # A node that is setting up may just be unable to report, as on SkyPilot.
@@ -676,17 +683,24 @@ class Launch:
                 ask_to_stop(self._watcher.invite)
         return have_finished or self.progress.phase == FINISHING
 
-    def _poll(self, calm: int) -> set[str]:
-        """Ask the syncer, and the engines that are due. Returns the places that have answered."""
+    def _poll(self, calm: int, starting: Collection[str] = ()) -> set[str]:
+        """Ask the syncer, and the engines that are due. Returns the places that have answered.
+
+        The syncer can't know that we are `starting` a site again, and would report an outage.
+        """
         assert self._watcher is not None
         status, had_ended = self._watcher.look().status, self.has_ended
-        if "health" in status:
+        missing = set(status.get("missing", ()))
+        is_our_doing = bool(missing) and missing.issubset(starting)
+        if is_our_doing:
+            status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
+        elif "health" in status:
             status["health"]["why"] = under_up(status["health"]["why"])
         self.progress.status = status or self.progress.status
         if self.has_ended and not had_ended:
             self._looked_s.clear()  # sites that are starting get stopped, so see which still are
         for at, kind, who, what in status.get("events", ()):
-            if at > self._last_event_at and kind in SHOWN_EVENTS:
+            if at > self._last_event_at and kind in SHOWN_EVENTS and not is_our_doing:
                 self.say(who or "run", what)
             self._last_event_at = max(self._last_event_at, at)
         places = {each.table.on for each in self.parts.values()}

@@ -34,7 +34,7 @@ COPIED, COPYING = "copied", "copying"
 # at home has left best.pt, and the site has since written its own: that one stays.
 _UNPACK_WORK = rf"""export LC_ALL=C
     mkdir -p "$part/work" && cd "$part/work" && touch ../{COPIED} || exit
-    names() {{ cut -c67-; }}
+    names() {{ cut -c67-; }}  # what follows the digest
     found=$(names <../{COPIED} | xargs -rd '\n' sha256sum -- 2>/dev/null)
     untouched=$(grep -xFf ../{COPIED} <<<"$found")
     grep -vxFf ../{COPYING} <<<"$untouched" | names | xargs -rd '\n' rm -f --
