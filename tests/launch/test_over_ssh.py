@@ -85,9 +85,10 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
 
     shutil.rmtree(*boxes.glob("a/.atoll/reef/syncer/run-*"))
     assert command(*up) == 2 and "no longer has the run's log" in capsys.readouterr().err
-    shutil.rmtree(boxes / "a/.atoll")
     (copy,) = boxes.glob("b/.atoll/reef/b/learners/b/*.model/0.safetensors")
     copy.rename(boxes / "aside")
+    assert command("down", "reef") == 1 and not list(boxes.glob("a/.atoll/reef/syncer/run-*"))
+    shutil.rmtree(boxes / "a/.atoll")
     assert command(*up) == 2 and command("up", "--continue", *up[1:]) == 1
     assert command("down", "reef") == 1, "without a whole copy, nothing may be deleted"
     (boxes / "aside").rename(copy)

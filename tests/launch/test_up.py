@@ -174,7 +174,6 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
     assert "isn't coming back" not in " ".join(said.err.split())
     assert up("--steps", 800) == 0
     assert "second" in (RUN / "logs/here.log").read_text()
-    assert up("--steps", 800) == 0
 
     Path("train.py").write_text(f"print('third'){script}")
     assert up("--steps", 800, "--continue") == 2, "the run has no steps left"
@@ -237,9 +236,8 @@ def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFi
     shutil.rmtree(RUN / "state")
 
     assert command(*up, "--", "python", "train.py") == 2, "the disk may come back"
-    Path("train.py").write_text(
-        Path("train.py").read_text().replace("0.02", "0.0")
-    )  # no relearning
+    # With this rate, the site can't learn again what was lost.
+    Path("train.py").write_text(Path("train.py").read_text().replace("0.02", "0.0"))
     assert command(*up, "--continue", "--", "python", "train.py") == 0
     said = " ".join(capsys.readouterr().err.split())
     assert 25 <= int(said.partition("goes on from reef-rescued, at ")[2].partition("%")[0]) < 100

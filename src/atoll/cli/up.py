@@ -24,12 +24,13 @@ from atoll.cli.headline import headline, quality_warnings
 from atoll.cli.output import JsonLines, Opens, RunDir, print_json
 from atoll.cli.take_down import take_down, warn
 from atoll.core.settings import SettingsError
+from atoll.launch.advice import REPEAT
 from atoll.launch.down import WantedExport
 from atoll.launch.earlier_model import NOTE, last_fetched, note_new_start
 from atoll.launch.experiment import experiment_of, saved_experiment
 from atoll.launch.found_run import found_run
 from atoll.launch.outputs import numbered
-from atoll.launch.up import REPEAT, Launch, LogLostError
+from atoll.launch.up import Launch, LogLostError
 from atoll.run.progress import Progress
 from atoll.run.run_file import dump
 from atoll.run.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name

@@ -8,19 +8,20 @@ from __future__ import annotations
 
 import re
 
+REPEAT = "repeat this command"
 UNDER_UP = {
-    r"atoll retire RUN ([\w-]+)": r"repeat this command without \1",
+    r"atoll retire RUN ([\w-]+)": r"{repeat} without \1",
     r"start a new run with `atoll init FOLDER`": "start a new run with --new",
     r"--steps on the command line that creates it, or budget_steps in its run file": "add --steps",
-    r"restart the (learners|syncer)": "repeat this command",
+    r"restart the (learners|syncer)": "{repeat}",
     r"`atoll export`( or `atoll down`)?": "`atoll down`",
     r"check that `atoll syncer` is running there \(.*?\), and that": "check that",
     r" \(is `atoll syncer` running\?\)": "",
 }
 
 
-def under_up(text: str) -> str:
-    """A sentence, as `atoll up` says it."""
+def under_up(text: str, repeat: str = REPEAT) -> str:
+    """A sentence, as `atoll up` says it. `repeat` tells the user how to run `up` again."""
     for by_hand, advice in UNDER_UP.items():
-        text = re.sub(by_hand, advice, text)
+        text = re.sub(by_hand, advice.format(repeat=repeat), text)
     return text

@@ -96,16 +96,21 @@ class ModelSearch:
         why_not = self.log_error or "the run's log is gone"
         # Even a log without a model isn't proof: the syncer may have begun it on an empty disk.
         copies = sorted(self._copies(), key=lambda copy: copy.saved_s, reverse=True)
+        has_seen_all = True
         for copy in copies:
             try:
                 self.parameters = self._read_copy(copy, invite)
             except (EngineError, NotPublishedError) as error:
                 self.say(f"can't use the copy of the model at {copy.site}: {error}")
+                if isinstance(error, EngineError):
+                    has_seen_all = False
                 continue
             when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copy.saved_s))
             self.say(f"the syncer has no model to give ({why_not})")
             self.say(f"using the copy that {copy.site} saved at {when}")
             return
+        if not has_seen_all:
+            raise EngineError("the syncer has no model, and a site's copy can't be downloaded")
         if self.has_read_log:
             return
         if run.syncer_on in run.left or (run.left and not run.syncer_on):

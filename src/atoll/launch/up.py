@@ -31,7 +31,7 @@ from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.launch import parts as making
-from atoll.launch.advice import under_up
+from atoll.launch.advice import REPEAT, under_up
 from atoll.launch.earlier_model import note_in
 from atoll.launch.engines import USE_BUCKET, Engine
 from atoll.launch.engines.calls import EngineError, last_line
@@ -82,7 +82,6 @@ CUT_OFF_S = 10.0
 SILENT_S = 60.0
 """How long a place may fail to answer before `up` no longer waits for its sites."""
 SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
-REPEAT = "repeat this command"
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
 
 
@@ -159,8 +158,7 @@ class Launch:
     def say(self, name: str, what: str, output: str = "") -> None:
         """Add an incident."""
         at_s = time.monotonic() - self.began_s
-        what = under_up(what).replace(REPEAT, self.repeat)
-        self.progress.incidents.append(Incident(at_s, name, what, output))
+        self.progress.incidents.append(Incident(at_s, name, under_up(what, self.repeat), output))
 
     def render(self) -> str:
         """What would be started. This contacts nothing."""
@@ -542,7 +540,8 @@ class Launch:
             ours = [line for line in log.splitlines() if "atoll: " in line]
             why = state.why or last_line(ours[-1] if ours else log) or "it has stopped"
         return EngineError(
-            f"{name} ({self.parts[name].table.on}): {under_up(why)}", crash_in(log, why)
+            f"{name} ({self.parts[name].table.on}): {under_up(why, self.repeat)}",
+            crash_in(log, why),
         )
 
     def _take_back(self) -> Iterator[Progress]:
@@ -572,9 +571,7 @@ class Launch:
             if not has_model and all(done):
                 done = [attempt(self._remove, each) for each in self._prepared]
             if has_model or not all(done):
-                self.say(
-                    "run", f"is stopped: repeat this command, or `atoll down {self.file.name}`"
-                )
+                self.say("run", f"is stopped: {self.repeat}, or `atoll down {self.file.name}`")
             else:
                 delete_stored_run(invite_at(self.folder.invite))
                 self.folder.delete()
@@ -655,7 +652,7 @@ class Launch:
             raise self._failure(SYNCER)
         self._news.show_first_crash(SYNCER, state.node)
         if before.is_active and not state.is_active and not self.has_ended:
-            self.say(SYNCER, "has stopped. If it doesn't come back, repeat this command")
+            self.say(SYNCER, f"has stopped. If it doesn't come back, {self.repeat}")
 
     def _look_after(self, name: str, before: PartState | None) -> None:
         """Show what has happened to a site, and stop it if it is no longer needed."""
@@ -664,12 +661,17 @@ class Launch:
             self._news.show_first_crash(name, state.node)
         elif before is not None and before.is_active and state.phase == "failed":
             error = self._failure(name)
-            advice = "" if self.has_ended else ". To start it again, repeat this command"
+            advice = "" if self.has_ended else f". To start it again, {self.repeat}"
             self.say("site", f"{error}{advice}", error.output)
         # A node that is setting up may just be unable to report, as on SkyPilot.
         is_late = state.phase == "waiting" or state.node.stage in ("starting", "restarting")
-        if self.has_ended and is_late and self._is_awaited(name):
-            self.places[self.parts[name].table.on].stop(name)
+        on = self.parts[name].table.on
+        is_news = on not in self._failing_since_s  # otherwise it may be saving its results by now
+        if self.has_ended and is_late and is_news and state.is_active:
+            try:
+                self.places[on].stop(name)
+            except EngineError as error:  # the run has succeeded all the same
+                self.say(name, f"isn't needed any more, but may be left on {on}: {error}")
             self.states[name] = PartState("stopped")
 
     def _is_about_to_end(self, sites: list[str]) -> bool:
@@ -695,12 +697,13 @@ class Launch:
         if is_our_doing:
             status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
         elif "health" in status:
-            status["health"]["why"] = under_up(status["health"]["why"])
+            status["health"]["why"] = under_up(status["health"]["why"], self.repeat)
         self.progress.status = status or self.progress.status
         if self.has_ended and not had_ended:
             self._looked_s.clear()  # sites that are starting get stopped, so see which still are
         for at, kind, who, what in status.get("events", ()):
-            if at > self._last_event_at and kind in SHOWN_EVENTS and not is_our_doing:
+            is_expected = who in starting if who else is_our_doing
+            if at > self._last_event_at and kind in SHOWN_EVENTS and not is_expected:
                 self.say(who or "run", what)
             self._last_event_at = max(self._last_event_at, at)
         places = {each.table.on for each in self.parts.values()}
