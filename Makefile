@@ -31,7 +31,7 @@ SEEDS ?= 1000
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-all test-engines check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-all test-engines test-gpu check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
@@ -40,6 +40,7 @@ help:
 	@echo 'make test-slow run tests that take seconds each'
 	@echo 'make test-all  run all tests, also those that CI leaves out; needs root'
 	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
+	@echo 'make test-gpu  try Atoll on the GPUs here, and print a report for an issue'
 	@echo 'make check     check format, lint, types and structure'
 	@echo 'make audit     look for known vulnerabilities in the dependencies; asks osv.dev'
 	@echo 'make format    fix format and lint'
@@ -123,6 +124,9 @@ test-all: $(EXTRAS_STAMP) setup-trainers
 test-engines: $(EXTRAS_STAMP)
 	$(BIN)/python scripts/lab.py
 	$(BIN)/python -m pytest -m heavy tests/engines $(PYTEST_FLAGS)
+
+test-gpu: $(STAMP)
+	@$(BIN)/python scripts/gpu_report.py
 
 check: $(STAMP)
 	$(BIN)/ruff format --check .

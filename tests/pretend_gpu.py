@@ -184,8 +184,6 @@ class Label:
             contexts.add(device.index)
 
     def use(self, stream: Stream | None, writes: bool) -> None:
-        if threading.current_thread().name == "atoll-checkpoint":
-            return  # it reads the optimizer's state during training, on purpose
         known = _finished if stream is None else stream.clock
         if self.written - known:
             _fault("memory was used before it was written")
@@ -293,7 +291,13 @@ class _Operations(TorchDispatchMode):
         stream = _current_stream(places[0]) if places else None
         with _lock:
             if stream is not None:
+                # A copy between GPUs waits for the current streams of both, and both wait for it.
+                streams = [_current_stream(device) for device in places]
+                for other in streams:
+                    stream.wait_stream(other)
                 stream.clock = (stream.clock | _finished) + Clock([stream])
+                for other in streams:
+                    other.wait_stream(stream)
             for tensor in inputs:
                 if label := _label(tensor):
                     label.use(stream, writes=any(tensor is each for each in changed))

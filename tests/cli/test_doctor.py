@@ -60,7 +60,7 @@ def test_disk_of_a_future_folder_is_checked(tmp_path):
 
 
 def test_read_only_disk_is_a_failure(monkeypatch, tmp_path):
-    monkeypatch.setattr(os, "access", lambda path, mode: False)
+    monkeypatch.setattr(os, "access", lambda path, mode: mode != os.W_OK)
     assert doctor_module.examine_disk(tmp_path).status == "fail"
 
 

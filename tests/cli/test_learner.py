@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -42,9 +41,7 @@ def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> I
 
 def test_learner_options_reach_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     plain = options_of(tmp_path, monkeypatch)
-    assert plain.checkpoint == tmp_path / f"run.{socket.gethostname()}.optimizer"
-    ann = options_of(tmp_path, monkeypatch, "--name", "ann")
-    assert ann.checkpoint == tmp_path / "run.ann.optimizer", "the same after a crash"
+    assert plain.checkpoint == tmp_path / "learners"
     found = options_of(tmp_path, monkeypatch, "--checkpoint", str(tmp_path / "disk" / "state"))
     assert found.checkpoint == tmp_path / "disk" / "state"
 
@@ -110,4 +107,4 @@ def test_learner_works_with_an_invite_on_a_read_only_mount(tmp_path: Path) -> No
         done = subprocess.run(
             command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False
         )
-    assert done.returncode == 0 and "saved to run.a.optimizer" in done.stderr, done.stderr
+    assert done.returncode == 0 and (tmp_path / ".atoll").is_dir(), done.stderr

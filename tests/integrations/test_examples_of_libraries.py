@@ -90,12 +90,12 @@ def test_killed_trainer_comes_back_and_all_save_the_same_model(tmp_path: Path) -
 
         ann, bob = start("ann"), start("bob")
         wait_until(lambda: ann.has_said("'loss'") and bob.has_said("'loss'"))
-        wait_until(lambda: (tmp_path / "out-bob/_atoll/bob.optimizer").exists())
+        wait_until(lambda: (tmp_path / "out-bob/_atoll/bob.0.model/0.safetensors").exists())
         bob.kill()
         before = len(bob.log.read_text())
         bob = start("bob")
         wait_until(lambda: "'loss'" in bob.log.read_text()[before:])
-        assert "state was restored from out-bob/_atoll/bob.optimizer" in bob.log.read_text()
+        assert "starts fresh, with a warm-up" in bob.log.read_text()
         assert command("down", "--only-stop", folder.root) == 0
         assert all("the run is over: stopped" in each.ended() for each in (ann, bob))
     models = [(tmp_path / f"out-{name}/model.safetensors").read_bytes() for name in ("ann", "bob")]

@@ -68,7 +68,7 @@ def test_interrupted_training_can_restart_in_the_same_process(
     trainer.train()
     assert callback.learner is not first and first.is_closed
     assert (first.state_dict()["step"], callback.learner.state_dict()["step"]) == (3, 5)
-    assert f"saved to {tmp_path}/_atoll/ann.optimizer" in caplog.text
+    assert (tmp_path / "_atoll/ann.0.model").is_dir()
 
 
 def test_model_with_other_labels_is_refused(tmp_path: Path) -> None:
@@ -144,3 +144,10 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
         base = syncer.chains[said["cut"]["fragment"]].published.values
         handed_in = base + syncer.values_at(place)
         assert torch.allclose(handed_in, remembers.states[-1][said["cut"]["fragment"]])
+
+
+def test_loss_in_memory_that_a_cuda_graph_reuses_is_added_up() -> None:
+    callback, output = AtollCallback(), torch.zeros(())
+    for loss in (1.0, 2.0):
+        callback._training_step(output.fill_, loss)
+    assert callback._loss == 3.0

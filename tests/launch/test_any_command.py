@@ -59,13 +59,13 @@ while True:
 def test_two_unedited_loops_learn_together_and_one_is_restarted(run: Run) -> None:
     script = run.begin(*FOREVER).script(LOOP)
     ann, bob = run.site("ann", *script), run.site("bob", *script)
-    wait_until(lambda: (run.home / ".atoll/bob.optimizer").exists())
+    wait_until(lambda: (run.home / ".atoll/bob.0.model/0.safetensors").exists())
     ann.is_merged()
     bob.crash()
     run.stop()
     said = [each.exits_with(0) for each in (ann, bob)]
     assert "found Sequential, trained by Adam" in said[0] and "atoll export" in said[0]
-    assert "killed by signal 9; starting it again" in said[1] and "state was restored" in said[1]
+    assert "killed by signal 9; starting it again" in said[1] and "with a warm-up" in said[1]
     rows = [line for each in said for line in each.splitlines() if line.startswith("first row")]
     assert len(set(rows)) == len(rows) == 3, "the script's seed is the same everywhere"
     found = load_file(run.export() / "model.safetensors")

@@ -900,7 +900,7 @@ def test_buffers_are_still_merged_after_the_model_was_moved(syncer: ScriptedSync
 def test_restart_with_its_disk_only_downloads_what_it_missed(
     syncer: ScriptedSyncer, tmp_path: Path
 ) -> None:
-    options = IslandOptions(join_s=LIMIT_S, checkpoint=tmp_path / "ann.optimizer")
+    options = IslandOptions(join_s=LIMIT_S, checkpoint=tmp_path)
     for num_missed, wanted in ((9, "folded"), (2, "step"), (0, "")):
         for chain in [*syncer.chains.values()] * num_missed:
             chain.move_to(chain.published.values + 1, "bf16")

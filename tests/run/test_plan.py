@@ -204,13 +204,14 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
 def test_plan_agrees_with_the_benchmark_of_a_real_site(case: str) -> None:
     measured = json.loads((RESULTS / f"large_island-537m-{case}.json").read_text())
     params, site = measured["parameters"], measured["site"]
-    memory = costs.site_memory(params, 8, measured["ranks"], 4 if case == "zero3" else 2, "int4")
+    needs = costs.needs_per_gpu(params, 8, measured["ranks"], 4 if case == "zero3" else 2, "int4")
     assert (
         pytest.approx(site["processor"] - site["between_steps"], rel=0.25) == costs.LEARNER_S * 1e9
     )
-    assert memory.host / params == pytest.approx(site["host"], rel=0.25)
+    host = needs.host - needs.set_aside  # it was measured before `join` reserved that
+    assert measured["ranks"] * host / params == pytest.approx(site["host"], rel=0.25)
     if case != "ddp":
-        assert measured["ranks"] * memory.device / params == pytest.approx(site["device"], rel=0.1)
+        assert measured["ranks"] * needs.device / params == pytest.approx(site["device"], rel=0.1)
 
 
 def test_more_gpus_divide_a_sites_work() -> None:

@@ -46,12 +46,12 @@ def save(home: Path, sharding: Sharding, versions: tuple[int, ...] = (7, 7)) -> 
     """Let a process for each of the `versions` install `MODEL`, and see its run end."""
     ranks = range(len(versions))
     boxes = [{name: sharding(shape, rank) for name, shape in SHAPES.items()} for rank in ranks]
-    division, folders = Division(LAYOUT, boxes), [home / f"optimizer.{n}.model" for n in ranks]
+    division, folders = Division(LAYOUT, boxes), [home / f"ann.{n}.model" for n in ranks]
     files = ModelFiles(dtypes={"tall": "bfloat16"})
     for rank, version in enumerate(versions):
         shard = ModelShard(division.portions(rank), kernels(fast=False))
         about = about_shard("id", division, rank)
-        saved = SavedShard(folders[rank], about, shard.values, share_done=lambda: 0.25)
+        saved = SavedShard(folders[rank], about, shard.values, lambda: 0.25, machine_bytes=0)
         saved.description = ShardDescription(
             "reef", "id", rank, len(versions), boxes[rank], LAYOUT.to_dict(), files
         )

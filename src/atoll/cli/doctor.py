@@ -10,7 +10,6 @@ import importlib
 import math
 import os
 import secrets
-import shutil
 import socket
 import sys
 import time
@@ -28,11 +27,12 @@ from rich.table import Table
 
 from atoll.cli.output import AsJson, page, print_json
 from atoll.core.settings import ProtocolSettings
-from atoll.merger.machine import free_memory_bytes
-from atoll.run.costs import site_memory
+from atoll.merger.machine import free_disk_bytes, free_memory_bytes, nearest_existing
+from atoll.run.costs import needs_per_gpu
 from atoll.store import StoreError
 from atoll.store.places import check_store, checked_place, store_at
 from atoll.tensors.settings import LARGE_NUMEL
+from atoll.tensors.sizes import DISK_SHARE, Needs
 
 if TYPE_CHECKING:
     from atoll.run.device_trial import Timed
@@ -75,7 +75,7 @@ def doctor(
     if place:
         findings.append(examine_place(place))
     if device:
-        findings += examine_device(device, int(params))
+        findings += examine_device(device, int(params), directory)
     is_ready = all(each.status != "fail" for each in findings)
     if device and os.environ.get("RANK", "0") != "0":
         return  # the first process reports
@@ -121,7 +121,7 @@ def examine_place(place: str) -> Finding:
     return Finding("place", "ok", f"{address}: {took}", note)
 
 
-def examine_device(name: str, params: int) -> list[Finding]:
+def examine_device(name: str, params: int, directory: Path) -> list[Finding]:
     """Train on a device beside the CPU, and work out what a model of this size would cost here."""
     from atoll.links import LinkError
     from atoll.run import device_trial as trial
@@ -141,8 +141,12 @@ def examine_device(name: str, params: int) -> list[Finding]:
     elif not trained.last_loss < trained.first_loss / 4:
         run = Finding("device", "fail", losses, f"the run's model didn't learn: {BUG}")
     else:
-        run = Finding("device", "ok", losses, "it ends with the same bits as the site on the CPU")
-    return [run, _speed(timed, params), _memory(params, size, free_bytes)]
+        note = "after a restart and an evaluation, it ends with the same bits as the CPU's site"
+        run = Finding("device", "ok", losses, note)
+    needs = needs_per_gpu(params, ProtocolSettings().for_model(params).P, size, 4, "int4")
+    num_here = int(os.environ.get("LOCAL_WORLD_SIZE", size))
+    memory = _memory(needs, num_here, free_bytes)
+    return [run, _speed(timed, params), memory, _copy(num_here * needs.disk, directory)]
 
 
 def _progress(doing: str) -> None:
@@ -164,9 +168,8 @@ def _speed(timed: Timed, params: int) -> Finding:
     return Finding("speed", "ok", value, note)
 
 
-def _memory(params: int, size: int, free_device_bytes: int | None) -> Finding:
-    needed = site_memory(params, ProtocolSettings().for_model(params).P, size, 4, "int4")
-    here = int(os.environ.get("LOCAL_WORLD_SIZE", size)) / size
+def _memory(needed: Needs, here: int, free_device_bytes: int | None) -> Finding:
+    """`needed` is for each of the processes that are `here`."""
     free_bytes = free_memory_bytes()
     value = (
         f"host {needed.host * here / 1e9:.1f} GB of {free_bytes / 1e9:.1f} free "
@@ -177,6 +180,15 @@ def _memory(params: int, size: int, free_device_bytes: int | None) -> Finding:
     if needed.host * here > free_bytes or needed.device > (free_device_bytes or math.inf):
         return Finding("memory", "warn", value, f"{note}. Too little to train all of these weights")
     return Finding("memory", "ok", value, note)
+
+
+def _copy(needed_bytes: int, directory: Path) -> Finding:
+    free_bytes = free_disk_bytes(directory)
+    value = f"{needed_bytes / 1e9:.1f} GB of disk, of {free_bytes / 1e9:.1f} free"
+    if needed_bytes > DISK_SHARE * free_bytes:
+        note = f"with less than {needed_bytes / DISK_SHARE / 1e9:.1f} GB free, a site keeps none"
+        return Finding("model's copy", "warn", value, f"{note}, and a restart downloads it all")
+    return Finding("model's copy", "ok", value)
 
 
 def show(findings: list[Finding], console: Console) -> None:
@@ -204,15 +216,14 @@ def examine_torch() -> Finding:
     if torch.cuda.is_available():
         names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
         return Finding("torch", "ok", f"{version}, {', '.join(names)}")
+    if torch.accelerator.is_available():
+        return Finding("torch", "ok", f"{version}, {torch.accelerator.current_accelerator()}")
     return Finding("torch", "ok", f"{version}, no accelerator", "training uses the CPU")
 
 
 def examine_disk(directory: Path) -> Finding:
     """Free space on the disk for runs, and whether we can write there."""
-    nearest = next(
-        each for each in [directory.absolute(), *directory.absolute().parents] if each.exists()
-    )
-    free_bytes = shutil.disk_usage(nearest).free
+    nearest, free_bytes = nearest_existing(directory), free_disk_bytes(directory)
     value = f"{free_bytes / 1e9:.1f} GB free at {nearest}"
     if not os.access(nearest, os.W_OK):
         return Finding("disk", "fail", value, "not writable: choose another --dir")

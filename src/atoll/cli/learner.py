@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -48,7 +47,7 @@ def learner(
         Path | None,
         typer.Option(
             envvar=site.CHECKPOINT,
-            help="File for the optimizer's state. Default: next to the invite, if possible.",
+            help="Folder for a copy of the model. Default: the invite's, if possible.",
         ),
     ] = None,
     tapes: Annotated[
@@ -81,8 +80,9 @@ def learner(
         beside = invite / INVITE if invite.is_dir() else invite
         is_shared = is_bucket(str(invite)) or (invite / LOG).is_dir()
         if is_shared or not os.access(beside.parent, os.W_OK):  # such as a Kubernetes Secret
-            beside = Path(invite.name)  # in the working directory
-        checkpoint = beside.parent / f"{beside.stem}.{name or socket.gethostname()}.optimizer"
+            checkpoint = Path(".atoll")
+        else:
+            checkpoint = beside.parent / "learners"
     is_first = loop.is_first()
     if not is_first:
         metrics = tapes = None

@@ -17,6 +17,7 @@ from atoll.core.syncer.pacing import WITH_BITS, reason
 from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
 from atoll.run.run_folder import file_of_run
 from atoll.run.sites import read_setup
+from atoll.tensors.sizes import DISK_SHARE
 
 
 def plan(
@@ -216,6 +217,10 @@ def _show(plan: Plan) -> None:
         "learner's host memory": (
             _size(memory["host"]),
             f"over its {num_gpus} processes, on top of training; {_size(memory['pinned'])} pinned",
+        ),
+        "learner's disk": (
+            _size(memory["disk"]),
+            f"for a copy of the model, if {_size(memory['disk'] / DISK_SHARE)} are free",
         ),
         "learner's GPU memory": (_size(memory["device"]), "on each GPU, for sharded fp32 weights"),
         "learner's cores": (

@@ -33,12 +33,9 @@ def run(
         str, typer.Option(envvar=site.NAME, help="This site's name. Keep it across restarts.")
     ],
     checkpoint: Annotated[
-        Path | None,
-        typer.Option(
-            envvar=site.CHECKPOINT,
-            help="File for the optimizer's state. Default: .atoll/NAME.optimizer.",
-        ),
-    ] = None,
+        Path,
+        typer.Option(envvar=site.CHECKPOINT, help="Folder for this site's copy of the model."),
+    ] = Path(".atoll"),
     leave_s: Annotated[
         float,
         typer.Option(
@@ -73,7 +70,7 @@ def run(
     log_to_stderr("info")
     # Launchers may change the working directory.
     place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
-    checkpoint = (checkpoint or Path(".atoll", f"{name}.optimizer")).absolute()
+    checkpoint = checkpoint.absolute()
     job = SiteJob(
         command, find_invite(place, WAIT_S), place, name, checkpoint, leave_s, start_s, as_json
     )

@@ -66,7 +66,7 @@ class AtollCallback(Callback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and load the run's current parameters into the model."""
-        options = with_default_checkpoint(trainer.default_root_dir, self._name, self._options)
+        options = with_default_checkpoint(trainer.default_root_dir, self._options)
         plan = _plan_of(trainer)
         self._own_steps, self._own_epochs = plan.steps, max(0, trainer.max_epochs or 0)
         self.learner = self._join(pl_module, trainer.optimizers, options=options, plan=plan)

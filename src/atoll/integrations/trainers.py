@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from atoll.control.access import site
 from atoll.control.access.invite import Invite, read_invite
-from atoll.learner.join import IslandOptions, host_name
+from atoll.learner.join import IslandOptions
 from atoll.learner.learner import Learner
 
 NUM_SAMPLED_ROWS = 16
@@ -35,16 +35,14 @@ def check_invite(invite: str | Path | Invite) -> str | Path | Invite:
     return invite
 
 
-def with_default_checkpoint(folder: str, name: str, options: IslandOptions) -> IslandOptions:
-    """By default, save the optimizer's state in the library's own checkpoint folder.
+def with_default_checkpoint(folder: str, options: IslandOptions) -> IslandOptions:
+    """By default, keep the model's copy in the library's own checkpoint folder.
 
     The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push it to the hub.
     """
     if options.checkpoint or os.environ.get(site.CHECKPOINT) or "://" in folder:  # not a local disk
         return options
-    name = name or os.environ.get(site.NAME, "")
-    path = Path(folder) / "_atoll" / f"{name or host_name()}.optimizer"
-    return replace(options, checkpoint=path)
+    return replace(options, checkpoint=Path(folder, "_atoll"))
 
 
 def leave_if_told(learner: Learner) -> None:

@@ -87,7 +87,8 @@ class AtollCallback(TrainerCallback):
     def _training_step(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Add up the step's loss. The Trainer logs it too rarely to compare the sites' data."""
         loss = own(*args, **more)
-        self._loss = loss if self._loss is None else self._loss + loss
+        # A CUDA graph overwrites its output in the next micro-batch.
+        self._loss = loss.clone() if self._loss is None else self._loss + loss
         return loss
 
     def _on_axis_of_run(
@@ -117,7 +118,7 @@ class AtollCallback(TrainerCallback):
         """Join, and load the run's current parameters into the model."""
         if logging.getLogger("atoll").level == logging.NOTSET:  # many scripts silence all libraries
             logging.getLogger("atoll").setLevel(logging.INFO)
-        options = with_default_checkpoint(args.output_dir, self._name, self._options)
+        options = with_default_checkpoint(args.output_dir, self._options)
         epochs = 0.0 if args.max_steps > 0 else float(args.num_train_epochs)
         settings = float(args.learning_rate), clipping_of(args.max_grad_norm)
         data = fingerprint(train_dataloader.dataset)

@@ -79,8 +79,8 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         file = own / "run.invite"
         replace_private(file, text_of(invite))
         folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
-        checkpoint = folder.optimizer(part.name)
-        checkpoint.parent.mkdir(parents=True, exist_ok=True)
+        checkpoint = folder.of_learner(part.name)
+        checkpoint.mkdir(parents=True, exist_ok=True)
         # It may take any time to start, because downloading a large model takes hours.
         words = shlex.split(part.table.command)
         job = SiteJob(words, invite, str(file), part.name, checkpoint, may_finish=True)

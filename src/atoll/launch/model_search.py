@@ -46,7 +46,7 @@ from atoll.store.places import store_at
 
 LINGER_S = 12.0
 """Unless a site still needs it, a syncer exits within this time after the run's end."""
-COPY = "learners/{site}/optimizer*.model/*"
+COPY = "learners/{site}/*.model/*"
 """The files of a site's copy, in the folder of its part, or of the run for a site that is here."""
 
 

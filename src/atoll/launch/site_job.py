@@ -53,7 +53,7 @@ class SiteJob:
     @property
     def _over_file(self) -> Path:
         """Once the site has seen the run end, this file has the run's id."""
-        return self.checkpoint.with_suffix(".over")
+        return self.checkpoint / f"{self.name}.over"
 
     def command(self) -> CommandLine | ExitReason:
         """See `Job`."""

@@ -6,7 +6,6 @@ wait, up to a deadline.
 """
 
 from atoll.learner.attach import attach
-from atoll.learner.checkpoint import Restored
 from atoll.learner.data.shards import Shard
 from atoll.learner.errors import (
     DataError,
@@ -18,6 +17,7 @@ from atoll.learner.errors import (
 from atoll.learner.join import IslandOptions, join
 from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import lr_by_progress, lr_lambda
+from atoll.learner.optimizer_start import Restored
 
 __all__ = [
     "DataError",

@@ -38,7 +38,6 @@ from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import SitePlan
 from atoll.core.settings import LEAVE_S
 from atoll.errors import is_temporary
-from atoll.learner.checkpoint import Checkpoint, restore
 from atoll.learner.data.batches import DataGroup
 from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
 from atoll.learner.errors import JoinError, short_traceback
@@ -53,6 +52,7 @@ from atoll.learner.learner import Learner, Membership
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
 from atoll.learner.model_files import files_of, was_loaded_by_name
+from atoll.learner.optimizer_start import has_state, optimizer_start
 from atoll.learner.optimizer_watch import OptimizerWatch
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
@@ -96,10 +96,8 @@ class IslandOptions:
     to send its remaining work. A second signal ends the process immediately.
     """
     checkpoint: Path | None = None
-    """A local file in which to save the optimizer's state, so that it is restored after a restart.
-    With several processes, each appends its rank to the filename. The run's model is kept beside
-    it, so that a restart only downloads what is new. If None, the Trainer callbacks use the
-    Trainer's folder, and other loops save nothing.
+    """A local folder in which to keep a copy of the run's model, so that a restart only downloads
+    what is new. If None, the Trainer callbacks use the Trainer's folder, and other loops keep none.
     """
     max_alone_s: float = 0.0
     """After this long without the syncer, `step()` returns False. 0 means no limit."""
@@ -166,9 +164,6 @@ def join(
     claims = {(run.run_id, name), *addresses_of(local.merged().values())}
     claims.discard(0)  # the address of every empty shard
     _close_earlier_learners(claims)
-    if options.checkpoint is not None and ranks.size > 1:
-        path = options.checkpoint
-        options = replace(options, checkpoint=path.with_name(f"{path.name}.{ranks.rank}"))
     processes = _make_processes(ranks, local, run, name, options, plan)
     access = processes.jobs.model
     described = local.model if params is None else None
@@ -176,17 +171,7 @@ def join(
     access.installing = checks.installing
     data_group = _data_group(ranks, options.same_data)
     who = Membership(name, run.name, run.terms, options.leave_s, data_group)
-    checkpoint = None
-    if options.checkpoint is not None:
-        about = {
-            "run": run.name,
-            "invite": run.run_id,
-            "learner": name,
-            "process": f"{ranks.rank} of {ranks.size}",
-            "layout": access.division.fingerprint(ranks.rank),
-        }
-        checkpoint = Checkpoint(options.checkpoint, local.optimizers, about)
-    learner = Learner(processes, who, (copies, checks), checkpoint)
+    learner = Learner(processes, who, (copies, checks))
     learner.optimizers = local.optimizers
     ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
     scaled = [
@@ -223,28 +208,22 @@ def join(
         newest = [] if processes.driver is None else list(processes.driver.newest.values())
         has_merged = ranks.exchange(any(each.version > 0 for each in newest))[0]
         is_under_way = has_merged or run.terms.done_before > 0
-        restored = restore(
-            local.optimizers,
-            checkpoint,
-            is_under_way,
-            agreed=lambda text: next(filter(None, ranks.exchange(text)), ""),
-        )
-        if restored.source == "fresh":
+        keeps_state = any(ranks.exchange(has_state(local.optimizers)))
+        learner.restored = optimizer_start(keeps_state, is_under_way)
+        if learner.restored.source == "fresh":
             for steps in scaled:
                 steps.warm_up()
         _seed_the_process(who, learner.incarnation)
         if run.endpoint is not None:
             text = "%s joined run %r at %s; %s; Python, NumPy and torch were reseeded"
-            log.info(text, name, run.name, run.endpoint, restored)
-            if checkpoint is not None:
-                log.info("%s: the optimizer's state will be saved to %s", name, checkpoint.path)
+            log.info(text, name, run.name, run.endpoint, learner.restored)
             same = (  # allow for rounding between dtypes
                 torch.allclose(access.tensors[key], norm, rtol=0.01)
                 for key, norm in own_norms.items()
             )
             if not is_under_way and not all(same):
                 log.warning(OTHER_WEIGHTS, name)
-        learner.begin(restored, options.leave_on)
+        learner.notice.listen(options.leave_on)
     except BaseException:
         learner.close(0.0, "it couldn't join", is_done=False)
         raise
@@ -253,7 +232,7 @@ def join(
 
 
 def _with_environment(options: IslandOptions) -> IslandOptions:
-    """Add what the environment asks for: keeping the optimizer's state, and leaving in order."""
+    """Add what the environment asks for: keeping a copy of the model, and leaving in order."""
     if options.checkpoint is None and (path := os.environ.get(site.CHECKPOINT)):
         options = replace(options, checkpoint=Path(path))
     if site.is_supervised() and threading.current_thread() is threading.main_thread():
@@ -362,7 +341,7 @@ def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processe
             "a multi-process learner needs a name: pass join(..., name='...'), the same in "
             "every process and after every restart"
         )
-    name = name or host_name()
+    name = name or _host_name()
     if not is_name(name):
         raise JoinError(
             f"{name!r} can't be a learner's name: use 1 to {LONGEST_NAME} letters, digits, - and _"
@@ -370,7 +349,7 @@ def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processe
     return name
 
 
-def host_name() -> str:
+def _host_name() -> str:
     """The default name of a learner."""
     return re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())[:LONGEST_NAME] or "learner"
 
@@ -523,8 +502,9 @@ def _make_processes(
     plan: SitePlan | None,
 ) -> OneProcess | Together:
     """Create the object that does the driver's jobs in this process."""
-    mailbox, driver, path = Mailbox(), None, options.checkpoint
-    folder = None if path is None else path.with_name(f"{path.name}.model")
+    mailbox, driver, folder = Mailbox(), None, None
+    if options.checkpoint is not None:
+        folder = options.checkpoint / f"{name}.{ranks.rank}.model"
     jobs = jobs_for(ranks, run.layout, ranks.agreed(local.weights), mailbox, run.run_id, folder)
     saved = saved_versions(ranks, jobs)
     jobs.saved.description = ShardDescription(

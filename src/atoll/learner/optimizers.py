@@ -148,7 +148,9 @@ def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
     found = {}
     for key, each in pairs.items():
         if key not in HARMLESS:
-            here, there = (torch.cat(side) for side in zip(*each, strict=True))
+            device = each[0][0].device  # the layers may be on different GPUs
+            here = torch.cat([sample.to(device) for sample, _ in each])
+            there = torch.cat([sample.to(device) for _, sample in each])
             found[key] = (there - here).norm() / here.norm()
     return found
 

@@ -1,8 +1,9 @@
-"""How many cores and how much memory this process may use, also in a container."""
+"""How many cores, and how much memory and disk this process may use, also in a container."""
 
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -40,6 +41,17 @@ def free_memory_bytes() -> int:
     with suppress(OSError, LookupError, ValueError):
         found = min(found, 1024 * _figures(Path("/proc/meminfo"))["MemAvailable:"])
     return found
+
+
+def nearest_existing(path: Path) -> Path:
+    """The path itself, or the folder in which it would be created."""
+    path = path.absolute()
+    return next(folder for folder in (path, *path.parents) if os.access(folder, os.F_OK))
+
+
+def free_disk_bytes(path: Path) -> int:
+    """The free space for a folder, which needn't exist yet."""
+    return shutil.disk_usage(nearest_existing(path)).free
 
 
 def _figures(path: Path) -> dict[str, int]:

@@ -6,10 +6,8 @@ against the results in `benchmarks/results/`.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from atoll.tensors.settings import LARGE_NUMEL, Codec, Rule
-from atoll.tensors.sizes import MAX_ROOMS, encoded_bytes, num_rooms
+from atoll.tensors.sizes import Needs, process_needs
 
 # ---------------------------------------------------------------- benchmarks/large_syncer.py
 
@@ -38,8 +36,6 @@ LEARNER_S = 9e-9
 """Per parameter merged: a site encodes, sends, receives and decodes it. Its GPUs do the rest."""
 FIRST_PROCESS_S = 3e-9
 """The part of that which isn't divided among its processes: TLS, digests and passing tiles on."""
-IN_TRANSIT = 1.5
-"""How many encoded models a site holds at its peak. Measured with eight fragments."""
 
 # ---------------------------------------------------------------- benchmarks/merge_speed.py
 
@@ -60,21 +56,8 @@ def merge_s(params: int, num_learners: int, rule: Rule) -> float:
     return each_s * params
 
 
-class SiteMemory(NamedTuple):
-    """The bytes that Atoll adds to a site."""
-
-    host: int
-    """In all its processes together, including the pinned memory."""
-    pinned: int
-    device: int
-    """On each device."""
-
-
-def site_memory(params: int, P: int, num_gpus: int, value_bytes: int, codec: Codec) -> SiteMemory:
+def needs_per_gpu(params: int, P: int, num_gpus: int, value_bytes: int, codec: Codec) -> Needs:
     """For a model that is sharded over the GPUs, with this many bytes per trained value."""
     owned = -(-params // num_gpus)
     room_bytes = value_bytes * -(-owned // P)
-    on_device = num_rooms(room_bytes, owned)
-    pinned = num_gpus * (on_device < MAX_ROOMS) << (room_bytes - 1).bit_length()  # as torch rounds
-    in_transit = round(IN_TRANSIT * encoded_bytes(codec, params))
-    return SiteMemory(4 * params + pinned + in_transit, pinned, on_device * room_bytes)
+    return process_needs(owned, value_bytes * owned, room_bytes, owned, has_gpu=True, codec=codec)

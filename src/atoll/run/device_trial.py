@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
@@ -25,13 +25,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 
-from atoll.learner import IslandOptions, join
+from atoll.learner import IslandOptions, Learner, join
 from atoll.learner.driver import Mailbox
 from atoll.learner.island.devices import has_streams
 from atoll.learner.island.jobs import CutJob, InstallJob, Job, Jobs
 from atoll.learner.island.ranks import Alone, Ranks
 from atoll.learner.island.setup import jobs_for
-from atoll.learner.island.weights import Weights
+from atoll.learner.island.weights import Weights, reshard
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.tensors import Layout
 from atoll.tensors.describe import is_sharded
@@ -39,10 +39,13 @@ from atoll.tensors.published import TileUpdate, Update
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.tile_files import TileFile
 
-WIDTH, RUN_STEPS, STEP_S = 40, 240, 0.03
+WIDTH, RUN_STEPS, STEP_S = 40, 400, 0.03
+RESTART_AT = 0.3
+"""The share of the run after which the device's site restarts."""
 SAMPLE_SHAPE = (6144, 4096)
 """Each process's part of the fragment that is timed. Larger ones take proportionally longer."""
 LIMIT_S = 300.0
+OPTIONS = IslandOptions(join_s=LIMIT_S, max_alone_s=30.0)
 
 
 class TrialError(ValueError):
@@ -128,44 +131,100 @@ def _start(stack: ExitStack, log: IO[str], *arguments: object) -> subprocess.Pop
     return child
 
 
-def train(device: torch.device, invite: str, on_joined: Callable[[], object] = str) -> Trained:
-    """Learn to reverse a vector. With several processes, the fp32 layer is sharded and the bf16
+class _Student:
+    """Learns to reverse a vector. With several processes, the fp32 layer is sharded and the bf16
     layer is replicated, so that both ways to install a version are used.
     """
-    torch.manual_seed(0)
-    model = nn.ModuleList([nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH).bfloat16()]).to(device)
-    if dist.is_initialized():
-        from torch.distributed.fsdp import fully_shard
 
-        fully_shard(model[0], mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
-    optimizer = torch.optim.AdamW(model.parameters(), 0.01, foreach=False)
-    dice = torch.Generator()  # the same batches everywhere keep the replicas equal
+    def __init__(self, device: torch.device):
+        torch.manual_seed(0)
+        layers = [nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH).bfloat16()]
+        self.device, self.model = device, nn.ModuleList(layers).to(device)
+        if dist.is_initialized():
+            from torch.distributed.fsdp import fully_shard
 
-    def loss_of() -> Tensor:
-        inputs = torch.randn(64, WIDTH, generator=dice).to(device)
-        found: Tensor = (model[1](model[0](inputs).bfloat16()) - inputs.flip(1)).square().mean()
+            fully_shard(layers[0], mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
+        groups = [{"params": layer.parameters()} for layer in layers]
+        self.optimizer = torch.optim.AdamW(groups, 0.01, fused=True)  # the Trainer's default
+        self._dice = torch.Generator()  # the same batches everywhere keep the replicas equal
+
+    def loss(self) -> Tensor:
+        inputs = torch.randn(64, WIDTH, generator=self._dice).to(self.device)
+        outputs = self.model[1](self.model[0](inputs).bfloat16())
+        found: Tensor = (outputs - inputs.flip(1)).square().mean()
         return found
 
-    name = "device" if __name__ != "__main__" else "cpu"
+    def step(self, learner: Learner) -> bool:
+        loss = self.loss()
+        loss.backward()  # type: ignore[no-untyped-call]
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        time.sleep(STEP_S)
+        return learner.step(tokens=64, loss=loss)
+
+    @torch.no_grad()
+    def score(self) -> float:
+        loss = float(self.loss())
+        reshard(self.model)  # FSDP2 stays gathered after a forward pass without a backward pass
+        return loss
+
+    def digest(self) -> str:
+        digest = hashlib.sha256()
+        for parameter in self.model.parameters():
+            whole = parameter.full_tensor() if is_sharded(parameter) else parameter  # type: ignore[attr-defined]
+            digest.update(byte_view(whole.detach().cpu()))
+        return digest.hexdigest()
+
+
+def train(device: torch.device, invite: str, on_joined: Callable[[], object] = str) -> Trained:
+    """Train for a while, restart with a new model and optimizer, evaluate, and train to the end."""
+    with tempfile.TemporaryDirectory(prefix="atoll-") as folder:
+        options = replace(OPTIONS, checkpoint=Path(folder))
+        student = _Student(device)
+        with _join(student, invite, "device", options) as learner:
+            first_loss = student.score()
+            on_joined()
+            while student.step(learner) and learner.progress < RESTART_AT:
+                pass
+            learner.close(why="it restarts", is_done=False)
+        student = _Student(device)
+        with _join(student, invite, "device", options) as learner:
+            student.step(learner)
+            _check_evaluation(student, learner, first_loss)
+            _train_to_the_end(student, learner)
+    return Trained(first_loss, student.score(), student.digest())
+
+
+def _join(student: _Student, invite: str, name: str, options: IslandOptions) -> Learner:
     logging.getLogger("atoll").addHandler(logging.NullHandler())
-    options = IslandOptions(join_s=LIMIT_S, max_alone_s=30.0)
-    with join(model, optimizer, invite=invite, name=name, options=options) as learner:
-        first_loss = float(loss_of().detach())
-        on_joined()
-        is_on = True
-        while is_on:
-            (loss := loss_of()).backward()  # type: ignore[no-untyped-call]
-            optimizer.step()
-            optimizer.zero_grad()
-            time.sleep(STEP_S)
-            is_on = learner.step(tokens=64, loss=loss)
-        if not learner.has_ended:
-            raise TrialError(f"the run didn't reach its end: {learner.why_over}")
-    digest = hashlib.sha256()
-    for each in model.parameters():
-        whole = each.full_tensor() if is_sharded(each) else each  # type: ignore[attr-defined]
-        digest.update(byte_view(whole.detach().cpu()))
-    return Trained(first_loss, float(loss_of().detach()), digest.hexdigest())
+    return join(student.model, student.optimizer, invite=invite, name=name, options=options)
+
+
+def _check_evaluation(student: _Student, learner: Learner, first_loss: float) -> None:
+    own = student.digest()
+    with learner.merged():
+        loss = student.score()
+    if not loss < first_loss:
+        raise TrialError(f"after a restart, the merged model is no better than at first: {loss:g}")
+    if student.digest() != own:
+        raise TrialError("evaluating the merged model has changed this site's own")
+
+
+def _train_to_the_end(student: _Student, learner: Learner) -> None:
+    while student.step(learner):
+        pass
+    if not learner.has_ended:
+        raise TrialError(f"the run didn't reach its end: {learner.why_over}")
+
+
+def _be_the_cpu_site(invite: str) -> None:
+    """Print an empty line after joining, and the final model's digest."""
+    torch.set_num_threads(1)
+    student = _Student(torch.device("cpu"))
+    with _join(student, invite, "cpu", OPTIONS) as learner:
+        print(flush=True)
+        _train_to_the_end(student, learner)
+    print(student.digest())
 
 
 # ---------------------------------------------------------------- timing
@@ -231,5 +290,4 @@ def free_device_bytes(device: torch.device) -> int | None:
 
 
 if __name__ == "__main__":
-    torch.set_num_threads(1)
-    print(train(torch.device("cpu"), sys.argv[1], lambda: print(flush=True)).digest)
+    _be_the_cpu_site(sys.argv[1])

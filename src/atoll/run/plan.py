@@ -443,11 +443,13 @@ class Plan:
 
     @property
     def learner_bytes(self) -> dict[str, int]:
-        """What Atoll adds to that site. Sharded weights are mostly trained in fp32, even if the
-        model is stored in bf16.
+        """What Atoll adds to that site, and to each of its devices. Sharded weights are mostly
+        trained in fp32, even if the model is stored in bf16.
         """
         num = self.smallest_site.num_processes
-        return costs.site_memory(self.setup.params, self.P, num, FULL_BYTES, self.uplink)._asdict()
+        needs = costs.needs_per_gpu(self.setup.params, self.P, num, FULL_BYTES, self.uplink)
+        of_site = {what: num * size for what, size in needs._asdict().items()}
+        return of_site | {"device": needs.device}
 
     def _coding_s(self, site: Site) -> float:
         return (costs.LEARNER_S - costs.FIRST_PROCESS_S) * self.setup.params / site.num_processes

@@ -6,7 +6,7 @@ run.invite      lets learners join under any name (mode 0600)
 keys/           the run's secret, and the syncer's certificate if the run uses TLS
 state/          the run's log, unless that is in a bucket or a shared folder
 tapes/          recordings of everything that the syncer and the learners decided
-learners/NAME/  a learner's metrics.jsonl, its optimizer's state, and perhaps its own invite
+learners/NAME/  a learner's metrics.jsonl, its copy of the model, and perhaps its own invite
 logs/           what the processes printed
 report.json     how the run went
 up/             what `atoll up` keeps: where the parts are, and those on this machine
@@ -203,11 +203,11 @@ class RunFolder:
 
     def metrics(self, learner: str) -> Path:
         """The file where a learner writes a line for each step."""
-        return self.root / "learners" / learner / "metrics.jsonl"
+        return self.of_learner(learner) / "metrics.jsonl"
 
-    def optimizer(self, learner: str) -> Path:
-        """The file where a learner saves its optimizer's state."""
-        return self.root / "learners" / learner / "optimizer"
+    def of_learner(self, learner: str) -> Path:
+        """The folder where a learner keeps its files, such as its copy of the model."""
+        return self.root / "learners" / learner
 
     def invite_made_for(self, name: str) -> Path:
         """The file that `atoll invite` writes for a name or a pattern."""
@@ -215,7 +215,7 @@ class RunFolder:
 
     def own_invite(self, learner: str) -> Path:
         """The invite that `atoll up` has made for a site."""
-        return self.root / "learners" / learner / "run.invite"
+        return self.of_learner(learner) / "run.invite"
 
     def log(self, name: str) -> Path:
         """The log file for a process's output."""

@@ -1,4 +1,4 @@
-"""How many bytes the codecs of `codecs.py` and a learner's buffers need.
+"""How many bytes the codecs of `codecs.py` and a learner's processes need.
 
 It is a separate module so that `atoll plan` doesn't import torch.
 """
@@ -6,6 +6,7 @@ It is a separate module so that `atoll plan` doesn't import torch.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from atoll.core.ids import Coding
 from atoll.tensors.settings import CODECS, Codec
@@ -18,6 +19,11 @@ MAX_ROOMS = 4
 """With this many buffers, a learner's jobs hardly ever wait for one."""
 LITTLE_BYTES = 32 << 20
 """Nobody misses this much memory."""
+IN_TRANSIT = 1.5
+"""How many encoded models a site holds at its peak (`benchmarks/large_island.py`)."""
+DISK_SHARE = 0.25
+"""The share of the free disk that a site's copy of the model may take. A trainer's checkpoint with
+Adam's state is three times as large."""
 
 
 def encoded_bytes(codec: Codec, numel: int) -> int:
@@ -48,3 +54,32 @@ def num_rooms(room_bytes: int, num_held: int) -> int:
     each value that the device holds. Fragments aren't exactly equal, so it rounds up a little.
     """
     return min(MAX_ROOMS, max(1, int(max(num_held, LITTLE_BYTES) / max(1, room_bytes) + 0.05)))
+
+
+class Needs(NamedTuple):
+    """The bytes that Atoll adds to training. `join`, `plan` and `doctor` all count them here."""
+
+    host: int
+    """All memory on the host, including `pinned` and `set_aside`."""
+    pinned: int
+    set_aside: int
+    """Where the model's own values wait while the merged ones are evaluated or saved."""
+    device: int
+    disk: int
+    """The copy of the model, which a site can do without."""
+
+
+def process_needs(
+    num_owned: int, own_bytes: int, room_bytes: int, num_held: int, has_gpu: bool, codec: Codec
+) -> Needs:
+    """What one process needs. It merges `num_owned` values, which take `own_bytes` in the model,
+    and at most `room_bytes` in a fragment. With DDP it holds more than it owns.
+    """
+    rooms = num_rooms(room_bytes, num_held)
+    spare_bytes = room_bytes if rooms < MAX_ROOMS else 0  # see `ModelAccess.num_host_rooms`
+    shard_bytes = encoded_bytes("fp32", num_owned)
+    host = shard_bytes + own_bytes + round(IN_TRANSIT * encoded_bytes(codec, num_owned))
+    if not has_gpu:
+        return Needs(host + rooms * room_bytes + spare_bytes, 0, own_bytes, 0, shard_bytes)
+    pinned = 1 << (spare_bytes - 1).bit_length() if spare_bytes else 0  # as torch rounds it
+    return Needs(host + pinned, pinned, own_bytes, rooms * room_bytes, shard_bytes)

@@ -13,7 +13,6 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import (
     ANOTHER_MODEL,
     CAUSES,
-    DISK,
     LOSSY,
     UNSENT,
     causes_of,
@@ -103,7 +102,7 @@ def test_missing_site_is_reported_like_an_away_one_with_the_fix() -> None:
     assert "\x1b" not in degraded(state) and len(degraded(state)) < 500
 
 
-@pytest.mark.parametrize("code", [UNSENT, LOSSY, DISK])
+@pytest.mark.parametrize("code", [UNSENT, LOSSY])
 def test_trouble_reported_by_a_learner_appears_once(code: str) -> None:
     state = state_of(LIVE, LIVE, merged=fragments(("a",), ("a",)))
     member = state.roster.members["b"]
@@ -114,7 +113,7 @@ def test_trouble_reported_by_a_learner_appears_once(code: str) -> None:
     assert code != UNSENT or found["degraded"] == words, (
         "only the cause is reported, not its effect"
     )
-    assert found["troubles"]["b"].startswith(words[:10]) or code == DISK
+    assert found["troubles"]["b"].startswith(words[:10])
 
 
 def test_all_causes_are_listed_with_the_most_important_first() -> None:

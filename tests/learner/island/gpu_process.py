@@ -17,7 +17,6 @@ from torch.distributed.fsdp import fully_shard
 
 import atoll
 import pretend_gpu
-from atoll.learner import checkpoint
 from atoll.learner.island import devices
 from atoll.tensors import sizes
 
@@ -41,6 +40,12 @@ def loss_of(model: nn.Module, device: str = "cpu") -> Tensor:
     return (model(inputs) - inputs.flip(1)).float().square().mean()
 
 
+def spread_over_two_gpus(model: nn.Module) -> None:
+    last = list(model.children())[-1].to("cuda:1")
+    last.register_forward_pre_hook(lambda _, inputs: inputs[0].to("cuda:1"))
+    last.register_forward_hook(lambda _, __, output: output.to("cuda:0"))
+
+
 def main() -> None:
     invite, record, device, *options = sys.argv[1:]
     pretend_gpu.install()
@@ -56,15 +61,16 @@ def main() -> None:
     if "bf16" in options:
         torch.set_default_dtype(torch.bfloat16)
     model: nn.Module = new_model().to(device)
+    if "spread" in options:  # as device_map="auto" does
+        spread_over_two_gpus(model)
     if "ddp" in options:
         model = nn.parallel.DistributedDataParallel(model)
     if "fsdp" in options:
         fully_shard(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
-    checkpoint.EVERY_S = 0.05
     if "bf16" not in options:
         sizes.LITTLE_BYTES = 0  # as with a large model, cuts then go to pinned memory
-    island = atoll.IslandOptions(checkpoint=Path(record).with_suffix(".optimizer"))
+    island = atoll.IslandOptions(checkpoint=Path(record).parent)
     waits: list[str] = []
     try:
         with atoll.join(model, optimizer, invite=invite, name="ann", options=island) as learner:
@@ -74,11 +80,15 @@ def main() -> None:
                 optimizer.step()
                 optimizer.zero_grad()
                 pretend_gpu.waits.clear()
-                if not learner.step(tokens=torch.ones((), device=device), loss=loss):
+                # A loss may have the shape [1], as with DataParallel.
+                if not learner.step(tokens=torch.ones((), device=device), loss=loss[None]):
                     break  # this step may wait, to install the final model
                 waits += pretend_gpu.waits
                 if removed and pretend_gpu.faults:
                     sys.exit()
+                if step == 5 and "evaluates" in options:
+                    with learner.merged():
+                        loss_of(model, device)
                 if step == 2 and "moved" in options:  # as some trainers do, to make room
                     model.to("cpu")
                     model.to(device)

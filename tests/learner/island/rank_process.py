@@ -28,7 +28,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 import atoll
-from atoll.learner import IslandOptions, Learner, checkpoint
+from atoll.learner import IslandOptions, Learner
 from atoll.learner.island.ranks import Ranks
 from atoll.learner.island.shard import ModelShard
 from atoll.tensors.describe import tensors_of
@@ -110,9 +110,7 @@ def main() -> None:
     model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
     model, peers, data_rank = spread(model, how)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    checkpoint.EVERY_S = 0.2
-    kept = record.with_suffix(".optimizer")
-    options = IslandOptions(same_data=peers, leave_on=(signal.SIGTERM,), checkpoint=kept)
+    options = IslandOptions(same_data=peers, leave_on=(signal.SIGTERM,), checkpoint=record.parent)
     with (
         atoll.join(model, optimizer, invite=invite, name=name, options=options) as learner,
         record.open("a", buffering=1) as out,

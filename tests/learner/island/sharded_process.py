@@ -19,7 +19,7 @@ import transformers
 from torch import Tensor, nn
 
 import atoll
-from atoll.learner import JoinError, LearnerOverError, checkpoint
+from atoll.learner import JoinError, LearnerOverError
 
 VOCABULARY, LENGTH, RATE = 32, 4, 0.005
 
@@ -71,7 +71,7 @@ class Site:
     def __init__(self) -> None:
         home, self.name, self.library, *self.options = sys.argv[1:]
         self.home, self.model = Path(home), new_model(self.options)
-        kept = atoll.IslandOptions(checkpoint=self.home / f"{self.name}.optimizer")
+        kept = atoll.IslandOptions(checkpoint=self.home)
         self.who: Any = {"invite": self.home / "run.invite", "name": self.name, "options": kept}
         self.optimizer = torch.optim.AdamW(self.model.parameters(), RATE)
         self.seen: dict[str, Any] = {}
@@ -203,7 +203,6 @@ def shard_on_cpus() -> None:
 
 
 def main() -> None:
-    checkpoint.EVERY_S = 0.5
     if "WORLD_SIZE" in os.environ:
         os.environ |= {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": os.environ["RANK"]}
         dist.init_process_group("gloo")

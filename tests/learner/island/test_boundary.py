@@ -140,7 +140,7 @@ def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch)
     tensors = {"w": torch.empty(1, 1).expand(25_000, 10_000)}
     layout = Layout.from_tensors(tensors, 8)
     monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**9)
-    with pytest.raises(JoinError, match=r"needs 1\.4 GB for the process there.*1\.0 GB are free"):
+    with pytest.raises(JoinError, match=r"needs 2\.6 GB for the process there.*1\.0 GB are free"):
         setup.jobs_for(Alone(), layout, Weights(tensors), Mailbox())
 
     def full(*_: object, **__: object) -> None:
@@ -150,6 +150,31 @@ def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(torch, "zeros", full)
     with pytest.raises(JoinError, match=r"too full: Atoll needs 2 buffers of 0\.12 GB"):
         setup.jobs_for(Alone(), layout, Weights(tensors), Mailbox())
+
+
+def test_copy_that_would_crowd_the_disk_is_not_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    tensors = {"w": torch.zeros(1024)}
+    for free_bytes, is_kept in ((3 * 4096, False), (4 * 4096, True)):
+        caplog.clear()
+        monkeypatch.setattr(setup, "free_disk_bytes", lambda _, free=free_bytes: free)
+        with started(tensors, tmp_path / "copy") as jobs:
+            at_one_boundary(jobs, install(jobs, torch.ones(1024)))
+        assert (tmp_path / "copy").exists() == is_kept != bool(caplog.records)
+
+
+def test_own_values_survive_a_save_inside_an_evaluation() -> None:
+    tensors = {"w": torch.zeros(1024)}
+    with started(tensors) as jobs:
+        at_one_boundary(jobs, install(jobs, torch.ones(1024)))
+        jobs.settle()
+        tensors["w"] += 1
+        with jobs.model.showing(jobs.shard):
+            with jobs.model.showing(jobs.shard):
+                pass
+            assert (tensors["w"] == 1).all()
+        assert (tensors["w"] == 2).all()
 
 
 @pytest.mark.parametrize(

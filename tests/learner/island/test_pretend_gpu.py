@@ -30,7 +30,10 @@ def train(islands: Islands, site: str) -> list[dict[str, Any]]:
     return islands.ends("ann")
 
 
-@pytest.mark.parametrize("site", ["cuda bf16", "cuda:1", "mps", "cuda ddp bf16", "cuda fsdp moved"])
+@pytest.mark.parametrize(
+    "site",
+    ["cuda bf16 evaluates", "cuda:1", "cuda spread", "mps", "cuda ddp bf16", "cuda fsdp moved"],
+)
 def test_run_learns_from_a_site_with_a_gpu(islands: Islands, site: str) -> None:
     ends = train(islands, site)
     folder = islands.home / "runs" / "reef"
@@ -45,8 +48,8 @@ def test_run_learns_from_a_site_with_a_gpu(islands: Islands, site: str) -> None:
         assert seen["model"] == [each.to(dtype).tolist() for each in model.parameters()]
         if site != "mps":  # which has no way to read a number without waiting
             assert seen["waits"] == []
-            assert seen["contexts"] == [seen["device"] if ":" in seen["device"] else "cuda:0"]
-    assert list(islands.home.glob("ann.optimizer*")), "the optimizer's state was saved"
+            own = seen["device"] if ":" in seen["device"] else "cuda:0"
+            assert seen["contexts"] == ([own, "cuda:1"] if "spread" in site else [own])
 
 
 @pytest.mark.parametrize("removed", WAITS)

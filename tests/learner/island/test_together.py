@@ -159,19 +159,20 @@ def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
 @pytest.mark.slow
 def test_learner_can_restart_with_another_number_of_processes(islands: Islands) -> None:
     islands.start_ranks("ann", "fsdp", 2)
-    files = [islands.home / f"ann.optimizer.{rank}" for rank in range(2)]
-    islands.wait("merges, and a checkpoint", lambda: max(islands.versions()) > 1)
+    files = [islands.home / f"ann.{rank}.model/0.safetensors" for rank in range(2)]
+    islands.wait("merges", lambda: max(islands.versions()) > 1)
     islands.wait("both files", lambda: all(file.exists() for file in files))
     for rank in range(2):
         islands.kill(f"ann-{rank}")
-    for how, size, source in (("fsdp", 2, "checkpoint"), ("ddp", 3, "fresh")):
+    for how, size in (("fsdp", 2), ("ddp", 3)):
         before, num_ends = max(islands.versions()), len(islands.ends("ann"))
         islands.start_ranks("ann", how, size)
         islands.wait("merges of its own", lambda b=before: max(islands.versions()) > b + 1)  # type: ignore[misc]
         islands.wait_for_all(["ann"])
         islands.stop_file.unlink()
         ends = islands.ends("ann")[num_ends:]
-        assert [each["restored"] for each in ends] == [source] * size, islands.logs()
+        assert [each["restored"] for each in ends] == ["fresh"] * size, islands.logs()
+        assert ("another number of processes" in islands.logs()) == (size == 3)
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from atoll.core.syncer.roster import AWAY, LIVE
 from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Fragment, Missing, SyncerState
 
 DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
-UNMERGED, MISSING, DISK, ANOTHER_MODEL = "unmerged", "missing", "disk", "another_model"
+UNMERGED, MISSING, ANOTHER_MODEL = "unmerged", "missing", "another_model"
 TOO_SLOW, FEW_ROUNDS = "too_slow", "few_rounds"
 
 SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
@@ -43,11 +43,9 @@ CAUSES = {
     UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",
     MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
     "back: atoll retire RUN {first}",
-    DISK: "{who} can't save the optimizer's state, so a restart would lose it. Free some "
-    "disk space there, or use another disk (--checkpoint)",
 }
 """The message for each cause code, most important first."""
-TOLD = (UNSENT, LOSSY, DISK)
+TOLD = (UNSENT, LOSSY)
 """Problems that only the learner itself can see. It reports them to the syncer."""
 OTHER_OPTIMIZER, CONSTANT_RATE = "other_optimizer", "constant_rate"
 HINTS = {

@@ -6,7 +6,8 @@ few, there is one more for cuts in pinned host memory. The copy runs on a side s
 next forward and backward pass, which don't change the parameters. Only the next optimizer step
 waits for it, on the device.
 
-All rooms are allocated while joining. If none is free, the next job waits in the background.
+All rooms are allocated while joining, also those that `showing` needs: a job without enough memory
+should fail at once, and not at its first evaluation. If none is free, the next job waits.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import NamedTuple
 
 import torch
@@ -27,6 +28,7 @@ from atoll.learner.island.division import Division, Slice
 from atoll.learner.island.ranks import Alone, Ranks
 from atoll.learner.island.shard import ModelShard, Staging
 from atoll.learner.island.weights import Weights
+from atoll.tensors.raw_bytes import private_floats
 from atoll.tensors.sizes import MAX_ROOMS, num_rooms
 
 
@@ -68,10 +70,15 @@ class ModelAccess:
         self._sides = {device: side for device in numels if (side := side_stream(device))}
         self.side = self._sides.get(self.device)
         """The stream on which other threads use the rooms."""
-        self.room_bytes = max(self._offsets(at)[-1] for at in fragments)
-        self.num_rooms = num_rooms(self.room_bytes, numels.total())
+        self.own_bytes = [self._offsets(at)[-1] for at in fragments]
+        """The size of each fragment's slices that this process owns."""
+        self.room_bytes, self.num_held = max(self.own_bytes), numels.total()
+        self.num_rooms = num_rooms(self.room_bytes, self.num_held)
         """How many are on the device."""
         self.num_host_rooms = int(self.num_rooms < MAX_ROOMS)
+        self._aside: list[Room] = []
+        """For each fragment, where `showing` keeps the model's own values."""
+        self._is_showing = False
         self._free: list[Room] = []
         self._freed = threading.Condition()
         self._copying: list[tuple[torch.device, Event]] = []
@@ -104,6 +111,9 @@ class ModelAccess:
             self._free.append(Room(raw, is_near or self.side is None))
         if self.side is not None:
             self.side.wait_stream(training_stream(self.device))
+        for num_bytes in self.own_bytes:
+            floats = private_floats(num_bytes // 4).zero_()
+            self._aside.append(Room(floats.view(torch.uint8), is_for_installs=False))
 
     # ------------------------------------------------------------ in any thread
 
@@ -231,6 +241,9 @@ class ModelAccess:
         """Temporarily give the model the published values. Each process keeps its own shard of the
         model in host memory, because the device may have no room for a second one.
         """
+        if self._is_showing:  # a save inside an evaluation mustn't overwrite what was set aside
+            yield
+            return
         fragments = range(self.layout.num_fragments)
 
         @torch.no_grad()
@@ -240,15 +253,15 @@ class ModelAccess:
                 self._write(fragment, values(fragment), adds=False)
             self._changed(fragments)
 
-        own = [[(each, self._set_aside(each)) for each in slices] for slices in self.slices]
+        own = [self.staging(self._aside[at], at).items() for at in fragments]
+        for each, target in chain.from_iterable(own):
+            target.copy_(self._tensor(each.name).reshape(-1)[each.start : each.stop])
         show(shard.slices)
-        has_failed = True
+        has_failed = self._is_showing = True
         try:
             yield
             has_failed = False
         finally:
+            self._is_showing = False
             if self._ranks.meet(has_failed):
                 show(own.__getitem__)
-
-    def _set_aside(self, each: Slice) -> Tensor:
-        return self._tensor(each.name).reshape(-1)[each.start : each.stop].to(HOST, copy=True)

@@ -26,6 +26,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import BarrierOptions, PrefixStore
 
 from atoll.learner.errors import JoinError
+from atoll.learner.island.addresses import address_towards, gloo_at, reachable_address
 from atoll.learner.island.devices import HOST
 from atoll.links import LinkError
 from atoll.tensors.raw_bytes import byte_view
@@ -34,8 +35,9 @@ from atoll.threads import log_crash, new_thread
 FOREVER = timedelta(days=300)
 WARN_S = 10.0
 """Log a warning after waiting this long for other processes."""
-PATIENCE_S = 600.0
-"""How long one process may save or evaluate while the others wait."""
+LEAST_PATIENCE_S = 600.0
+"""One process may save or evaluate alone for this long, or for the training's own timeout."""
+POLL_S = 0.02
 FAILED_PATIENCE_S = 10.0
 """How long a process whose loop has raised waits to see whether the others' have too."""
 EVERY_PROCESS = (
@@ -122,12 +124,14 @@ class Ranks:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self.is_first = self.rank == 0
         """Whether this process runs the driver."""
-        self.patience_s = PATIENCE_S
-        """How long to wait for the others at a boundary."""
         self._turn = 0
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
         self._store = PrefixStore("atoll", store)
-        self._store.set(f"{self._turn}/{self.rank}", "")
+        while isinstance(store, PrefixStore):
+            store = store.underlying_store
+        # `init_process_group` gives its timeout to the store too.
+        self.patience_s = max(LEAST_PATIENCE_S, store.timeout.total_seconds())
+        """How long to wait for the others at a boundary."""
         has_waited = threading.Event()
 
         def warn_if_late() -> None:
@@ -136,7 +140,9 @@ class Ranks:
 
         new_thread("late", warn_if_late, on_crash=log_crash).start()
         try:
-            self._meetings = dist.new_group(backend="gloo", timeout=timedelta(seconds=join_s))
+            self.address = self._find_address(getattr(store, "host", ""), join_s)
+            """Where the other processes reach this one."""
+            self._meetings = self._gloo_group(timeout=timedelta(seconds=join_s))
             dist.barrier(self._meetings)
         except RuntimeError as error:
             why = str(error).partition("\n")[0]
@@ -150,7 +156,7 @@ class Ranks:
         finally:
             has_waited.set()
         self.steps, self._outward, self._inward = (
-            dist.new_group(backend="gloo", timeout=FOREVER) for _ in range(3)
+            self._gloo_group(timeout=FOREVER) for _ in range(3)
         )
         self._teams: dict[tuple[tuple[int, ...], bool], Any] = {}
         self.num_bytes = [0, 0]
@@ -159,6 +165,21 @@ class Ranks:
         self._rows = [torch.empty_like(self._mine) for _ in range(self.size)]
         self._views = [byte_view(row) for row in (self._mine, *self._rows)]
         self._work: dist.Work | None = None
+
+    def _find_address(self, first_node: str, limit_s: float) -> str:
+        """Wait for all processes. Each writes its address to the store, to say that it is there."""
+        keys = [f"{self._turn}/{rank}" for rank in range(self.size)]
+        own, until_s = address_towards(first_node), time.monotonic() + limit_s
+        self._store.set(keys[self.rank], own)
+        while not self._store.check(keys):  # `wait` would keep `_who_is_late` from using the store
+            if time.monotonic() > until_s:
+                raise RuntimeError(f"not all have called join() within {limit_s:g} s")
+            time.sleep(POLL_S)
+        return reachable_address(own, [self._store.get(key).decode() for key in keys])
+
+    def _gloo_group(self, **options: Any) -> Any:
+        with gloo_at(self.address):
+            return dist.new_group(backend="gloo", **options)
 
     # ------------------------------------------------------------ at boundaries
 
@@ -189,7 +210,7 @@ class Ranks:
                     with explain_lost_connection():
                         raise
                 if limit_s < self.patience_s:
-                    self._store.set(f"{self._turn}/{self.rank}", "")
+                    self._store.set(f"{self._turn}/{self.rank}", self.address)
                     time.sleep(1.0)  # let the others report that they are waiting too
                     log.warning("%s", self._who_is_late())
             else:
@@ -230,17 +251,20 @@ class Ranks:
         except RuntimeError:  # the process that hosts the store has died
             missing = ""
         who = f"process {missing}" if missing else "another process"
-        return f"process {self.rank} of {self.size} is waiting for {who}: {EVERY_PROCESS}"
+        return (
+            f"process {self.rank} of {self.size} is waiting for {who}. That is fine while it loads "
+            f"or saves, but {EVERY_PROCESS}"
+        )
 
     # ------------------------------------------------------------ while joining
 
     def exchange(self, plain: Any) -> list[Any]:
         """Gather a value from every process, as JSON. Blocks until all have sent theirs."""
         body = torch.frombuffer(bytearray(json.dumps(plain).encode()), dtype=torch.uint8)
-        sizes = [torch.empty(1, dtype=torch.int64) for _ in range(self.size)]
-        dist.all_gather(sizes, torch.tensor([body.numel()]), group=self.steps)
+        sizes = [torch.empty(1, dtype=torch.int64, device=HOST) for _ in range(self.size)]
+        dist.all_gather(sizes, torch.tensor([body.numel()], device=HOST), group=self.steps)
         lengths = [int(size) for size in sizes]
-        padded = torch.zeros(max(lengths), dtype=torch.uint8)
+        padded = torch.zeros(max(lengths), dtype=torch.uint8, device=HOST)
         padded[: body.numel()] = body
         bodies = [torch.empty_like(padded) for _ in range(self.size)]
         dist.all_gather(bodies, padded, group=self.steps)
@@ -275,7 +299,7 @@ class Ranks:
             group = own.get(team) if team in known else dist.new_group(team)
             self._teams[team, False] = self._teams[team, True] = group
             if "cpu:" not in dist.get_backend_config():  # such as buffers beside offloaded weights
-                self._teams[team, True] = dist.new_group(team, backend="gloo")
+                self._teams[team, True] = self._gloo_group(ranks=team)
 
     # ------------------------------------------------------------ in background threads
 

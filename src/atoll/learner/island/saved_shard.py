@@ -5,8 +5,7 @@ process says which installs are saved, so all processes have the same version of
 they died in the middle. Such a fragment is downloaded again, and so is one whose file is damaged,
 from another run, or from a model that was sharded differently.
 
-The rate limit means that the files may be a few versions old. That only happens with a link that is
-about as fast as that rate, and then downloading is quick too.
+The rate limit means that the files may be a few versions old. Those are downloaded as increments.
 
 With the folders of all processes, the model can be read without the syncer (`run/site_copy.py`).
 """
@@ -30,7 +29,6 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from atoll.control.wire.model_files import ModelFiles
-from atoll.learner.checkpoint import WRITTEN_PER_S, begin_file
 from atoll.learner.island.division import Box, Division
 from atoll.store.disk import write_whole
 from atoll.tensors.published import Version
@@ -39,6 +37,10 @@ from atoll.threads import log_crash, new_thread
 
 EVERY_S = 5.0
 """A fragment is saved at most this often."""
+WRITTEN_PER_S = 32 << 20
+"""The most that all processes on a machine write together, in bytes per second on average."""
+LEFT_FREE_BYTES = 256 << 20
+"""Nothing is written to a disk that is this full, because the syncer's log may be on it."""
 DESCRIPTION = "shard.json"
 READ_ERRORS = (OSError, SafetensorError, LookupError, ValueError, RuntimeError, msgspec.DecodeError)
 
@@ -90,8 +92,20 @@ def _crc(values: Tensor, version: str) -> str:
     return str(zlib.crc32(byte_view(values), zlib.crc32(version.encode())))
 
 
+def _header(values: Tensor, metadata: dict[str, str]) -> bytes:
+    """The start of a safetensors file. The library would copy the values, and hold the
+    interpreter's lock while it writes them.
+    """
+    entry = {"dtype": "F32", "shape": [len(values)], "data_offsets": [0, values.nbytes]}
+    text = json.dumps({"__metadata__": metadata, "values": entry}).encode()
+    text += b" " * (-len(text) % 8)
+    return len(text).to_bytes(8, "little") + text
+
+
 class SavedShard:
-    """The files in `folder`, if there is one. `about` identifies the run and the shard."""
+    """The files in `folder`, if there is one. `about` identifies the run and the shard.
+    `machine_bytes` is the size of all shards on the site's fullest machine.
+    """
 
     def __init__(
         self,
@@ -99,9 +113,11 @@ class SavedShard:
         about: str,
         values: Sequence[Tensor],
         share_done: Callable[[], float],
+        machine_bytes: int,
     ):
         self._folder, self._about, self._values = folder, about, values
         self._share_done = share_done
+        self._pause_s = max(EVERY_S, machine_bytes / WRITTEN_PER_S)
         self._saved_s = [-math.inf] * len(values)
         self._current: list[Version | None] = [None] * len(values)
         self._written: list[Version | None] = [None] * len(values)
@@ -127,8 +143,7 @@ class SavedShard:
 
     def is_due(self, fragment: int) -> bool:
         """Whether to save the version that is installed next."""
-        pause_s = max(EVERY_S, sum(each.nbytes for each in self._values) / WRITTEN_PER_S)
-        if self._folder is None or time.monotonic() < self._saved_s[fragment] + pause_s:
+        if self._folder is None or time.monotonic() < self._saved_s[fragment] + self._pause_s:
             return False
         self._saved_s[fragment] = time.monotonic()
         return True
@@ -192,8 +207,10 @@ class SavedShard:
         text = json.dumps([version.version, version.digest])
         said = {"about": self._about, "version": text, "crc32": _crc(values, text)}
         said["share_done"] = str(self._share_done())
+        if shutil.disk_usage(folder).free < values.nbytes + LEFT_FREE_BYTES:
+            raise OSError(f"the disk of {folder} is nearly full")
         with new.open("wb") as file:
-            begin_file(file, new, {"values": values}, said)
+            file.write(_header(values, said))
             file.write(byte_view(values))
         if self._current[fragment] is version:  # otherwise it changed while we read it
             new.replace(fragment_file(folder, fragment))

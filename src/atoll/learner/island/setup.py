@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import socket
+from itertools import chain
 from pathlib import Path
 
 import msgspec
@@ -12,14 +15,21 @@ from atoll.learner.island.division import Box, Division
 from atoll.learner.island.jobs import Jobs
 from atoll.learner.island.model_access import ModelAccess
 from atoll.learner.island.ranks import Alone, Ranks
-from atoll.learner.island.saved_shard import SavedShard, about_shard
+from atoll.learner.island.saved_shard import DESCRIPTION, SavedShard, about_shard
 from atoll.learner.island.shard import ModelShard
 from atoll.learner.island.weights import Weights
-from atoll.merger.machine import free_memory_bytes
+from atoll.merger.machine import free_disk_bytes, free_memory_bytes
 from atoll.tensors import Layout
 from atoll.tensors.kernels import kernels
 from atoll.tensors.published import Version
 from atoll.tensors.settings import LARGE_NUMEL
+from atoll.tensors.sizes import DISK_SHARE, Needs, process_needs
+
+NO_COPY = (
+    "this site keeps no copy of the model, so a restart downloads all of it, and the model can't "
+    "be rescued from here: %s. Free some space, or work on a larger disk"
+)
+log = logging.getLogger("atoll.learner")
 
 
 def jobs_for(
@@ -31,9 +41,9 @@ def jobs_for(
     folder: Path | None = None,
     params: int = 0,
 ) -> Jobs:
-    """This process's `Jobs`, not started yet. Its shard is saved in `folder`. All processes call
-    this together, and all raise JoinError if one has too little memory. `params` is the model's
-    size if the layout is only a sample of it.
+    """This process's `Jobs`, not started yet. Its shard is saved in `folder`, if there is room.
+    All processes call this together, and all raise JoinError if one has too little memory.
+    `params` is the model's size if the layout is only a sample of it.
     """
     own = ranks.agreed(lambda: msgspec.to_builtins({name: weights.box(name) for name in weights}))
     boxes = msgspec.convert(ranks.exchange(own), list[dict[str, Box]])
@@ -41,15 +51,31 @@ def jobs_for(
     if isinstance(ranks, Ranks):
         ranks.form_teams(division.teams, weights.given.values())
     model, portions = ModelAccess(division, weights, ranks), division.portions(ranks.rank)
-    num_rooms = model.num_host_rooms + model.num_rooms * (model.side is None)
-    needed = num_rooms * model.room_bytes + 4 * sum(e.size for each in portions for e in each)
-    hosts = ranks.exchange([socket.gethostname(), needed])
-    here = [each for host, each in hosts if host == hosts[ranks.rank][0]]
-    ranks.agreed(lambda: _check_memory(sum(here), len(here)))
+    needs = process_needs(
+        num_owned=sum(portion.size for portion in chain.from_iterable(portions)),
+        own_bytes=sum(model.own_bytes),
+        room_bytes=model.room_bytes,
+        num_held=model.num_held,
+        has_gpu=model.side is not None,
+        codec="int4",
+    )
+    machines = _needs_by_machine(ranks, needs)
+    here = machines[socket.gethostname()]
+    ranks.agreed(lambda: _check_memory(here))
     ranks.agreed(model.allocate)
+    # A copy is only of use if every process has its shard.
+    if why := max(ranks.exchange("" if folder is None else _why_no_room(folder, here))):
+        if ranks.is_first:
+            log.warning(NO_COPY, why)
+        folder = None
     shard = ModelShard(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
-    about = about_shard(run_id, division, ranks.rank)
-    saved = SavedShard(folder, about, shard.values, lambda: mailbox.progress.share_done)
+    saved = SavedShard(
+        folder,
+        about_shard(run_id, division, ranks.rank),
+        shard.values,
+        share_done=lambda: mailbox.progress.share_done,
+        machine_bytes=max(sum(process.disk for process in each) for each in machines.values()),
+    )
     return Jobs(ranks, model, shard, saved, mailbox.wake.set, mailbox.die)
 
 
@@ -63,11 +89,33 @@ def saved_versions(ranks: Ranks | Alone, jobs: Jobs) -> dict[int, Version]:
     }
 
 
-def _check_memory(needed_bytes: int, num_processes: int) -> None:
-    if needed_bytes > (free_bytes := free_memory_bytes()):
-        who = f"the {num_processes} processes" if num_processes > 1 else "the process"
+def _needs_by_machine(ranks: Ranks | Alone, own: Needs) -> dict[str, list[Needs]]:
+    machines: dict[str, list[Needs]] = {}
+    for host, needs in ranks.exchange([socket.gethostname(), own]):
+        machines.setdefault(host, []).append(Needs(*needs))
+    return machines
+
+
+def _check_memory(processes: list[Needs]) -> None:
+    needed_bytes, free_bytes = sum(process.host for process in processes), free_memory_bytes()
+    if needed_bytes > free_bytes:
+        who = f"the {len(processes)} processes" if len(processes) > 1 else "the process"
         raise ValueError(
             f"{socket.gethostname()} has too little memory: Atoll needs {needed_bytes / 1e9:.1f} "
-            f"GB for {who} there, mostly for the model in fp32, and {free_bytes / 1e9:.1f} GB are "
-            "free. Give the job more, use more machines, or train adapters"
+            f"GB for {who} there, mostly for two copies of the model, and {free_bytes / 1e9:.1f} "
+            "GB are free. Give the job more, use more machines, or train adapters"
         )
+
+
+def _why_no_room(folder: Path, processes: list[Needs]) -> str:
+    """Why this machine's shards would take too much of the disk. Empty if they fit."""
+    if os.access(folder / DESCRIPTION, os.F_OK):
+        return ""  # they are there already, and are only replaced
+    needed_bytes, free_bytes = sum(process.disk for process in processes), free_disk_bytes(folder)
+    if needed_bytes <= DISK_SHARE * free_bytes:
+        return ""
+    return (
+        f"it would take {needed_bytes / 1e9:.1f} of the {free_bytes / 1e9:.1f} GB that are free in "
+        f"{folder.parent} on {socket.gethostname()}. To leave room for checkpoints, "
+        f"{needed_bytes / DISK_SHARE / 1e9:.1f} GB have to be free"
+    )

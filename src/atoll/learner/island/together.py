@@ -21,6 +21,7 @@ from atoll.core.reasons import Reason
 from atoll.learner.driver import Crossed, LearnerDriver, Mailbox, RunProgress, StepReport
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.island.jobs import CarriedOut, Jobs
+from atoll.learner.island.lifeline import Lifeline
 from atoll.learner.island.ranks import EVERY_PROCESS, Ranks, Row
 from atoll.links import LinkError
 
@@ -50,6 +51,7 @@ class Together:
         """Time left before exit. Infinite until a process is told to leave or ends its loop."""
         self.now_s = 0.0
         """The first process's clock, so that all processes agree on deadlines."""
+        self._lifeline = Lifeline(ranks)
         self._num_done = 0
         self._num_trained = 0
         self._out_of_step, self._raise_at_step = "", 0
@@ -128,6 +130,7 @@ class Together:
             is_late = time.monotonic() > driver.moved_s() + limit_s
             return theirs.joined or theirs.over is not None or is_late
 
+        self._lifeline.start()
         self.cross_until(StepReport(), should_stop, is_closing=False)
         return self.mailbox.why_not_joined()
 
@@ -145,7 +148,9 @@ class Together:
             is_over = mailbox.over is not None and self.jobs.is_idle
             return is_over or time.monotonic() > until_s
 
-        self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)
+        # After the run's end, every loop has ended, and a process that is late is saving.
+        if self.mailbox.over is None:
+            self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)
         report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
         self.cross_until(report, should_stop, is_closing=True)
 
@@ -155,8 +160,9 @@ class Together:
             self.driver.order_final_model()
         self.cross_until(report, lambda _: self.jobs.is_idle, is_closing=False)
 
-    def stop(self, limit_s: float, is_in_order: bool) -> None:
+    def stop(self, limit_s: float, is_in_order: bool, has_failed: bool) -> None:
         """See `OneProcess`."""
+        self._lifeline.close(says_goodbye=not has_failed)
         if self.driver is not None:
             self.driver.join(limit_s)
         self.jobs.stop(limit_s if is_in_order else 0.1)

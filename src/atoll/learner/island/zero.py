@@ -155,7 +155,7 @@ class ZeroWeights(Weights):
 
 
 class ZeroSteps(Optimizer):
-    """An engine's optimizer as an ordinary one, for hooks and for saving its state.
+    """An engine's optimizer as an ordinary one, for hooks.
 
     The torch optimizer inside steps once for each group, and before the model is updated.
     """
@@ -164,7 +164,6 @@ class ZeroSteps(Optimizer):
         zero, flats = engine.optimizer, _flat_copies(engine.optimizer)
         super().__init__([torch.empty(0, device=HOST)], zero.optimizer.defaults)
         self._zero, self._step, self.state = zero, zero.step, zero.optimizer.state
-        self._flats = flats
         self.inner_name = type(zero.optimizer).__name__
         # Stage 3 fills its groups only during a step.
         rest = [] if any(each["params"] for each in zero.optimizer.param_groups) else flats
@@ -185,16 +184,3 @@ class ZeroSteps(Optimizer):
     def step(self, *args: Any, **options: Any) -> Any:
         """DeepSpeed's step."""
         return self._step(*args, **options)
-
-    def state_dict(self) -> dict[str, Any]:
-        """The state of each flat copy."""
-        state = {n: self.state[each] for n, each in enumerate(self._flats) if each in self.state}
-        return {"state": state}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """See `state_dict`."""
-        for number, state in state_dict["state"].items():
-            flat = self._flats[number]
-            for key, value in state.items():
-                is_alike = isinstance(value, Tensor) and value.shape == flat.shape
-                self.state[flat][key] = value.to(flat.device) if is_alike else value

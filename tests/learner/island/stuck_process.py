@@ -1,0 +1,53 @@
+"""One of several processes of a learner, which never gets back to `step`.
+
+Arguments: invite, and what it does. With "cuda" it waits for NCCL. With "sleeps" it is stuck in the
+same way, but without a GPU. With "saves", the others wait for the first process at the end,
+and with "saves alone" they don't.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+
+import torch
+import torch.distributed as dist
+
+import atoll
+from atoll.learner.island import lifeline, together
+
+
+def main() -> None:
+    invite, how = sys.argv[1:]
+    device = torch.device("cuda", int(os.environ["RANK"])) if how == "cuda" else torch.device("cpu")
+    if how == "cuda":
+        torch.cuda.set_device(device)
+    dist.init_process_group(dist.get_default_backend_for_device(device))
+    lifeline.GRACE_S = together.MIN_PATIENCE_S = 0.5
+    model = torch.nn.Linear(4, 4).to(device)
+    optimizer = torch.optim.AdamW(model.parameters())
+    if how == "sleeps":  # as scripts do with "cuda". Atoll's own tensors mustn't follow that
+        torch.set_default_device("meta")
+    options = atoll.IslandOptions(leave_s=0.5)
+    with atoll.join(model, optimizer, invite=invite, name="ann", options=options) as learner:
+        print("has joined", flush=True)
+        while how == "cuda":
+            dist.all_reduce(model.bias.detach())
+            torch.cuda.synchronize()
+        if how == "sleeps":
+            threading.Event().wait()
+        while learner.step(tokens=8):
+            model.bias.grad = torch.ones_like(model.bias)
+            optimizer.step()
+            time.sleep(0.01)
+        if dist.get_rank() == 0:
+            time.sleep(3.0)
+        if how == "saves alone":
+            learner.close(0.0)  # as at the exit of a script without a `with` block
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
