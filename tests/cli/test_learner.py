@@ -41,7 +41,7 @@ def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> I
 
 def test_learner_options_reach_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     plain = options_of(tmp_path, monkeypatch)
-    assert plain.checkpoint == tmp_path / "learners"
+    assert plain.checkpoint == tmp_path / "learners/run"
     found = options_of(tmp_path, monkeypatch, "--checkpoint", str(tmp_path / "disk" / "state"))
     assert found.checkpoint == tmp_path / "disk" / "state"
 

@@ -147,6 +147,8 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
 
 
 def test_loss_in_memory_that_a_cuda_graph_reuses_is_added_up() -> None:
+    from atoll.integrations.transformers import AtollCallback
+
     callback, output = AtollCallback(), torch.zeros(())
     for loss in (1.0, 2.0):
         callback._training_step(output.fill_, loss)

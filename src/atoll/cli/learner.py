@@ -47,7 +47,8 @@ def learner(
         Path | None,
         typer.Option(
             envvar=site.CHECKPOINT,
-            help="Folder for a copy of the model. Default: the invite's, if possible.",
+            file_okay=False,
+            help="Folder for a copy of the model. Default: next to the invite, if possible.",
         ),
     ] = None,
     tapes: Annotated[
@@ -80,9 +81,9 @@ def learner(
         beside = invite / INVITE if invite.is_dir() else invite
         is_shared = is_bucket(str(invite)) or (invite / LOG).is_dir()
         if is_shared or not os.access(beside.parent, os.W_OK):  # such as a Kubernetes Secret
-            checkpoint = Path(".atoll")
+            checkpoint = Path(".atoll", invite.stem)
         else:
-            checkpoint = beside.parent / "learners"
+            checkpoint = beside.parent / "learners" / beside.stem
     is_first = loop.is_first()
     if not is_first:
         metrics = tapes = None

@@ -34,7 +34,11 @@ def run(
     ],
     checkpoint: Annotated[
         Path,
-        typer.Option(envvar=site.CHECKPOINT, help="Folder for this site's copy of the model."),
+        typer.Option(
+            envvar=site.CHECKPOINT,
+            file_okay=False,
+            help="Folder for this site's copy of the model.",
+        ),
     ] = Path(".atoll"),
     leave_s: Annotated[
         float,

@@ -53,7 +53,7 @@ class AtollCallback(Callback):
         self, invite: str | Path | Invite = "", name: str = "", options: IslandOptions | None = None
     ):
         self._join = partial(join, invite=check_invite(invite), name=name)
-        self._name, self._options = name, options or IslandOptions()
+        self._options = options or IslandOptions()
         self._pause = ExitStack()
         self._changes = ExitStack()
         """Undoes what was changed in the script's own objects."""

@@ -60,7 +60,7 @@ class AtollCallback(TrainerCallback):
         self, invite: str | Path | Invite = "", name: str = "", options: IslandOptions | None = None
     ):
         self._join = partial(join, invite=check_invite(invite), name=name)
-        self._name, self._options = name, options or IslandOptions()
+        self._options = options or IslandOptions()
         self._merged = ExitStack()
         """Holds the merged model in place, from the end of a step to the start of the next."""
         self._trainer: Any = None

@@ -666,8 +666,8 @@ class Launch:
         # A node that is setting up may just be unable to report, as on SkyPilot.
         is_late = state.phase == "waiting" or state.node.stage in ("starting", "restarting")
         on = self.parts[name].table.on
-        is_news = on not in self._failing_since_s  # otherwise it may be saving its results by now
-        if self.has_ended and is_late and is_news and state.is_active:
+        is_outdated = on in self._failing_since_s  # then the site may be saving its results by now
+        if self.has_ended and is_late and state.is_active and not is_outdated:
             try:
                 self.places[on].stop(name)
             except EngineError as error:  # the run has succeeded all the same
@@ -702,7 +702,8 @@ class Launch:
         if self.has_ended and not had_ended:
             self._looked_s.clear()  # sites that are starting get stopped, so see which still are
         for at, kind, who, what in status.get("events", ()):
-            is_expected = who in starting if who else is_our_doing
+            is_about_run = not who
+            is_expected = who in starting or (is_about_run and is_our_doing)
             if at > self._last_event_at and kind in SHOWN_EVENTS and not is_expected:
                 self.say(who or "run", what)
             self._last_event_at = max(self._last_event_at, at)

@@ -181,17 +181,18 @@ def train(device: torch.device, invite: str, on_joined: Callable[[], object] = s
     with tempfile.TemporaryDirectory(prefix="atoll-") as folder:
         options = replace(OPTIONS, checkpoint=Path(folder))
         student = _Student(device)
+        first_loss = student.score()
         with _join(student, invite, "device", options) as learner:
-            first_loss = student.score()
             on_joined()
             while student.step(learner) and learner.progress < RESTART_AT:
                 pass
             learner.close(why="it restarts", is_done=False)
         student = _Student(device)
         with _join(student, invite, "device", options) as learner:
-            student.step(learner)
+            is_on = student.step(learner)
             _check_evaluation(student, learner, first_loss)
-            _train_to_the_end(student, learner)
+            if is_on:
+                _train_to_the_end(student, learner)
     return Trained(first_loss, student.score(), student.digest())
 
 

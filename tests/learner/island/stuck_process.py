@@ -1,8 +1,12 @@
-"""One of several processes of a learner, which never gets back to `step`.
+"""One of several processes of a learner, which stays away from `step`.
 
-Arguments: invite, and what it does. With "cuda" it waits for NCCL. With "sleeps" it is stuck in the
-same way, but without a GPU. With "saves", the others wait for the first process at the end,
-and with "saves alone" they don't.
+Arguments: invite, and what it does.
+
+    cuda          waits for NCCL
+    sleeps        is stuck in the same way, but without a GPU
+    saves         trains to the run's end. The first process then takes long to leave
+    closes        its loop ends early. The others leave at once, as without a `with` block
+    exits         the same, but with `sys.exit`
 """
 
 from __future__ import annotations
@@ -38,14 +42,18 @@ def main() -> None:
             torch.cuda.synchronize()
         if how == "sleeps":
             threading.Event().wait()
-        while learner.step(tokens=8):
+        for _ in range(10**6 if how == "saves" else 5):
             model.bias.grad = torch.ones_like(model.bias)
             optimizer.step()
+            if not learner.step(tokens=8):
+                break
             time.sleep(0.01)
         if dist.get_rank() == 0:
             time.sleep(3.0)
-        if how == "saves alone":
-            learner.close(0.0)  # as at the exit of a script without a `with` block
+        if how == "closes":
+            learner.close(0.0)
+        if how == "exits":
+            sys.exit()
     dist.destroy_process_group()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -175,6 +175,19 @@ def test_own_values_survive_a_save_inside_an_evaluation() -> None:
                 pass
             assert (tensors["w"] == 1).all()
         assert (tensors["w"] == 2).all()
+
+
+def test_second_block_that_outlasts_the_first_ends_with_what_was_shown() -> None:
+    tensors = {"w": torch.full((1024,), 2.0)}
+    with started(tensors) as jobs, ExitStack() as first:
+        with torch.inference_mode():
+            first.enter_context(jobs.model.showing(jobs.shard))
+        tensors["w"].fill_(7)  # a Trainer loads its best checkpoint
+        with jobs.model.showing(jobs.shard):
+            first.close()
+            jobs.model.release()
+            assert (tensors["w"] == 2).all(), "its own work is what it sends when it leaves"
+        assert (tensors["w"] == 7).all()
 
 
 @pytest.mark.parametrize(

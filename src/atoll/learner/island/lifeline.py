@@ -17,6 +17,7 @@ import selectors
 import socket
 import threading
 from contextlib import ExitStack, suppress
+from multiprocessing.util import Finalize
 
 from atoll.learner.errors import JoinError
 from atoll.learner.island.ranks import Ranks
@@ -53,9 +54,13 @@ class Lifeline:
                 log.warning("if a process dies, the others may hang for a long time: %s", error)
             return
         self._thread.start()
+        # A forked process of `multiprocessing` ends without `atexit`, so its learner isn't closed.
+        Finalize(None, self.close, args=(True,), exitpriority=0)
 
     def close(self, says_goodbye: bool) -> None:
         """Stop watching. Without a goodbye, the other processes take this one for dead."""
+        if self._is_closed.is_set():
+            return
         self._is_closed.set()
         self._hang_up(GOODBYE if says_goodbye else b"")
         if self._thread.is_alive():

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from itertools import accumulate, chain
+from itertools import accumulate
 from typing import NamedTuple
 
 import torch
@@ -76,9 +76,9 @@ class ModelAccess:
         self.num_rooms = num_rooms(self.room_bytes, self.num_held)
         """How many are on the device."""
         self.num_host_rooms = int(self.num_rooms < MAX_ROOMS)
-        self._aside: list[Room] = []
+        self._aside: list[Staging] = []
         """For each fragment, where `showing` keeps the model's own values."""
-        self._is_showing = False
+        self._num_showing = 0
         self._free: list[Room] = []
         self._freed = threading.Condition()
         self._copying: list[tuple[torch.device, Event]] = []
@@ -111,9 +111,19 @@ class ModelAccess:
             self._free.append(Room(raw, is_near or self.side is None))
         if self.side is not None:
             self.side.wait_stream(training_stream(self.device))
-        for num_bytes in self.own_bytes:
-            floats = private_floats(num_bytes // 4).zero_()
-            self._aside.append(Room(floats.view(torch.uint8), is_for_installs=False))
+        self._aside = self._new_aside()
+
+    @torch.inference_mode(False)  # or nothing could be copied there outside that mode
+    def _new_aside(self) -> list[Staging]:
+        aside = []
+        for fragment, num_bytes in enumerate(self.own_bytes):
+            raw = private_floats(num_bytes // 4).zero_().view(torch.uint8)
+            aside.append(self.staging(Room(raw, is_for_installs=False), fragment))
+        return aside
+
+    def release(self) -> None:
+        """The learner has left: free the reserved memory, because another one may join."""
+        self._aside = []
 
     # ------------------------------------------------------------ in any thread
 
@@ -240,28 +250,44 @@ class ModelAccess:
     def showing(self, shard: ModelShard) -> Iterator[None]:
         """Temporarily give the model the published values. Each process keeps its own shard of the
         model in host memory, because the device may have no room for a second one.
+
+        A second block may begin inside the first, and outlast it. Then the model has its own values
+        in between, and ends with those that were shown (`trainers.close_with_merged_model`).
         """
-        if self._is_showing:  # a save inside an evaluation mustn't overwrite what was set aside
-            yield
-            return
-        fragments = range(self.layout.num_fragments)
-
-        @torch.no_grad()
-        def show(values: Callable[[int], Iterable[tuple[Slice, Tensor]]]) -> None:
-            self.before_writing()
-            for fragment in fragments:
-                self._write(fragment, values(fragment), adds=False)
-            self._changed(fragments)
-
-        own = [self.staging(self._aside[at], at).items() for at in fragments]
-        for each, target in chain.from_iterable(own):
-            target.copy_(self._tensor(each.name).reshape(-1)[each.start : each.stop])
-        show(shard.slices)
-        has_failed = self._is_showing = True
+        aside = self._aside = self._aside or self._new_aside()
+        is_first = self._num_showing == 0
+        if is_first:
+            for staging in aside:
+                for each, target in staging.items():
+                    target.copy_(self._values(each))
+            self._show(shard.slices)
+        self._num_showing += 1
+        has_failed = True
         try:
             yield
             has_failed = False
         finally:
-            self._is_showing = False
-            if self._ranks.meet(has_failed):
-                show(own.__getitem__)
+            self._num_showing -= 1
+            is_last = self._num_showing == 0
+            if is_last and self._ranks.meet(has_failed):
+                self._show(lambda fragment: aside[fragment].items())
+            elif is_first and not is_last and self._ranks.meet(has_failed):
+                self._show(lambda fragment: self._swapped(aside[fragment]))
+
+    @torch.no_grad()
+    def _show(self, values_of: Callable[[int], Iterable[tuple[Slice, Tensor]]]) -> None:
+        fragments = range(self.layout.num_fragments)
+        self.before_writing()
+        for fragment in fragments:
+            self._write(fragment, values_of(fragment), adds=False)
+        self._changed(fragments)
+
+    def _swapped(self, aside: Staging) -> Iterator[tuple[Slice, Tensor]]:
+        """The values that were set aside. The model's take their place, one slice at a time."""
+        for each, memory in aside.items():
+            earlier = memory.clone()
+            memory.copy_(self._values(each))
+            yield each, earlier
+
+    def _values(self, each: Slice) -> Tensor:
+        return self._tensor(each.name).reshape(-1)[each.start : each.stop]

@@ -101,8 +101,11 @@ class OneProcess:
                 return
             self._wait_and_cross(report, left_s)
 
-    def stop(self, limit_s: float, is_in_order: bool, has_failed: bool) -> None:
-        """Stop the threads. How the learner has ended only matters to its other processes."""
+    def say_goodbye(self) -> None:
+        """See `Together`. There is nobody to tell."""
+
+    def stop(self, limit_s: float, is_in_order: bool) -> None:
+        """Stop the threads."""
         self.driver.join(limit_s)
         self.jobs.stop(limit_s)
 

@@ -130,7 +130,7 @@ class Ranks:
         while isinstance(store, PrefixStore):
             store = store.underlying_store
         # `init_process_group` gives its timeout to the store too.
-        self.patience_s = max(LEAST_PATIENCE_S, store.timeout.total_seconds())
+        self.patience_s = max(LEAST_PATIENCE_S, store.timeout.total_seconds())  # type: ignore[attr-defined]
         """How long to wait for the others at a boundary."""
         has_waited = threading.Event()
 

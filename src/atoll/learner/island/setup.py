@@ -64,9 +64,10 @@ def jobs_for(
     ranks.agreed(lambda: _check_memory(here))
     ranks.agreed(model.allocate)
     # A copy is only of use if every process has its shard.
-    if why := max(ranks.exchange("" if folder is None else _why_no_room(folder, here))):
+    reasons = ranks.exchange("" if folder is None else _why_no_room(folder, here))
+    if any(reasons):
         if ranks.is_first:
-            log.warning(NO_COPY, why)
+            log.warning(NO_COPY, next(filter(None, reasons)))
         folder = None
     shard = ModelShard(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
     saved = SavedShard(

@@ -123,7 +123,7 @@ class Together:
             self.cross(report)
 
     def wait_until_joined(self, limit_s: float) -> str:
-        """See `OneProcess`."""
+        """See `OneProcess`. From here on, the processes watch each other."""
 
         def should_stop(driver: LearnerDriver) -> bool:
             theirs = driver.mailbox
@@ -159,10 +159,15 @@ class Together:
         if self.driver is not None:
             self.driver.order_final_model()
         self.cross_until(report, lambda _: self.jobs.is_idle, is_closing=False)
+        self.say_goodbye()  # the run is over, so a restart would gain nothing
 
-    def stop(self, limit_s: float, is_in_order: bool, has_failed: bool) -> None:
+    def say_goodbye(self) -> None:
+        """From now on, this process may exit without ending the others, which may be saving."""
+        self._lifeline.close(says_goodbye=True)
+
+    def stop(self, limit_s: float, is_in_order: bool) -> None:
         """See `OneProcess`."""
-        self._lifeline.close(says_goodbye=not has_failed)
+        self._lifeline.close(says_goodbye=False)
         if self.driver is not None:
             self.driver.join(limit_s)
         self.jobs.stop(limit_s if is_in_order else 0.1)
