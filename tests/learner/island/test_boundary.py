@@ -162,6 +162,9 @@ def test_copy_that_would_crowd_the_disk_is_not_kept(
         with started(tensors, tmp_path / "copy") as jobs:
             at_one_boundary(jobs, install(jobs, torch.ones(1024)))
         assert (tmp_path / "copy").exists() == is_kept != bool(caplog.records)
+    monkeypatch.setattr(setup, "free_disk_bytes", lambda _: 0)
+    with started(tensors, tmp_path / "copy") as jobs:
+        assert setup.saved_versions(Alone(), jobs), "a copy that is there already is used"
 
 
 def test_own_values_survive_a_save_inside_an_evaluation() -> None:

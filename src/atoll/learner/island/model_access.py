@@ -6,8 +6,8 @@ few, there is one more for cuts in pinned host memory. The copy runs on a side s
 next forward and backward pass, which don't change the parameters. Only the next optimizer step
 waits for it, on the device.
 
-All rooms are allocated while joining, also those that `showing` needs: a job without enough memory
-should fail at once, and not at its first evaluation. If none is free, the next job waits.
+All rooms are allocated while joining. If none is free, the next job waits in the background. The
+memory for `showing` is taken then too, so that a site doesn't fail at its first evaluation.
 """
 
 from __future__ import annotations

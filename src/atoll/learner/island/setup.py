@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-import os
 import socket
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from atoll.learner.island.division import Box, Division
 from atoll.learner.island.jobs import Jobs
 from atoll.learner.island.model_access import ModelAccess
 from atoll.learner.island.ranks import Alone, Ranks
-from atoll.learner.island.saved_shard import DESCRIPTION, SavedShard, about_shard
+from atoll.learner.island.saved_shard import SavedShard, about_shard
 from atoll.learner.island.shard import ModelShard
 from atoll.learner.island.weights import Weights
 from atoll.merger.machine import free_disk_bytes, free_memory_bytes
@@ -64,7 +64,7 @@ def jobs_for(
     ranks.agreed(lambda: _check_memory(here))
     ranks.agreed(model.allocate)
     # A copy is only of use if every process has its shard.
-    reasons = ranks.exchange("" if folder is None else _why_no_room(folder, here))
+    reasons = ranks.exchange("" if folder is None else _why_no_room(folder, needs, here))
     if any(reasons):
         if ranks.is_first:
             log.warning(NO_COPY, next(filter(None, reasons)))
@@ -108,10 +108,11 @@ def _check_memory(processes: list[Needs]) -> None:
         )
 
 
-def _why_no_room(folder: Path, processes: list[Needs]) -> str:
+def _why_no_room(folder: Path, own: Needs, processes: list[Needs]) -> str:
     """Why this machine's shards would take too much of the disk. Empty if they fit."""
-    if os.access(folder / DESCRIPTION, os.F_OK):
-        return ""  # they are there already, and are only replaced
+    with suppress(OSError):
+        if sum(file.stat().st_size for file in folder.iterdir()) >= own.disk:
+            return ""  # after a restart they are there already, and are only replaced
     needed_bytes, free_bytes = sum(process.disk for process in processes), free_disk_bytes(folder)
     if needed_bytes <= DISK_SHARE * free_bytes:
         return ""
