@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import re
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -39,8 +39,9 @@ MAX_PER_HOUR = {"rss_mb": 20.0, "descriptors": 2.0, "threads": 2.0}
 LIVE_STATES = ("01", "0A")
 """ESTABLISHED and LISTEN in /proc/net/tcp. Both ends of every connection are on this machine."""
 MAX_FILE_GROWTH = 1.25
-"""The log grows between snapshots and is trimmed after each, so we compare the peaks of the run's
-two halves. The lows mean nothing: two snapshots in quick succession leave almost no log."""
+"""The log grows between snapshots and is trimmed after each, so we compare the medians of the
+run's two halves. The extremes follow the faults: each damaged snapshot keeps the log for one more
+interval, and two snapshots in quick succession leave almost none."""
 MAX_PROCESSES_PER_HOUR = 2.0
 
 Points = list[tuple[float, float]]
@@ -72,7 +73,7 @@ class Life:
     def connections_pile_up(self) -> bool:
         points = self.points("connections", 0.0)
         _, (_, lowest_at_end) = floors(points)
-        return lowest_at_end > peaks(points)["first_half"]
+        return lowest_at_end > halves(points, max)["first_half"]
 
     def slopes(self) -> dict[str, float]:
         """The growth of each resource per hour."""
@@ -123,7 +124,8 @@ class Growth:
                 for each in long
             ],
             "processes": describe(self.processes),
-            "state_files": peaks(self.state_files),
+            "state_files": halves(self.state_files, statistics.median),
+            "state_file_peaks": peaks_per_five_minutes(self.state_files),
         }
         limits = limits_of(found, self.lasted_s)
         if limits:
@@ -178,17 +180,23 @@ def show(report: dict[str, Any]) -> None:
         print(f"  {life['name']}, {life['minutes']:g} minutes: {slopes} per hour")
         print("    MB, every five minutes:", *life["memory_mb"])
     files = report["state_files"]
-    print(f"  files of the state {files['first_half']:g} -> {files['second_half']:g} at most")
+    print(f"  files of the state, median: {files['first_half']:g} -> {files['second_half']:g}")
+    print("    at most, every five minutes:", *report["state_file_peaks"])
     for name, is_met in report["limits"].items():
         print(f"  {name}: {'met' if is_met else 'NOT MET'}")
     if not report["limits"]:
         print(f"  not judged: shorter than {JUDGED_S / 60:.0f} minutes")
 
 
-def peaks(points: Points) -> dict[str, float]:
-    """The highest value in each half of a series."""
+def halves(points: Points, summary: Callable[[list[float]], float]) -> dict[str, float]:
+    """One figure for each half of a series."""
     values, half = [value for _, value in points], (len(points) + 1) // 2
-    return {"first_half": max(values[:half]), "second_half": max(values[-half:])}
+    return {"first_half": summary(values[:half]), "second_half": summary(values[-half:])}
+
+
+def peaks_per_five_minutes(points: Points) -> list[int]:
+    windows = groupby(points, lambda point: point[0] // 300)
+    return [round(max(value for _, value in window)) for _, window in windows]
 
 
 def describe(points: Points) -> dict[str, float]:

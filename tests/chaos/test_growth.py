@@ -96,7 +96,10 @@ def test_log_that_is_trimmed_after_each_snapshot_is_no_leak(growth: Any) -> None
     run = run_of(growth)
     run.state_files = [(at_s, 600 + at_s % 700) for at_s, _ in run.state_files]
     run.state_files[120] = (1200.0, 150.0)  # a snapshot right after another one
+    run.state_files[210] = (2100.0, 2500.0)  # several damaged snapshots in a row
     assert growth.is_kept(run.report())
+    run.state_files = [(at_s, num + at_s // 5) for at_s, num in run.state_files]
+    assert not growth.is_kept(run.report()), "a file is left behind every five seconds"
 
 
 def test_short_run_is_not_judged(growth: Any) -> None:
