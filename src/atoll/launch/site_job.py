@@ -104,7 +104,8 @@ class SiteJob:
     def joined(self) -> None:
         """See `Job`."""
         log.info("the command has joined the run")  # some trainers hide the learner's log
-        self._over_file.unlink(missing_ok=True)  # the budget may have been raised
+        with suppress(OSError):
+            self._over_file.unlink()  # the budget may have been raised
         announce_final_loss(self.invite, self.name)
 
     def is_outage(self, attempt: Attempt) -> bool:

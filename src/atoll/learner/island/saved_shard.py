@@ -208,7 +208,7 @@ class SavedShard:
         said = {"about": self._about, "version": text, "crc32": _crc(values, text)}
         said["share_done"] = str(self._share_done())
         if shutil.disk_usage(folder).free < values.nbytes + LEFT_FREE_BYTES:
-            raise OSError(f"the disk of {folder} is nearly full")
+            raise OSError(f"{folder} would leave less than {LEFT_FREE_BYTES >> 20} MiB free")
         with new.open("wb") as file:
             file.write(_header(values, said))
             file.write(byte_view(values))

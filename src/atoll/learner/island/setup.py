@@ -9,6 +9,7 @@ from itertools import chain
 from pathlib import Path
 
 import msgspec
+from rich.filesize import decimal
 
 from atoll.learner.driver import Mailbox
 from atoll.learner.island.division import Box, Division
@@ -27,7 +28,7 @@ from atoll.tensors.sizes import DISK_SHARE, Needs, process_needs
 
 NO_COPY = (
     "this site keeps no copy of the model, so a restart downloads all of it, and the model can't "
-    "be rescued from here: %s. Free some space, or work on a larger disk"
+    "be rescued from here: %s. Free some space, or use another disk (--checkpoint)"
 )
 log = logging.getLogger("atoll.learner")
 
@@ -117,7 +118,7 @@ def _why_no_room(folder: Path, own: Needs, processes: list[Needs]) -> str:
     if needed_bytes <= DISK_SHARE * free_bytes:
         return ""
     return (
-        f"it would take {needed_bytes / 1e9:.1f} of the {free_bytes / 1e9:.1f} GB that are free in "
-        f"{folder.parent} on {socket.gethostname()}. To leave room for checkpoints, "
-        f"{needed_bytes / DISK_SHARE / 1e9:.1f} GB have to be free"
+        f"it takes {decimal(needed_bytes)}, and {decimal(free_bytes)} are free in {folder.parent} "
+        f"on {socket.gethostname()}. To leave room for the trainer's own files, it needs "
+        f"{decimal(round(needed_bytes / DISK_SHARE))}"
     )
