@@ -17,6 +17,8 @@ import pytest
 # The tests' tensors are tiny, and the workers share the cores. More threads would only spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+LONGEST_FILES = ("test_checks.py", "test_up.py", "test_over_ssh.py", "test_swarm.py")
+
 hypothesis.settings.register_profile(
     "repeatable", derandomize=True, deadline=None, database=None, print_blob=True
 )
@@ -37,7 +39,7 @@ def default_signals() -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the whole run and files with slow tests first, so that no worker ends with them."""
+    """Run the longest files first, so that no worker is left alone with one at the end."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
-    items.sort(key=lambda item: (item.path.parent.name != "scenarios", item.path not in slow))
+    items.sort(key=lambda item: (item.path.name not in LONGEST_FILES, item.path not in slow))
     gc.freeze()  # otherwise every full garbage collection goes through all of torch

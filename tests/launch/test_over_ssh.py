@@ -87,6 +87,7 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert command(*up) == 2 and "no longer has the run's log" in capsys.readouterr().err
     (copy,) = boxes.glob("b/.atoll/reef/b/learners/b/*.model/0.safetensors")
     copy.rename(boxes / "aside")
+    shutil.rmtree(boxes / "a/.atoll/reef/a/learners")
     assert command("down", "reef") == 1 and not list(boxes.glob("a/.atoll/reef/syncer/run-*"))
     shutil.rmtree(boxes / "a/.atoll")
     assert command(*up) == 2 and command("up", "--continue", *up[1:]) == 1
