@@ -136,17 +136,18 @@ class ScriptedSyncer:
 
 
 def process_cpu_s(pid: int) -> float:
-    """The CPU time of all threads of a process."""
+    """The CPU time of all threads of a process, and of its children that have ended."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
 def family_of(pid: int) -> list[int]:
-    """A process, and then its children. Linux only."""
+    """A syncer's process, and then its mergers. Linux only."""
     children = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):  # it has just ended
-            if int(stat.read_text().rpartition(")")[2].split()[1]) == pid:
+            is_child = int(stat.read_text().rpartition(")")[2].split()[1]) == pid
+            if is_child and "atoll.merger" in stat.with_name("cmdline").read_text():
                 children.append(int(stat.parent.name))
     return [pid, *children]
 

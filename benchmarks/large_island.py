@@ -42,7 +42,7 @@ from torch.distributed.fsdp import fully_shard
 from atoll.learner import join
 from atoll.learner.island.zero import FLAT_COPIES
 from atoll.run.run_folder import RunFolder, free_port
-from atoll.tensors.kernels import kernels
+from atoll.tensors.fastest import FASTEST
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 pretend_gpu: Any = importlib.import_module("pretend_gpu")
@@ -90,7 +90,8 @@ def learn(
         pretend_gpu.install()
         torch.cuda.set_device(device)
     model = distributed(model, how, device)
-    kernels(fast=True)  # numba's own 100 MB don't grow with the model
+    FASTEST.expect(numel)  # numba's own 100 MB don't grow with the model
+    FASTEST.settle()
     dist.barrier()
     Path("/proc/self/clear_refs").write_text("5")  # forget the peak so far
     trainers, before_bytes = thread_times(), peak_bytes(os.getpid())

@@ -78,6 +78,7 @@ def learn(invite: str, name: str, params: float, step_s: float, parent: Connecti
     first, began_s, began_cpu_s = digests_of(model.named_parameters()), time.monotonic(), cpu_s()
     with atoll.join(model, invite=invite, name=name) as learner:
         report = {"join_s": time.monotonic() - began_s, "join_cpu_s": cpu_s() - began_cpu_s}
+        num_fragments = len(fetch_status(invite_at(Path(invite)))["fragments"])
         began_cpu_s, version, own_s, steps_s = cpu_s(), learner.version, 0.0, list[float]()
         while True:
             due_s, before_s = time.monotonic() + step_s, time.thread_time()
@@ -89,9 +90,7 @@ def learn(invite: str, name: str, params: float, step_s: float, parent: Connecti
             if not learner.step(tokens=1000):
                 break
             steps_s.append(time.thread_time() - before_s)
-        num_rounds = (learner.version - version) / len(
-            fetch_status(invite_at(Path(invite)))["fragments"]
-        )
+        num_rounds = (learner.version - version) / num_fragments
     numel = num_rounds * sum(each.numel() for each in weights)
     report["cost"] = (cpu_s() - began_cpu_s - own_s) / numel * 1e9
     report["cost_in_step"] = sum(steps_s) / numel * 1e9
@@ -107,10 +106,10 @@ def command(*arguments: object) -> list[str]:
     return [sys.executable, "-m", "atoll", *map(str, arguments)]
 
 
-def new_run(folder: Path, s3: bool = False) -> None:
+def new_run(folder: Path, s3: bool = False, num_steps: int = 10**6) -> None:
     port = free_port()
     where = ["--at", "s3://runs"] if s3 else ["--address", f"127.0.0.1:{port}"]
-    init = command("init", folder, "--steps", 10**6, *where)
+    init = command("init", folder, "--steps", num_steps, *where)
     subprocess.run(init, check=True, stdout=subprocess.DEVNULL)
     if not s3:  # a run on this machine alone has no TLS, so make its keys again
         for path in (*(folder / "keys").iterdir(), RunFolder(folder).invite):

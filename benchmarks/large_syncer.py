@@ -45,8 +45,7 @@ from atoll.control.access.passes import Role
 from atoll.control.access.tls import client_context, server_context
 from atoll.core.ids import Cut
 from atoll.links.transport import NUM_CONNECTIONS
-from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.kernels import kernels
+from atoll.tensors import Layout, TensorSpec, kernels
 from atoll.tensors.merge import MergedWork, Work, measured
 from atoll.tensors.settings import OuterSettings, Rule
 from atoll.tensors.tiles import HEADER_BYTES, TILE_NUMEL, bytes_of, file_bytes
@@ -114,10 +113,10 @@ class Rounds:
         while not all(one.calls for one in self.learners):
             for one in self.learners:
                 one.train()
-            for one in self.learners:
-                with suppress(TimeoutError):
+            with suppress(TimeoutError):  # not every step brings a call
+                for one in self.learners:
                     while not one.calls:
-                        one.hear(0.5)
+                        one.hear(0.5 if self.learners[0].calls else 0.05)
         calls = [one.calls.popleft() for one in self.learners]
         fragment, version = calls[0].fragment, self.learners[0].versions[calls[0].fragment]
         cuts = [one.next_cut(fragment, calls[0].call) for one in self.learners]
@@ -198,7 +197,7 @@ def ping(one: Scripted, stop: threading.Event, pid: int, found: list[tuple[float
 
 def check(rounds: Rounds, rule: Rule, fragment: int, values: torch.Tensor, version: int) -> None:
     """Merge a fragment's first group of tiles again with torch alone, and compare the bits."""
-    use, tiles = kernels(fast=False), rounds.layout.tiles[fragment]
+    use, tiles = kernels, rounds.layout.tiles[fragment]
     tiles = tuple(tile for tile in tiles if tile.group == tiles[0].group)
     works = [
         Work([measured(use, tile, work.file(tile.size)[0]) for tile in tiles], 1 / rounds.M)

@@ -1,7 +1,7 @@
 """What the parts of a merge cost, in processor seconds per 10^9 parameters, on one thread.
 
 Four contributions to one matrix of 4,096 x 4,096 are merged with each rule and codec: with the
-fused kernels (if numba is installed) and with torch alone. `isotropic` costs more for wider
+fused kernels and with torch alone. `isotropic` costs more for wider
 matrices. For scale, `copy` is the time to copy the bytes that an int4 merge has to read and write.
 Everything is measured in turn (A B A B), because the speed of a shared machine drifts.
 
@@ -20,8 +20,8 @@ import torch
 from _common import instructions, processor, write_results
 
 from atoll.store.log.chain import tile_digest
-from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.kernels import Kernels, kernels
+from atoll.tensors import Layout, TensorSpec, fused, kernels
+from atoll.tensors.kernels import Kernels
 from atoll.tensors.merge import MergedWork, Work, measured, products
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile
@@ -65,10 +65,7 @@ def main() -> None:
     # Each byte of a copy is read and written, so half as many are enough.
     source = torch.ones(int(layout.numel * (4 + 0.53 * (M + 1)) / 2), dtype=torch.uint8)
     works: dict[str, Callable[[], object]] = {"copy": partial(source.clone().copy_, source)}
-    for name, use in {"fused": kernels(fast=True), "torch": kernels(fast=False)}.items():
-        if name == "fused" and use is kernels(fast=False):
-            print("numba isn't installed, so the fused kernels are left out")
-            continue
+    for name, use in {"fused": fused, "torch": kernels}.items():
         for codec in CODECS:
             found = parts(use, codec, layout.tiles[0])
             works |= {f"{name} {codec} {part}": work for part, work in found.items()}

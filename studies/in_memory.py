@@ -16,8 +16,8 @@ from atoll.control.wire.protocol import KEPT_INCREMENTS
 from atoll.core.effects import Merge
 from atoll.core.ids import USUAL, Coding
 from atoll.store.log.chain import tile_digest, version_digest
+from atoll.tensors import kernels
 from atoll.tensors.codecs import Payload, decode
-from atoll.tensors.kernels import kernels
 from atoll.tensors.merge import (
     Measured,
     MergedWork,
@@ -36,7 +36,7 @@ from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import tiles_of
 from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, judge
 
-USE = kernels(fast=False)
+USE = kernels
 
 
 @dataclass(frozen=True, slots=True)

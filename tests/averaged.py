@@ -8,14 +8,13 @@ from itertools import groupby
 import torch
 from torch import Tensor
 
-from atoll.tensors import FragmentLayout
-from atoll.tensors.kernels import kernels
+from atoll.tensors import FragmentLayout, kernels
 from atoll.tensors.merge import MergedWork, Work, measured
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import TILE_NUMEL, tiles_of
 
-USE = kernels(fast=False)
+USE = kernels
 
 
 def averaged(

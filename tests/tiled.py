@@ -11,7 +11,6 @@ from torch import Tensor
 from atoll.store.interface import Body
 from atoll.store.log.chain import ALL, STEP, Chain, extended, folded_name, version_name
 from atoll.store.log.values import Download, Get, TileReader, TileWriter, write_full
-from atoll.tensors.kernels import kernels
 from atoll.tensors.merge import Measured
 from atoll.tensors.published import Published
 from atoll.tensors.raw_bytes import byte_view
@@ -71,7 +70,7 @@ class Versions:
     def move_to(self, values: Tensor, codec: Codec = "fp32") -> Published:
         """Publish the next version, as close to these values as the codec allows."""
         name = version_name(self.fragment, self.chain.version + 1, 1, 0, STEP)
-        writer, change = TileWriter(self, name, kernels(fast=False)), values - self.published.values
+        writer, change = TileWriter(self, name), values - self.published.values
         for tile in self.tiles:
             sent = packed(tile, values if tile.is_buffer else change)
             writer.step(tile, Measured(TileFile.of(tile.codec(codec), sent), ()))

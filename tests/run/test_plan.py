@@ -12,7 +12,7 @@ from atoll.core.settings import SettingsError
 from atoll.observe.tape.record import KEPT_BYTES
 from atoll.run import costs
 from atoll.run.plan import (
-    MIN_SNAPSHOT_ROUNDS,
+    FOLD_AT,
     Bucket,
     Plan,
     Setup,
@@ -22,7 +22,7 @@ from atoll.run.plan import (
     setup_from,
 )
 from atoll.run.sites import read_setup
-from atoll.syncer.snapshots import MIN_FOLDED
+from atoll.syncer import snapshots
 from atoll.tensors.sizes import encoded_bytes
 from core.test_scenarios_links import STEP_S, link, start
 
@@ -142,13 +142,13 @@ def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
     assert small.disk_bytes_s - large.disk_bytes_s == pytest.approx(2 * 9e9 / 72)
 
 
-@pytest.mark.parametrize(("step_s", "snapshot_s"), [(0.5, 200.0), (3.0, 600.0), (30.0, 1920.0)])
+@pytest.mark.parametrize(("step_s", "snapshot_s"), [(0.5, 200.0), (3.0, 1200.0), (30.0, 7200.0)])
 def test_planned_disk_traffic_includes_all_snapshots(step_s: float, snapshot_s: float) -> None:
-    assert MIN_SNAPSHOT_ROUNDS == MIN_FOLDED
+    assert FOLD_AT == snapshots.FOLD_AT
     plan = Plan(Setup(1000, (Site("a", step_s),)), 8, 16, 16, "int4", "int4")
     written = encoded_bytes(plan.downlink, 1000) / (16 * step_s) + 4000 / snapshot_s
     assert plan.disk_bytes_s == pytest.approx(2 * written)
-    assert plan.disk_bytes - KEPT_BYTES == pytest.approx(3 * snapshot_s * written)
+    assert 6 * 4000 < plan.disk_bytes - KEPT_BYTES < 11 * 4000
     assert plan.rollback_bytes == 10 * 4000
 
 

@@ -16,9 +16,8 @@ from atoll.learner.island.saved_shard import SavedShard, ShardDescription, about
 from atoll.learner.island.shard import ModelShard, portion_of
 from atoll.run.parameters import NotPublishedError
 from atoll.run.site_copy import from_site_copy
-from atoll.tensors import Layout
+from atoll.tensors import Layout, kernels
 from atoll.tensors.flat import gather
-from atoll.tensors.kernels import kernels
 from atoll.tensors.published import TileUpdate, Version
 from atoll.tensors.tile_files import TileFile, packed
 
@@ -49,7 +48,7 @@ def save(home: Path, sharding: Sharding, versions: tuple[int, ...] = (7, 7)) -> 
     division, folders = Division(LAYOUT, boxes), [home / f"ann.{n}.model" for n in ranks]
     files = ModelFiles(dtypes={"tall": "bfloat16"})
     for rank, version in enumerate(versions):
-        shard = ModelShard(division.portions(rank), kernels(fast=False))
+        shard = ModelShard(division.portions(rank), dict.fromkeys(SHAPES, torch.float32), kernels)
         about = about_shard("id", division, rank)
         saved = SavedShard(folders[rank], about, shard.values, lambda: 0.25, machine_bytes=0)
         saved.description = ShardDescription(

@@ -6,7 +6,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from atoll.tensors.kernels import Kernels, Rates, kernels
+from atoll.tensors import kernels
+from atoll.tensors.kernels import Kernels, Rates
 from atoll.tensors.settings import CODECS, Codec, OuterSettings
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN
@@ -19,9 +20,9 @@ RATES = Rates.of(OuterSettings(0.7, 0.9))
 
 @pytest.fixture(scope="module")
 def both() -> tuple[Kernels, Kernels]:
-    pytest.importorskip("numba")
-    assert kernels(fast=True) is not kernels(fast=False)
-    return kernels(fast=False), kernels(fast=True)
+    from atoll.tensors import fused
+
+    return kernels, fused
 
 
 def values(seed: int) -> Tensor:
@@ -48,6 +49,38 @@ def test_steps_and_sums_have_the_same_bits(
             results += [use.code_squares(out)] if downlink.startswith("int") else []
         found.append([each.view(torch.uint8) for each in results])
     assert all(map(torch.equal, *found))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("codec", CODECS)
+def test_cuts_and_installs_have_the_same_bits(
+    both: tuple[Kernels, Kernels], codec: Codec, dtype: torch.dtype
+) -> None:
+    published, step = values(1)[ALIGN:], TileFile.of(codec, 0.1 * values(2))
+    model, found = (published + 0.1 * values(3)[ALIGN:]).to(dtype), []
+    for use in both:
+        cut = TileFile.of(codec, torch.zeros(SIZE))
+        use.cut_(model, published, cut, ALIGN)
+        results = [cut.raw]
+        for subtracted in (published, None):
+            results.append(torch.empty_like(model))
+            use.install_(results[-1], published, [(step, 1.0), (cut, -0.37)], ALIGN, subtracted)
+        found.append([each.view(torch.uint8) for each in results])
+    assert all(map(torch.equal, *found))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("codec", CODECS)
+def test_nan_of_a_gpu_shows_in_a_cut(
+    both: tuple[Kernels, Kernels], codec: Codec, dtype: torch.dtype
+) -> None:
+    """CUDA sets all bits but the sign. Careless rounding turns that into zero."""
+    model = torch.zeros(SIZE, dtype=dtype)
+    bits = model.view(torch.int32 if dtype == torch.float32 else torch.int16)
+    bits[300] = torch.iinfo(bits.dtype).max
+    for use in both:
+        use.cut_(model, torch.ones(SIZE), cut := TileFile.empty(codec, SIZE), 0)
+        assert not cut.is_finite()
 
 
 @pytest.mark.parametrize("codec", ["int2", "int4", "int8"])

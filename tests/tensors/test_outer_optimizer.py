@@ -6,12 +6,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from atoll.tensors.kernels import Rates, kernels
+from atoll.tensors import kernels
+from atoll.tensors.kernels import Rates
 from atoll.tensors.merge import owed_after
 from atoll.tensors.settings import Codec, OuterSettings
 from atoll.tensors.tile_files import TileFile
 
-USE = kernels(fast=False)
+USE = kernels
 SIZE = 1024
 RAMP = OuterSettings(lr=0.4, momentum=0.8, ramp_merges=4)
 

@@ -15,7 +15,6 @@ import sys
 import time
 from dataclasses import asdict, dataclass
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -31,7 +30,6 @@ from atoll.merger.machine import free_disk_bytes, free_memory_bytes, nearest_exi
 from atoll.run.costs import needs_per_gpu
 from atoll.store import StoreError
 from atoll.store.places import check_store, checked_place, store_at
-from atoll.tensors.settings import LARGE_NUMEL
 from atoll.tensors.sizes import DISK_SHARE, Needs
 
 if TYPE_CHECKING:
@@ -163,8 +161,8 @@ def _speed(timed: Timed, params: int) -> Finding:
         f"\nshortest step: {round_s / H:.2f} s with H = {H}"
     )
     note = "scaled up from one fragment. With faster steps, this site is merged less often"
-    if params >= LARGE_NUMEL and not find_spec("numba"):
-        return Finding("speed", "warn", value, f"{note}. pip install numba halves this")
+    if timed.why_slow:
+        return Finding("speed", "warn", value, timed.why_slow)
     return Finding("speed", "ok", value, note)
 
 

@@ -60,7 +60,8 @@ def _pass_on_warnings() -> None:
         return True
 
     # A handler would keep Python and `join` from printing the log when nobody has set that up.
-    logging.getLogger("atoll.learner").addFilter(pass_on)
+    for name in ("atoll.learner", "atoll.kernels"):
+        logging.getLogger(name).addFilter(pass_on)
 
 
 def watch_engines(module: ModuleType) -> None:

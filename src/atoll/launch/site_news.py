@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from atoll.launch.node_state import NodeState
 from atoll.launch.supervisor import STARTING_AGAIN
@@ -63,9 +63,9 @@ class SiteNews:
         self._crashed: set[str] = set()
         self._errors: set[str] = set()
 
-    def show_warnings(self, name: str, node: NodeState) -> None:
-        """Show the warnings that no site has given yet."""
-        for warning in node.warnings:
+    def show_warnings(self, name: str, warnings: Iterable[str]) -> None:
+        """Show the warnings that nobody has given yet."""
+        for warning in warnings:
             text = warning.removeprefix(f"{name}: ")
             if text not in self._warnings:
                 self._warnings.add(text)

@@ -699,6 +699,7 @@ class Launch:
         elif "health" in status:
             status["health"]["why"] = under_up(status["health"]["why"], self.repeat)
         self.progress.status = status or self.progress.status
+        self._news.show_warnings(SYNCER, status.get("warnings", ()))
         if self.has_ended and not had_ended:
             self._looked_s.clear()  # sites that are starting get stopped, so see which still are
         for at, kind, who, what in status.get("events", ()):
@@ -735,7 +736,7 @@ class Launch:
             if state.phase == "waiting" != self.states.get(name, PartState("stopped")).phase:
                 self.say(name, f"is waiting {state.why}")
             self.states[name] = state
-            self._news.show_warnings(name, state.node)
+            self._news.show_warnings(name, state.node.warnings)
         return True
 
 

@@ -41,8 +41,8 @@ from atoll.store.log import TileDamaged
 from atoll.store.log.chain import Chain, Saved, tile_digest
 from atoll.store.log.values import TileReader, TileWriter
 from atoll.tensors import Layout
-from atoll.tensors.codecs import as_uint8
-from atoll.tensors.kernels import kernels
+from atoll.tensors.codecs import as_uint8, encode_range
+from atoll.tensors.fastest import FASTEST
 from atoll.tensors.merge import (
     Measured,
     MergedWork,
@@ -55,7 +55,7 @@ from atoll.tensors.merge import (
     products,
 )
 from atoll.tensors.raw_bytes import fresh_bytes
-from atoll.tensors.settings import LARGE_NUMEL, uplink_codecs
+from atoll.tensors.settings import uplink_codecs
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
 from atoll.threads import thread_pool
@@ -104,7 +104,7 @@ class Merger:
             [tile for tile in tiles if tile.owner(assignment.num_mergers) == self.number]
             for tiles in layout.tiles
         ]
-        self._use = kernels(fast=layout.numel >= LARGE_NUMEL)  # loading them takes a second or more
+        FASTEST.expect(layout.numel)
         self._owed = OwedTiles(assignment.state_bytes, assignment.scratch)
         self._threads = thread_pool("tiles", assignment.num_threads)
         self._folders = thread_pool("fold", assignment.num_threads)
@@ -122,8 +122,9 @@ class Merger:
             pool.shutdown(cancel_futures=True)
         self._owed.close()
 
-    def ping(self) -> None:
+    def ping(self) -> str:
         """See `MergerCalls`."""
+        return FASTEST.trouble
 
     # ------------------------------------------------------------ uploads
 
@@ -168,7 +169,7 @@ class Merger:
                 elif upload.number not in self._dropped:
                     held.writer.full(tile, file)
             return
-        found = measured(self._use, tile, file)
+        found = measured(FASTEST, tile, file)
         digest = "" if is_protected else tile_digest(file.body)
         with self._lock:
             if held.tiles.setdefault(number, found) is found and digest:  # a tile is written once
@@ -224,9 +225,7 @@ class Merger:
     def _held(self, upload: UploadId) -> _Held:
         with self._lock:
             if (held := self._uploads.get(upload.number)) is None:
-                held = _Held(
-                    TileWriter(self.blobs, upload.into, self._use) if upload.into else None
-                )
+                held = _Held(TileWriter(self.blobs, upload.into) if upload.into else None)
                 if upload.number not in self._dropped:
                     self._uploads[upload.number] = held
             return held
@@ -239,7 +238,7 @@ class Merger:
         tiles = [tile.number for tile in self._mine[fragment] if not tile.is_buffer]
 
         def compare(tile: int) -> list[list[float]]:
-            return products(self._use, [each[tile].file for each in held], sample).tolist()
+            return products(FASTEST, [each[tile].file for each in held], sample).tolist()
 
         squares = [[fsum(each[tile].squares) for each in held] for tile in tiles]
         peaks = [[peak(each[tile].file) for each in held] for tile in tiles if sample is None]
@@ -247,7 +246,7 @@ class Merger:
 
     def merge(self, order: MergeOrder) -> Saved:
         """See `MergerCalls`."""
-        writer = TileWriter(self.blobs, order.name, self._use)
+        writer = TileWriter(self.blobs, order.name)
         self._newest.append(writer.steps)
         groups = [
             list(tiles) for _, tiles in groupby(self._mine[order.fragment], lambda t: t.group)
@@ -269,7 +268,7 @@ class Merger:
             Work([arrived[tile.number] for tile in tiles], each.parameters, each.is_guest)
             for each, arrived in held
         ]
-        merged = MergedWork(self._use, settings.rule, tiles, works)
+        merged = MergedWork(FASTEST, settings.rule, tiles, works)
         outer = settings.outer.at(chain.version + 1, order.skipped_rounds)
         for index, tile in enumerate(tiles):
             owed, is_valid = self._owed.take(fragment, tile, chain.newest.name)
@@ -288,13 +287,13 @@ class Merger:
                 increments.append((reader.file(step, tile), outer))
             except TileDamaged as error:  # the estimate can do without it, so keep merging
                 log.warning("%s", error)
-        return owed_after(self._use, tile.size, increments) if increments else 0.0
+        return owed_after(FASTEST, tile.size, increments) if increments else 0.0
 
     # ------------------------------------------------------------ values
 
     def fold(self, fragment: int, chain: Chain, name: str) -> Saved:
         """See `MergerCalls`."""
-        reader, writer = self._reader(fragment), TileWriter(self.blobs, name, self._use)
+        reader, writer = self._reader(fragment), TileWriter(self.blobs, name)
 
         def fold_tile(tile: Tile) -> None:
             writer.full(tile, TileFile.of("fp32", reader.values(chain, tile)))
@@ -314,11 +313,12 @@ class Merger:
         chain, tile = Chain(full, tuple(steps)), self._tiles[order.fragment][order.tile]
         file = TileFile.empty(order.codec, tile.size)
         with _failures():
-            self._use.encode_(self._reader(order.fragment).values(chain, tile), file, 0)
+            values = self._reader(order.fragment).values(chain, tile)
+        encode_range(file.codec, values, file.arrays, 0)
         return file
 
     def _reader(self, fragment: int) -> TileReader:
-        return TileReader(self.blobs.get, self._tiles[fragment], self._use)
+        return TileReader(self.blobs.get, self._tiles[fragment])
 
 
 def _each(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:

@@ -111,8 +111,8 @@ class MergerCalls(Protocol):
     def drop(self, upload: int) -> None:
         """Free an upload's memory, and stop receiving it."""
 
-    def ping(self) -> None:
-        """Do nothing, to show that this merger is alive."""
+    def ping(self) -> str:
+        """Show that this merger is alive. Returns why it is slower than it could be, if it is."""
 
 
 class MergerHandle(Protocol):

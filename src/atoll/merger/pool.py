@@ -1,16 +1,15 @@
 """The syncer's side of its mergers: starts them, calls all of them, and adds up their answers.
 
-Where they run follows from the model's size. A small model has one merger inside the syncer's
-process. A large one has a process for each lane (`Layout.num_lanes`), as far as there are cores:
-threads alone would wait for each other, since Python's TLS reads 16 kB at a time. With
-`[service] ray`, there is one on each machine of a cluster.
+Where they run follows from the work of a round: the model's size times the number of learners. With
+little work, one merger runs inside the syncer's process. Otherwise each lane (`Layout.num_lanes`)
+gets a process, as far as there are cores: threads alone would wait for each other, since Python's
+TLS reads 16 kB at a time. With `[service] ray`, there is one merger on each machine of a cluster.
 
 This module doesn't import torch. Its methods block, except for `drop` and `hand_over`.
 """
 
 from __future__ import annotations
 
-import importlib.util
 import logging
 import socket
 import threading
@@ -40,12 +39,13 @@ from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log.chain import Chain, Saved, Stored, files_of, place_of
 from atoll.tensors import Layout
-from atoll.tensors.settings import LARGE_NUMEL, Codec
+from atoll.tensors.settings import Codec
 from atoll.tensors.trust import Sums
 from atoll.threads import new_thread
 
-OWN_PROCESS_TILES = 16
-"""A model with this many tiles' worth of values gets merger processes."""
+OWN_PROCESS_TILES = 32
+"""Mergers get their own processes if a round brings this many tiles' worth of values. That is about
+a second of work, and rounds are rarely shorter than two."""
 MIN_THREADS = 3
 """A merger has at least this many, because they also wait for the disk."""
 PING_S = 1.0
@@ -65,6 +65,7 @@ class PoolOptions:
     store: str
     scratch: Path | None
     uplink: Codec
+    num_learners: int
     tls: ServerContext | None
     on_ray: bool
     gate: GateCalls
@@ -73,9 +74,10 @@ class PoolOptions:
     on_lost: OnLost
 
 
-def num_processes(layout: Layout, num_cores: int) -> int:
-    """How many merger processes a model gets; 0 for a merger inside the syncer."""
-    if layout.numel < OWN_PROCESS_TILES * layout.tile_numel:
+def num_processes(layout: Layout, num_learners: int, num_cores: int) -> int:
+    """How many merger processes a run gets; 0 for a merger inside the syncer."""
+    num_expected = max(2, num_learners)  # a lone learner is rarely meant to stay alone
+    if num_expected * layout.numel < OWN_PROCESS_TILES * layout.tile_numel:
         return 0
     return min(layout.num_lanes, 1 << (num_cores.bit_length() - 1))
 
@@ -88,10 +90,10 @@ class MergerPool:
         self._closing = threading.Event()
         self.trouble = ""
         """Which merger has stopped answering; empty if none has."""
-        if layout.numel >= LARGE_NUMEL and not importlib.util.find_spec("numba"):
-            log.warning("merges would be five times as fast after pip install numba")
+        self._slowness: dict[int, str] = {}
         cores = machine.num_cores()
-        num_mergers = num_processes(layout, cores) or 1
+        num_own = num_processes(layout, options.num_learners, cores)
+        num_mergers = num_own or 1
         assignments = [
             Assignment(
                 layout.to_dict(),
@@ -107,7 +109,7 @@ class MergerPool:
             for number in range(num_mergers)
         ]
         self.mergers: Sequence[MergerHandle] = ()
-        if not options.on_ray and not num_processes(layout, cores):
+        if not options.on_ray and not num_own:
             self.mergers = [_Inside(assignments[0], options)]
             return
         if options.on_ray:
@@ -118,6 +120,13 @@ class MergerPool:
             start = options.start_gate_call
             self.mergers = [MergerProcess(each, start, self._lost) for each in assignments]
         new_thread("mergers", self._watch, on_crash=self._lost).start()
+
+    @property
+    def slowness(self) -> str:
+        """Why a merger is slower than it could be; empty if none is. It doesn't block."""
+        if isinstance(self.mergers[0], _Inside):
+            return self.mergers[0].merger.ping()
+        return max(self._slowness.copy().values(), default="")
 
     def close(self) -> None:
         """Stop the mergers."""
@@ -211,7 +220,7 @@ class MergerPool:
                     f"be restarted after {SILENCE_S:.0f} s"
                 )
         self.trouble = ""
-        ping.result()
+        self._slowness[number] = ping.result()
 
     def _lost(self, error: Exception) -> None:
         """End the other mergers too, so that nobody waits for them."""

@@ -78,6 +78,8 @@ class Status(CoreStatus, total=False):
     fragments: list[FragmentStatus]
     trouble: str
     """Why the syncer can't write."""
+    warnings: list[str]
+    """What is wrong with the syncer's machine, but doesn't harm the model."""
     degraded: str
     troubles: dict[str, str]
     """What is wrong with each site that has a problem."""

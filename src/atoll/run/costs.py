@@ -6,7 +6,7 @@ against the results in `benchmarks/results/`.
 
 from __future__ import annotations
 
-from atoll.tensors.settings import LARGE_NUMEL, Codec, Rule
+from atoll.tensors.settings import Codec, Rule
 from atoll.tensors.sizes import Needs, process_needs
 
 # ---------------------------------------------------------------- benchmarks/large_syncer.py
@@ -41,15 +41,11 @@ FIRST_PROCESS_S = 3e-9
 
 ISOTROPIC_S = 3.4e-11
 """Per parameter and unit of the model's width, with `rule = "isotropic"`."""
-UNFUSED = 9
-"""How many times as long a merge takes with torch's kernels, which small models use."""
 
 
 def merge_s(params: int, num_learners: int, rule: Rule) -> float:
     """The time to merge every parameter of a model once."""
     each_s = STEP_S + num_learners * ADD_S * (2 if rule == "rda" else 1)
-    if params < LARGE_NUMEL:
-        each_s *= UNFUSED
     if rule == "isotropic":
         # The usual transformer has 12 * width^2 parameters in each of width / 128 layers.
         each_s += ISOTROPIC_S * (params * 128 / 12) ** (1 / 3)

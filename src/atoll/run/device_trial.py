@@ -35,6 +35,7 @@ from atoll.learner.island.weights import Weights, reshard
 from atoll.run.run_folder import RunFolder, free_port
 from atoll.tensors import Layout
 from atoll.tensors.describe import is_sharded
+from atoll.tensors.fastest import FASTEST
 from atoll.tensors.published import TileUpdate, Update
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.tile_files import TileFile
@@ -72,6 +73,8 @@ class Timed:
     """These two are the time that passes."""
     stages_s: dict[str, float]
     """Processor time in the first process."""
+    why_slow: str
+    """Why the fused kernels couldn't be used; empty if they could."""
 
 
 @contextmanager
@@ -241,7 +244,9 @@ def time_stages(device: torch.device, params: int) -> Timed:
         mesh = init_device_mesh(device.type, (ranks.size,))
         tensor = DTensor.from_local(local, mesh, [Shard(0)])
     layout, mailbox = Layout.from_tensors({"weight": tensor}, 1), Mailbox()
-    jobs = jobs_for(ranks, layout, Weights({"weight": tensor}), mailbox, params=params)
+    jobs = jobs_for(ranks, layout, Weights({"weight": tensor}), mailbox)
+    FASTEST.expect(params)
+    FASTEST.settle()
     tiles = layout.tiles[0] if ranks.is_first else ()
 
     def timed(job: Job) -> float:
@@ -262,7 +267,7 @@ def time_stages(device: torch.device, params: int) -> Timed:
             steps = [TileUpdate(None, (each,)) for each in _files(cut.files)]
             install_s = timed(InstallJob(0, "keep", Update(version, "", steps), cut, 1.0))
             stages_s = {name: each / layout.numel for name, each in jobs.spent_s.items()}
-            found.append(Timed(cut_s, install_s, stages_s))
+            found.append(Timed(cut_s, install_s, stages_s, FASTEST.trouble))
         return min(found, key=lambda each: each.cut_s + each.install_s)
     finally:
         jobs.stop(LIMIT_S)

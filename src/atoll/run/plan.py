@@ -158,10 +158,10 @@ STATE_BYTES = 2
 """Bytes per parameter of the mergers' state."""
 FULL_BYTES = 4
 """Bytes per parameter in a full copy, for a snapshot or a late learner."""
-MIN_SNAPSHOT_ROUNDS = 4
-"""A snapshot only writes a full copy of a fragment that has had this many merges since the last."""
-SNAPSHOTS = 3
-"""Snapshots on disk at once, each with the log after it: two are kept, one is being written."""
+FOLD_AT = 2
+"""A snapshot only writes a full copy once the increments are this many times as large."""
+FULL_COPIES = 3
+"""On disk at once: two are kept, and one is being written."""
 LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
 """In a bucket: the minimum time between a learner's messages, and between polls for new ones."""
 
@@ -305,7 +305,7 @@ class Plan:
     def num_mergers(self) -> int:
         """How many merger processes the syncer will start; 0 if it merges by itself."""
         model = Layout.from_specs([TensorSpec("all", (self.setup.params,), "vector")], 1)
-        return num_processes(model, self.setup.syncer.cores)
+        return num_processes(model, len(self.setup.sites), self.setup.syncer.cores)
 
     @property
     def syncer_bytes_s(self) -> tuple[float, float]:
@@ -394,14 +394,20 @@ class Plan:
         return (1 + self.num_mergers) * costs.PROCESS_BYTES + state + self.waiting_bytes
 
     @property
-    def snapshot_rounds(self) -> float:
-        """The rounds between two full copies of the model."""
+    def _rounds_between_snapshots(self) -> float:
         service = ServiceSettings()
         due = min(
             service.snapshot_every_s / self.round_s,
             service.snapshot_every_merges / ProtocolSettings().P,
         )
-        return max(MIN_SNAPSHOT_ROUNDS, min(due, KEPT_INCREMENTS) if self.setup.bucket else due)
+        return max(1.0, min(due, KEPT_INCREMENTS) if self.setup.bucket else due)
+
+    @property
+    def snapshot_rounds(self) -> float:
+        """The rounds between two full copies of the model."""
+        params, between = self.setup.params, self._rounds_between_snapshots
+        worth_bytes = (1 if self.setup.bucket else FOLD_AT) * FULL_BYTES * params
+        return between * math.ceil(worth_bytes / encoded_bytes(self.downlink, params) / between)
 
     @property
     def _stored_bytes(self) -> float:
@@ -426,8 +432,13 @@ class Plan:
     @property
     def disk_bytes(self) -> float:
         """The space that the run needs, on the syncer's disk or in the bucket."""
-        snapshots = SNAPSHOTS * self.snapshot_rounds * self._stored_bytes
-        return snapshots + self.state_on_disk_bytes + KEPT_BYTES
+        params = self.setup.params
+        # Increments are kept from some rounds before the second newest snapshot's full copy.
+        num_rounds = KEPT_INCREMENTS + self.snapshot_rounds + self._rounds_between_snapshots
+        increments = num_rounds * encoded_bytes(self.downlink, params)
+        return (
+            FULL_COPIES * FULL_BYTES * params + increments + self.state_on_disk_bytes + KEPT_BYTES
+        )
 
     @property
     def rollback_bytes(self) -> int:

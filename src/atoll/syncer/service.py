@@ -245,6 +245,7 @@ class SyncerService:
                 store=store if is_bucket(store) else str(Path(store).absolute()),
                 scratch=options.scratch,
                 uplink=self.settings.uplink,
+                num_learners=self.settings.protocol.M,
                 tls=options.tls,
                 on_ray=bool(self.settings.service.ray),
                 gate=self._transfers,

@@ -80,8 +80,8 @@ class ServiceSettings:
     memory_bytes: int = field(default=0, metadata=INTERNAL)
     """Memory limit for uploads that aren't merged yet; 0: a third of the mergers' memory."""
     keep_snapshots: int = 10
-    """How many snapshots to keep for `atoll rollback`, spread evenly over the budget. Fewer are
-    kept if the disk is too small."""
+    """How many snapshots to keep for `atoll rollback`, spread evenly over the budget. The oldest
+    are given up if they take more than a quarter of the free disk."""
     max_hours: float = 0.0
     """End the run this many hours after training began, downtime included; 0: no limit."""
     price_per_gb: float = 0.0

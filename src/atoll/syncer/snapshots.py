@@ -6,7 +6,8 @@ worker writes the copy while the run continues.
 
 Before that, the mergers *fold* each fragment: they add its steps to its last full copy, and write a
 new one. Then the old steps can be deleted. A snapshot is valid without this, since it lists each
-fragment's files. So nothing is folded when the syncer stops, or when the disk has no room.
+fragment's files. So nothing is folded until that pays (`FOLD_AT`), when the syncer stops, or when
+the disk has no room.
 
 The log gets the full copies before the snapshot is written. Otherwise a syncer that has just been
 replaced could delete the old copies, while the new owner has never heard of any others.
@@ -22,6 +23,7 @@ from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
+from rich.filesize import decimal
 
 from atoll.control.wire.protocol import KEPT_INCREMENTS, UPLOADS
 from atoll.control.wire.records import pack
@@ -33,11 +35,12 @@ from atoll.store.folder import FolderBlobs
 from atoll.store.listing import by_folder
 from atoll.store.log.chain import ALL, Chain, Stored, place_of
 from atoll.store.log.entries import Folded
-from atoll.store.log.retention import Retention, make_room, remove_unneeded
+from atoll.store.log.retention import Retention, beyond_share, make_room, remove_unneeded
 from atoll.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.threads import EntryId
+from atoll.tensors.sizes import DISK_SHARE, encoded_bytes
 from atoll.tensors.tiles import bytes_of
 
 log = logging.getLogger("atoll.syncer")
@@ -45,13 +48,25 @@ log = logging.getLogger("atoll.syncer")
 MAX_ENTRIES = 2000
 """The maximum number of log entries between snapshots. A restart reads them all, and even an idle
 syncer writes one per second."""
-MIN_FOLDED = 4
-"""Nothing is folded until a fragment has this many new steps: in int4, half a full copy's size."""
+FOLD_AT = 2
+"""Fold once a fragment's steps are this many times as large as a full copy: after 15 rounds in
+int4. Adding them up for one late site then costs the mergers more than writing the copy. From a
+bucket the site downloads them instead, so there it pays as soon as they are larger."""
+LEAST_COPIES = 5
+"""What a long run needs on disk, in full copies: two kept, a new one, and the steps."""
 BUCKET_S = 30.0
 """In a bucket, nobody adds up steps for a late learner. So a snapshot is due after
 `KEPT_INCREMENTS` rounds, if that took this long: readers need time before old files are deleted."""
 LEFT_S = 3600.0
 """An uploaded tile that has been in a bucket for this long will never be committed."""
+GIVEN_UP = (
+    "the snapshot at %s of the budget is no longer kept: those for rollbacks may only take a "
+    "quarter of the free disk"
+)
+CROWDED = (
+    "a long run needs at least {} in {}, and {} are free there. If a trainer saves its checkpoints "
+    "on that disk, free some space, or put the run on another disk"
+)
 
 
 class _Taken(Struct, frozen=True):
@@ -73,6 +88,8 @@ class Snapshots:
     def __init__(self, context: Context, newest: Snapshot | None) -> None:
         self.trouble = ""
         """Why the last snapshot couldn't be written; empty if it was."""
+        self.crowding = ""
+        """A warning if the run may take more than half of the free disk."""
         self.newest = newest
         self._context, self._blobs = context, context.log.blobs
         self._run: OpenRun | None = None
@@ -92,6 +109,16 @@ class Snapshots:
         self._run, self._mergers, self._last_s = run, mergers, run.state.now_s
         # Otherwise a syncer that is restarted often would never fold.
         self._num_merges = sum(len(each.needed) - 1 for each in run.parameters.chains.values())
+        if isinstance(self._blobs, FolderBlobs):
+            self._check_disk(run, self._blobs)
+
+    def _check_disk(self, run: OpenRun, blobs: FolderBlobs) -> None:
+        needed_bytes = LEAST_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
+        chains, free_bytes = run.parameters.chains.values(), blobs.free_bytes()
+        own_bytes = sum(each.num_bytes for chain in chains for each in chain.needed)
+        if 2 * needed_bytes > free_bytes + own_bytes:
+            self.crowding = CROWDED.format(decimal(needed_bytes), blobs.root, decimal(free_bytes))
+            log.warning("%s", self.crowding)
 
     def has_merged(self) -> None:
         """Count a merge."""
@@ -153,12 +180,12 @@ class Snapshots:
     # ------------------------------------------------------------ on a worker
 
     def _fold_all(self, taken: _Taken) -> None:
-        """Fold all fragments, if one has enough new steps. Those with most go first: the others
+        """Fold all fragments, if that pays for one of them. Those with most go first: the others
         may not fit on the disk.
         """
         chains, folded, trouble = dict(taken.snapshot.chains), list[Stored](), ""
         due = []
-        if any(len(chain.needed) > MIN_FOLDED for chain in chains.values()):
+        if self._is_worth_folding(chains):
             due = [fragment for fragment, chain in chains.items() if len(chain.needed) > 1]
         for fragment in sorted(due, key=lambda each: -len(chains[each].needed)):
             try:
@@ -173,6 +200,14 @@ class Snapshots:
             self._context.log.write([Folded(each) for each in folded], then)
         else:
             self._write(taken)
+
+    def _is_worth_folding(self, chains: dict[int, Chain]) -> bool:
+        assert self._run is not None, "a snapshot is of a run"
+        tiles = self._run.parameters.layout.tiles
+        steps_bytes = {p: sum(step.num_bytes for step in chains[p].needed[1:]) for p in chains}
+        is_crowded = sum(steps_bytes.values()) > DISK_SHARE * self._free_bytes()
+        ratio = 1 if is_crowded or self._context.in_bucket else FOLD_AT
+        return any(steps_bytes[p] >= ratio * bytes_of(tiles[p], "fp32") for p in chains)
 
     def _fold(self, fragment: int, chains: dict[int, Chain]) -> Stored:
         """Raises DiskFull if the copy would take the room that the next steps need."""
@@ -239,10 +274,6 @@ class Snapshots:
         retention, snapshot = self._retention, taken.snapshot
         chains = snapshot.chains
         mark = retention.mark(self._last_spent, taken.spent)
-        if mark and not self._has_room(2 * list(chains), chains):
-            # Later snapshots need room for two copies, and they matter more.
-            log.warning("the disk has no room to keep the snapshot at %s of the budget", mark)
-            mark = ""
         num_bytes = sum(each.num_bytes for chain in chains.values() for each in chain.needed)
         has_new_files = chains != (self.newest.chains if self.newest else {})
         is_full = has_new_files and all(len(chain.needed) == 1 for chain in chains.values())
@@ -254,6 +285,9 @@ class Snapshots:
             replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
             for each in (self.newest.kept if self.newest else ())
         ]
+        for given_up in beyond_share(self._blobs, before, chains, self._free_bytes()):
+            log.warning(GIVEN_UP, given_up.mark)
+            before[before.index(given_up)] = replace(given_up, mark="")
         return replace(snapshot, kept=retention.kept([*before, kept]))
 
     def _remove_left_uploads(self) -> None:

@@ -1,6 +1,6 @@
 """The maths: how a model is split into fragments and tiles, and how tiles are merged.
 
-No I/O, no clock, no randomness, no decisions. What this package exports works without torch.
+No result depends on I/O, a clock or randomness. What this package exports works without torch.
 `tiles.py` says what a tile is, and `merge.py` what happens to it.
 """
 

@@ -27,16 +27,19 @@ import torch
 from torch import Tensor
 
 from atoll.tensors.settings import BITS, Codec
-from atoll.tensors.sizes import BLOCK_NUMEL, CODE_BYTES, SCALE_BYTES, encoded_bytes, num_blocks
+from atoll.tensors.sizes import (
+    BLOCK_NUMEL,
+    CODE_BYTES,
+    INT2_SPACING,
+    SCALE_BYTES,
+    SMALLEST_SCALE,
+    encoded_bytes,
+    num_blocks,
+)
 
 Payload = Tensor | bytes | bytearray | memoryview
 
 LARGEST_CODE: dict[Codec, int] = {"int8": 127, "int4": 7, "int2": 1}
-INT2_SPACING = 0.85
-"""The distance between int2's levels, as a share of a block's typical magnitude."""
-
-SMALLEST_SCALE = torch.finfo(torch.float32).tiny
-"""A smaller scale is set to zero, because some devices flush subnormal numbers to zero."""
 
 CHUNK_NUMEL = 1 << 18
 """Work on this many values at a time, so that they stay in the cache."""

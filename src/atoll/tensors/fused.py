@@ -1,8 +1,7 @@
-"""The kernels of `kernels.py` in numba: one pass over a tile, with the same bits as torch.
+"""The kernels of `kernels.py` in numba: one pass over the values, with the same bits as torch.
 
-Each kernel works on `ALIGN` values at a time, which stay in the processor's first cache. Files are
-passed as addresses, because their number varies from merge to merge. numba needs no compiler on the
-machine. It compiles the kernels when this module is first imported, and caches them on disk.
+The loops are in `fused_loops.py`. They don't hold the interpreter lock, and don't check bounds, so
+that is done here.
 """
 
 from __future__ import annotations
@@ -12,277 +11,75 @@ from typing import Any
 
 import numpy as np
 import torch
-from numba import carray, njit, types
-from numba.extending import intrinsic
 from torch import Tensor
 
-from atoll.tensors import kernels
-from atoll.tensors.codecs import INT2_SPACING, SMALLEST_SCALE
+from atoll.tensors import fused_loops, kernels
 from atoll.tensors.kernels import Rates, Term
 from atoll.tensors.settings import BITS
 from atoll.tensors.sizes import num_blocks
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN, HEADER_BYTES
 
-f32, i32, u32 = np.float32, np.int32, np.uint32
-TINY = f32(SMALLEST_SCALE)
-assert ALIGN == 256, "the loops below take two blocks of int4, or one of the other codecs"
+FUSED_DTYPES = (torch.bfloat16, torch.float32)
+"""numba has no fp16, so such weights are left to torch."""
 
 
 def code_squares(file: TileFile) -> Tensor:
     """See `Kernels`."""
-    bits = BITS[file.codec]
-    out = np.empty(num_blocks(file.codec, file.size), i32)
+    out = np.empty(num_blocks(file.codec, file.size), np.int32)
     codes = np.frombuffer(file.body, np.int8, offset=HEADER_BYTES + out.nbytes)
-    _code_squares(bits, codes.reshape(len(out), -1), out)
+    fused_loops.code_squares(BITS[file.codec], codes.reshape(len(out), -1), out)
     return torch.from_numpy(out)
 
 
 def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
     """See `Kernels`."""
-    assert not len(out) % ALIGN and not start % ALIGN
-    _add(out.numpy(), *_described(terms, start + len(out)), start)
+    fused_loops.add(out.numpy(), *_terms(terms, start, len(out)), start)
 
 
-def subtract_(out: Tensor, new: Tensor, old: Tensor, dtype: torch.dtype) -> None:
-    """See `Kernels`. Only bf16 is worth fusing. A NaN in `new` stays one if `out` is fp32."""
-    assert len(out) == len(new) == len(old), "the kernels don't check bounds"
-    if (out.dtype, new.dtype, dtype) == (torch.float32, torch.bfloat16, torch.bfloat16):
-        _subtract_from_bf16(out.numpy(), new.view(torch.uint16).numpy(), old.numpy())
-    elif (out.dtype, new.dtype, dtype) == (torch.bfloat16, torch.float32, torch.bfloat16):
-        _subtract_to_bf16(out.view(torch.uint16).numpy(), new.numpy(), old.numpy())
-    else:
-        kernels.subtract_(out, new, old, dtype)
-
-
-def encode_(values: Tensor, out: TileFile, start: int) -> None:
+def cut_(model: Tensor, published: Tensor, out: TileFile, start: int) -> None:
     """See `Kernels`."""
-    assert not len(values) % ALIGN and not start % ALIGN
-    if out.codec in ("bf16", "fp32"):  # `_to_bf16` would hide a NaN
-        out.arrays[0][start : start + len(values)] = values
-    else:
-        _encode(values.numpy(), _described([(out, 1.0)], start + len(values))[0][0], start)
+    if model.dtype not in FUSED_DTYPES:
+        kernels.cut_(model, published, out, start)
+        return
+    target = np.array(_file(out, start, len(published)))
+    fused_loops.cut(_weights(model, len(published)), published.numpy(), target, start)
+
+
+def install_(
+    out: Tensor, base: Tensor, terms: Sequence[Term], start: int, published: Tensor | None
+) -> None:
+    """See `Kernels`."""
+    if out.dtype not in FUSED_DTYPES:
+        kernels.install_(out, base, terms, start, published)
+        return
+    assert published is None or len(published) == len(base)
+    old = np.empty(0, np.float32) if published is None else published.numpy()
+    files, factors = _terms(terms, start, len(base))
+    fused_loops.install(_weights(out, len(base)), base.numpy(), files, factors, start, old)
 
 
 def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:
     """See `Kernels`."""
-    assert not span.start % ALIGN and not span.stop % ALIGN and span.stop <= len(owed) == out.size
-    state, target = owed.view(torch.uint16).numpy(), _described([(out, 1.0)], span.stop)[0][0]
-    _step(state, *_described(terms, span.stop), np.array(rates, f32), target, span.start, span.stop)
+    assert len(owed) == out.size
+    state, target = owed.view(torch.uint16).numpy(), np.array(_file(out, span.start, len(span)))
+    files, factors = _terms(terms, span.start, len(span))
+    in_fp32 = np.array(rates, np.float32)
+    fused_loops.step(state, files, factors, in_fp32, target, span.start, span.stop)
 
 
-def _described(terms: Sequence[Term], stop: int) -> tuple[Any, Any]:
-    """For each file its address, bits per value and number of values; and the factors."""
-    assert all(stop <= file.size for file, _ in terms), "the kernels don't check bounds"
-    files = [(f.raw.data_ptr() + HEADER_BYTES, BITS[f.codec], f.size) for f, _ in terms]
-    return np.array(files, np.int64).reshape(-1, 3), np.array([each for _, each in terms], f32)
+def _file(file: TileFile, start: int, numel: int) -> tuple[int, int, int]:
+    assert start + numel <= file.size
+    assert start % ALIGN == numel % ALIGN == 0
+    return file.raw.data_ptr() + HEADER_BYTES, BITS[file.codec], file.size
 
 
-@intrinsic
-def _pointer(_: Any, address: Any) -> Any:
-    def convert(context: Any, builder: Any, __: Any, arguments: Any) -> Any:
-        return builder.inttoptr(arguments[0], context.get_value_type(types.voidptr))
-
-    return types.voidptr(address), convert
+def _terms(terms: Sequence[Term], start: int, numel: int) -> tuple[Any, Any]:
+    files = np.array([_file(file, start, numel) for file, _ in terms], np.int64)
+    return files.reshape(-1, 3), np.array([factor for _, factor in terms], np.float32)
 
 
-_inline = njit(inline="always", error_model="numpy")
-
-
-def _kernel(signature: str) -> Any:
-    return njit(signature, nogil=True, cache=True, error_model="numpy")
-
-
-@_inline
-def _widened(half: Any) -> Any:
-    return u32(u32(half) << u32(16)).view(f32)
-
-
-@_inline
-def _to_bf16(value: Any) -> Any:
-    """Round to nearest even. NaN isn't kept, but can only follow from infinite values."""
-    raw = f32(value).view(u32)
-    return np.uint16(u32(raw + u32(0x7FFF) + (u32(raw >> u32(16)) & u32(1))) >> u32(16))
-
-
-@_inline
-def _blocks(file: Any, at: Any) -> Any:
-    """The scales and the codes of the `ALIGN` values from `at` on."""
-    address, bits, size = file[0], file[1], file[2]
-    block = 128 if bits == 4 else 256
-    scales = carray(_pointer(address + at // block * 4), ALIGN // block, f32)
-    codes = carray(_pointer(address + size // block * 4 + at * bits // 8), 32 * bits, np.int8)
-    return scales, codes
-
-
-@_inline
-def _two_bits(byte: Any, quarter: Any) -> Any:
-    """One of the four codes in a byte of int2."""
-    return i32(i32(i32(byte) << i32(30 - 2 * quarter)) >> 30)
-
-
-@_inline
-def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
-    for index in range(len(factors)):
-        file, factor = files[index], factors[index]
-        if file[1] == 4:
-            scales, codes = _blocks(file, at)
-            for block in range(2):
-                scale = scales[block] * factor
-                for j in range(64):
-                    both = i32(codes[64 * block + j])
-                    low, high = f32(i32(i32(both << 28) >> 28)), f32(i32(both >> 4))
-                    total[128 * block + j] += low * scale
-                    total[128 * block + 64 + j] += high * scale
-        elif file[1] == 2:
-            scales, codes = _blocks(file, at)
-            scale = scales[0] * factor
-            for quarter in range(4):
-                for j in range(64):
-                    total[64 * quarter + j] += f32(_two_bits(codes[j], quarter)) * scale
-        elif file[1] == 8:
-            scales, codes = _blocks(file, at)
-            scale = scales[0] * factor
-            for j in range(ALIGN):
-                total[j] += f32(codes[j]) * scale
-        elif file[1] == 16:
-            halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
-            for j in range(ALIGN):
-                total[j] += _widened(halves[j]) * factor
-        else:
-            values = carray(_pointer(file[0] + 4 * at), ALIGN, f32)
-            for j in range(ALIGN):
-                total[j] += values[j] * factor
-
-
-@_inline
-def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any) -> Any:
-    """Round a block to `codes`, and replace its values with what they decode to."""
-    top = i32(0)
-    for j in range(numel):  # as integers, the largest of the bit patterns may be found in any order
-        top = i32(max(top, i32(f32(values[first + j]).view(i32) & 0x7FFFFFFF)))
-    scale = i32(top).view(f32) / f32(largest_code)
-    scale = f32(0) if scale < TINY else scale
-    divisor = f32(np.inf) if scale == 0 else scale
-    for j in range(numel):
-        code = i32(np.rint(values[first + j] / divisor))
-        codes[first + j], values[first + j] = code, f32(code) * scale
-    return scale
-
-
-@_inline
-def _four_levels(values: Any, codes: Any) -> Any:
-    """Like `_quantise`, for a block of int2. See `codecs._four_levels`."""
-    fine_scale = _quantise(values, 0, ALIGN, 127, codes)
-    squares, magnitudes, low, high = i32(0), i32(0), i32(0), i32(0)
-    for j in range(ALIGN):
-        squares, magnitudes = i32(squares + codes[j] * codes[j]), i32(magnitudes + abs(codes[j]))
-        low, high = min(low, codes[j]), max(high, codes[j])
-    typical = f32(squares) / f32(magnitudes) if magnitudes else f32(1)
-    spacing = (-typical if high > -low else typical) * f32(INT2_SPACING)
-    products, code_squares = i32(0), i32(0)
-    for j in range(ALIGN):
-        code = min(i32(1), max(i32(-2), i32(np.rint(f32(codes[j]) / spacing))))
-        products, code_squares = i32(products + code * codes[j]), i32(code_squares + code * code)
-        codes[j] = code
-    scale = fine_scale * (f32(products) / (f32(code_squares) if code_squares else f32(1)))
-    scale = f32(0) if abs(scale) < TINY else scale
-    for j in range(ALIGN):
-        values[j] = f32(codes[j]) * scale
-    return scale
-
-
-@_inline
-def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
-    """Write values to a file, and replace them with what they decode to."""
-    if file[1] == 4:
-        scales, codes = _blocks(file, at)
-        for block in range(2):
-            scales[block] = _quantise(values, 128 * block, 128, 7, wide)
-            for j in range(64):
-                low, high = wide[128 * block + j], wide[128 * block + 64 + j]
-                codes[64 * block + j] = (low & 15) | (high << 4)
-    elif file[1] == 2:
-        scales, codes = _blocks(file, at)
-        scales[0] = _four_levels(values, wide)
-        for j in range(64):
-            first, second, third = wide[j] & 3, wide[64 + j] & 3, wide[128 + j] & 3
-            codes[j] = first | (second << 2) | (third << 4) | (wide[192 + j] << 6)
-    elif file[1] == 8:
-        scales, codes = _blocks(file, at)
-        scales[0] = _quantise(values, 0, ALIGN, 127, wide)
-        for j in range(ALIGN):
-            codes[j] = wide[j]
-    elif file[1] == 16:
-        halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
-        for j in range(ALIGN):
-            halves[j] = _to_bf16(values[j])
-            values[j] = _widened(halves[j])
-    else:
-        exact = carray(_pointer(file[0] + 4 * at), ALIGN, f32)
-        for j in range(ALIGN):
-            exact[j] = values[j]
-
-
-@_kernel("void(int64, int8[:, ::1], int32[::1])")
-def _code_squares(bits: int, codes: Any, out: Any) -> None:
-    for block in range(len(out)):
-        total = i32(0)
-        if bits == 4:
-            for j in range(64):
-                both = i32(codes[block, j])
-                low, high = i32(i32(both << 28) >> 28), i32(both >> 4)
-                total = i32(total + i32(low * low) + i32(high * high))
-        elif bits == 2:
-            for quarter in range(4):
-                for j in range(64):
-                    code = _two_bits(codes[block, j], quarter)
-                    total = i32(total + i32(code * code))
-        else:
-            for j in range(256):
-                total = i32(total + i32(codes[block, j]) * i32(codes[block, j]))
-        out[block] = total
-
-
-@_kernel("void(float32[::1], int64[:, ::1], float32[::1], int64)")
-def _add(out: Any, files: Any, factors: Any, start: int) -> None:
-    for first in range(0, len(out), ALIGN):
-        total = carray(_pointer(out.ctypes.data + 4 * first), ALIGN, f32)
-        _add_chunk(total, files, factors, start + first)
-
-
-@_kernel("void(float32[::1], uint16[::1], float32[::1])")
-def _subtract_from_bf16(out: Any, new: Any, old: Any) -> None:
-    for j in range(len(out)):
-        change = _widened(new[j]) - _widened(_to_bf16(old[j]))
-        out[j] = change if np.isnan(change) else _widened(_to_bf16(change))
-
-
-@_kernel("void(uint16[::1], float32[::1], float32[::1])")
-def _subtract_to_bf16(out: Any, new: Any, old: Any) -> None:
-    for j in range(len(out)):
-        out[j] = _to_bf16(_widened(_to_bf16(new[j])) - _widened(_to_bf16(old[j])))
-
-
-@_kernel("void(float32[::1], int64[::1], int64)")
-def _encode(values: Any, out: Any, start: int) -> None:
-    wide = np.empty(ALIGN, i32)
-    for first in range(0, len(values), ALIGN):
-        chunk = carray(_pointer(values.ctypes.data + 4 * first), ALIGN, f32)
-        _encode_chunk(chunk, out, start + first, wide)
-
-
-@_kernel("void(uint16[::1], int64[:, ::1], float32[::1], float32[::1], int64[::1], int64, int64)")
-def _step(owed: Any, files: Any, factors: Any, rates: Any, out: Any, start: int, stop: int) -> None:
-    now, paid, ever = rates[0], rates[1], rates[2]
-    work, due, wide = np.empty(ALIGN, f32), np.empty(ALIGN, f32), np.empty(ALIGN, i32)
-    for at in range(start, stop, ALIGN):
-        state = carray(_pointer(owed.ctypes.data + 2 * at), ALIGN, np.uint16)
-        work[:] = 0
-        _add_chunk(work, files, factors, at)
-        for j in range(ALIGN):
-            old = _widened(state[j])
-            work[j], due[j] = work[j] * now + old * paid, work[j] * ever + old
-        _encode_chunk(work, out, at, wide)
-        for j in range(ALIGN):
-            state[j] = _to_bf16(due[j] - work[j])
+def _weights(values: Tensor, numel: int) -> Any:
+    assert values.is_cpu and values.is_contiguous()
+    assert len(values) == numel and numel % ALIGN == 0
+    return np.array([values.data_ptr(), 8 * values.element_size(), numel])

@@ -2,16 +2,13 @@
 
 `fused.py` has the same ones for numba, several times as fast, and gives the same bits. That works
 because every multiplication and addition is rounded separately in fp32, in a fixed order. All other
-tensor work of a merge is built from these.
+tensor work of a merge, a cut or an install is built from these. `fastest.py` chooses between them.
 """
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
-import sys
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol, cast
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -56,12 +53,17 @@ class Kernels(Protocol):
     def add_(self, out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
         """Add each file's values from `start` on, times its factor, to `out`."""
 
-    def subtract_(self, out: Tensor, new: Tensor, old: Tensor, dtype: torch.dtype) -> None:
-        """Round `new` and the fp32 values `old` to `dtype`, and subtract them in that."""
-
-    def encode_(self, values: Tensor, out: TileFile, start: int) -> None:
-        """Write values to a file, from `start` on. This may overwrite them. If one isn't finite,
+    def cut_(self, model: Tensor, published: Tensor, out: TileFile, start: int) -> None:
+        """Round the `published` values to the model's dtype, subtract them from the model's in that
+        dtype, and write the result to a file from `start` on. If a value isn't finite,
         `out.is_finite` says so.
+        """
+
+    def install_(
+        self, out: Tensor, base: Tensor, terms: Sequence[Term], start: int, published: Tensor | None
+    ) -> None:
+        """Write `base` plus the terms to `out`. If `published` is given, round it to the dtype of
+        `out` too, and subtract it in that dtype.
         """
 
     def step_(
@@ -70,13 +72,6 @@ class Kernels(Protocol):
         """Take the outer step for a range of a tile. D is the sum of the terms. Updates the tile's
         `owed` (bf16), and writes the increment to `out`.
         """
-
-
-def kernels(fast: bool) -> Kernels:
-    """The reference, or with `fast` the fused kernels if numba is installed."""
-    if fast and importlib.util.find_spec("numba"):
-        return cast(Kernels, importlib.import_module("atoll.tensors.fused"))
-    return cast(Kernels, sys.modules[__name__])
 
 
 def code_squares(file: TileFile) -> Tensor:
@@ -94,17 +89,29 @@ def add_(out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
             chunk.add_(decode_range(codec, part, start + first, start + stop, factor))
 
 
-def subtract_(out: Tensor, new: Tensor, old: Tensor, dtype: torch.dtype) -> None:
+def cut_(model: Tensor, published: Tensor, out: TileFile, start: int) -> None:
     """See `Kernels`."""
-    if out.dtype == dtype:
-        torch.sub(new.to(dtype), old.to(dtype), out=out)
-    else:
-        out.copy_(new.to(dtype) - old.to(dtype))
+    arrays = out.arrays
+    for first, stop in chunk_bounds(len(model)):
+        work = change_of(model[first:stop], published[first:stop])
+        encode_range(out.codec, work, arrays, start + first)
 
 
-def encode_(values: Tensor, out: TileFile, start: int) -> None:
+def change_of(model: Tensor, published: Tensor) -> Tensor:
+    """The fp32 values that `cut_` encodes."""
+    return (model - published.to(model.dtype)).float()
+
+
+def install_(
+    out: Tensor, base: Tensor, terms: Sequence[Term], start: int, published: Tensor | None
+) -> None:
     """See `Kernels`."""
-    encode_range(out.codec, values, out.arrays, start)
+    for first, stop in chunk_bounds(len(out)):
+        new = base[first:stop].clone()
+        add_(new, terms, start + first)
+        out[first:stop] = new
+        if published is not None:
+            out[first:stop] -= published[first:stop].to(out.dtype)
 
 
 def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:

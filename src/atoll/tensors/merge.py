@@ -17,7 +17,7 @@ If a matrix is split over several fragments, each part is treated as a separate 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import fsum, inf
@@ -111,7 +111,12 @@ class MergedWork:
         """With `rda`: the factors that replace the coefficients, for each tensor."""
         self._whole: list[TileFile] = []
         """With `isotropic`: the result for each tile."""
-        pieces = {span.piece: None for tile in tiles for span in tile.spans}
+        self._spans: dict[Piece, list[tuple[int, int, TileSpan]]] = {}
+        """The spans of each piece, with the index of their tile, and their own index in that."""
+        for index, tile in enumerate(tiles):
+            for number, span in enumerate(tile.spans):
+                self._spans.setdefault(span.piece, []).append((index, number, span))
+        pieces = self._spans.keys()
         if rule == "rda":
             self._factors = {p: self._radial(p) for p in pieces if p.kind != "embedding"}
         elif rule == "isotropic" and (matrices := [p for p in pieces if p.kind == "matrix"]):
@@ -139,20 +144,13 @@ class MergedWork:
         factors = factors or [each.coefficient for each in self._works]
         return [(e.tiles[index].file, f) for e, f in zip(self._works, factors, strict=True) if f]
 
-    def _spans(self, piece: Piece) -> Iterator[tuple[int, int, TileSpan]]:
-        """The spans of a piece, each with the index of its tile, and its own index in that."""
-        for index, tile in enumerate(self._tiles):
-            yield from (
-                (index, n, span) for n, span in enumerate(tile.spans) if span.piece is piece
-            )
-
     def _radial(self, piece: Piece) -> list[float]:
         """The factors for which the sum of the contributions is their RDA.
 
         Guests keep their coefficient. Otherwise a guest could turn a tensor's direction with
         changes too small for `trust.py` to notice.
         """
-        spans, length, factors = list(self._spans(piece)), 0.0, []
+        spans, length, factors = self._spans[piece], 0.0, []
         for work in self._works:
             norm = fsum(work.tiles[index].squares[n] for index, n, _ in spans) ** 0.5
             counts = norm > 1e-30 and not work.is_guest
@@ -178,7 +176,7 @@ class MergedWork:
         if not all(file.is_finite() for file in files):
             return files  # `step_` refuses them
         for piece in matrices:
-            parts = [means[index][span.in_tile] for index, _, span in self._spans(piece)]
+            parts = [means[index][span.in_tile] for index, _, span in self._spans[piece]]
             whole, num_rows = torch.cat(parts), piece.row_stop - piece.row_start
             columns = piece.stacked_columns  # each matrix in a stack of experts is done separately
             for matrix in whole.view((num_rows, -1, columns) if columns else (1, num_rows, -1)):

@@ -98,8 +98,6 @@ MAX_ISOTROPIC_NUMEL = 250_000_000
 """Larger new models get `mean`. The cost of `isotropic` per value grows with a model's width: at
 this size a round takes about 6 processor seconds, and at 12 billion over 1,000
 (docs/decisions/0062)."""
-LARGE_NUMEL = 1 << 27
-"""From this many parameters on, mergers use the fused kernels if numba is installed."""
 LR_PER_SITE = 0.6
 """The mean of fewer sites is noisier, and the outer step amplifies that noise."""
 STEADY_STEPS = 1500

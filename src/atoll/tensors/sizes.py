@@ -15,6 +15,10 @@ BLOCK_NUMEL: dict[Codec, int] = {"fp32": 1, "bf16": 1, "int8": 256, "int4": 128,
 CODE_BYTES: dict[Codec, int] = {"int8": 256, "int4": 64, "int2": 64}
 """Size of one block, without its scale."""
 SCALE_BYTES = 4
+SMALLEST_SCALE = 2.0**-126
+"""A smaller scale is set to zero, because some devices flush subnormal numbers to zero."""
+INT2_SPACING = 0.85
+"""The distance between int2's levels, as a share of a block's typical magnitude."""
 MAX_ROOMS = 4
 """With this many buffers, a learner's jobs hardly ever wait for one."""
 LITTLE_BYTES = 32 << 20
@@ -22,8 +26,8 @@ LITTLE_BYTES = 32 << 20
 IN_TRANSIT = 1.5
 """How many encoded models a site holds at its peak (`benchmarks/large_island.py`)."""
 DISK_SHARE = 0.25
-"""The share of the free disk that a site's copy of the model may take. A trainer's checkpoint with
-Adam's state is three times as large."""
+"""The share of the free disk for what a run can do without: a site's copy of the model, or the
+snapshots for rollbacks. A trainer's checkpoint with Adam's state is three times such a copy."""
 
 
 def encoded_bytes(codec: Codec, numel: int) -> int:

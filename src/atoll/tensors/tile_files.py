@@ -110,5 +110,9 @@ def checksum(tile: Tile, values: Tensor) -> int:
     """The sum of the values' bit patterns, modulo 2^32. It notices any flipped bit, costs a tenth
     of a sha256, and the sums of a fragment's arrays add up to that of the fragment.
     """
-    bits = values.view(torch.int32)
-    return sum(int(bits[span.in_tile].sum(dtype=torch.int32)) for span in tile.spans) % 2**32
+    return sum(sum_of_bits(values[span.in_tile]) for span in tile.spans) % 2**32
+
+
+def sum_of_bits(values: Tensor) -> int:
+    """The `checksum` of some fp32 values. numpy adds them faster than torch."""
+    return int(np.add.reduce(values.numpy().view(np.uint32), dtype=np.uint32))

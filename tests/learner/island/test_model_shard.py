@@ -16,9 +16,9 @@ from torch import Tensor
 from atoll.learner.island import shard
 from atoll.learner.island.division import Box, Division, Slice
 from atoll.learner.island.shard import ModelShard, NotFiniteError, portion_of, put_together
-from atoll.tensors import Layout, TensorSpec
+from atoll.tensors import Layout, TensorSpec, kernels
 from atoll.tensors.flat import gather, scatter_
-from atoll.tensors.kernels import kernels
+from atoll.tensors.kernels import Kernels
 from atoll.tensors.published import TileUpdate
 from atoll.tensors.settings import CODECS, Codec
 from atoll.tensors.tile_files import TileFile, checksum, packed
@@ -54,7 +54,7 @@ def boxes_of(shape: tuple[int, ...], how: str, size: int) -> list[Box]:
 class Island:
     """The shards of all processes, and a model of one fragment."""
 
-    def __init__(self, hows: list[str], size: int, dtype: torch.dtype, fast: bool = False):
+    def __init__(self, hows: list[str], size: int, dtype: torch.dtype, use: Kernels = kernels):
         specs = [TensorSpec(f"t{n}", shape, "matrix") for n, shape in enumerate(SHAPES)]
         specs.append(TensorSpec("variance", (9,), "vector", is_buffer=True))
         self.layout = replace(Layout.from_specs(specs, 1), tile_numel=2048)
@@ -62,10 +62,9 @@ class Island:
         parts = {e.name: boxes_of(e.shape, how, size) for e, how in zip(specs, hows, strict=True)}
         self.boxes = [{name: each[rank] for name, each in parts.items()} for rank in range(size)]
         division = Division(self.layout, self.boxes)
+        dtypes = {each.name: dtype for each in specs}
         with mock.patch.object(shard, "WINDOW_NUMEL", 768):
-            self.shards = [
-                ModelShard(division.portions(rank), kernels(fast)) for rank in range(size)
-            ]
+            self.shards = [ModelShard(division.portions(rank), dtypes, use) for rank in range(size)]
         self.slices = list(division.of_fragment(0))
         self.model = {each.name: torch.zeros(each.shape, dtype=dtype) for each in specs}
 
@@ -131,10 +130,13 @@ def test_any_sharding_follows_the_formulas_exactly(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("codec", CODECS)
-def test_fused_kernels_give_the_same_bits(codec: Codec) -> None:
-    island = Island([*HOWS, "rows"], 4, torch.bfloat16, fast=True)
-    follow_the_formulas(island, codec, torch.bfloat16)
+def test_fused_kernels_give_the_same_bits(codec: Codec, dtype: torch.dtype) -> None:
+    from atoll.tensors import fused
+
+    island = Island([*HOWS, "rows"], 4, dtype, fused)
+    follow_the_formulas(island, codec, dtype)
     island.model["t1"][3, 3] = torch.nan
     with pytest.raises(NotFiniteError, match="t1 has"):
         island.cut(codec)

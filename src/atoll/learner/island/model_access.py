@@ -62,7 +62,7 @@ class ModelAccess:
         """Each fragment's slices of which this process has a copy."""
         self.slices = [[e for e in each if e.owner == ranks.rank] for each in self._copied]
         """Those that it owns."""
-        self._dtypes = {name: tensor.dtype for name, tensor in weights.items()}
+        self.dtypes = {name: tensor.dtype for name, tensor in weights.items()}
         numels = Counter[torch.device]()
         for tensor in weights.values():
             numels[tensor.device] += tensor.numel()
@@ -153,13 +153,13 @@ class ModelAccess:
         if fragment not in room.views:
             views = {}
             for each, at in zip(self.slices[fragment], self._offsets(fragment), strict=False):
-                dtype = self._dtypes[each.name]
+                dtype = self.dtypes[each.name]
                 views[each] = room.raw[at : at + each.numel * dtype.itemsize].view(dtype)
             room.views[fragment] = views
         return room.views[fragment]
 
     def _offsets(self, fragment: int) -> list[int]:
-        sizes = (each.numel * self._dtypes[each.name].itemsize for each in self.slices[fragment])
+        sizes = (each.numel * self.dtypes[each.name].itemsize for each in self.slices[fragment])
         return [0, *accumulate(-(-size // 16) * 16 for size in sizes)]
 
     # ------------------------------------------------------------ in the training thread

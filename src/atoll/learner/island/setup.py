@@ -21,9 +21,8 @@ from atoll.learner.island.shard import ModelShard
 from atoll.learner.island.weights import Weights
 from atoll.merger.machine import free_disk_bytes, free_memory_bytes
 from atoll.tensors import Layout
-from atoll.tensors.kernels import kernels
+from atoll.tensors.fastest import FASTEST
 from atoll.tensors.published import Version
-from atoll.tensors.settings import LARGE_NUMEL
 from atoll.tensors.sizes import DISK_SHARE, Needs, process_needs
 
 NO_COPY = (
@@ -40,11 +39,9 @@ def jobs_for(
     mailbox: Mailbox,
     run_id: str = "",
     folder: Path | None = None,
-    params: int = 0,
 ) -> Jobs:
     """This process's `Jobs`, not started yet. Its shard is saved in `folder`, if there is room.
     All processes call this together, and all raise JoinError if one has too little memory.
-    `params` is the model's size if the layout is only a sample of it.
     """
     own = ranks.agreed(lambda: msgspec.to_builtins({name: weights.box(name) for name in weights}))
     boxes = msgspec.convert(ranks.exchange(own), list[dict[str, Box]])
@@ -52,8 +49,9 @@ def jobs_for(
     if isinstance(ranks, Ranks):
         ranks.form_teams(division.teams, weights.given.values())
     model, portions = ModelAccess(division, weights, ranks), division.portions(ranks.rank)
+    num_owned = sum(portion.size for portion in chain.from_iterable(portions))
     needs = process_needs(
-        num_owned=sum(portion.size for portion in chain.from_iterable(portions)),
+        num_owned=num_owned,
         own_bytes=sum(model.own_bytes),
         room_bytes=model.room_bytes,
         num_held=model.num_held,
@@ -70,7 +68,8 @@ def jobs_for(
         if ranks.is_first:
             log.warning(NO_COPY, next(filter(None, reasons)))
         folder = None
-    shard = ModelShard(portions, kernels(fast=max(params, layout.numel) >= LARGE_NUMEL))
+    FASTEST.expect(num_owned)
+    shard = ModelShard(portions, model.dtypes, FASTEST)
     saved = SavedShard(
         folder,
         about_shard(run_id, division, ranks.rank),

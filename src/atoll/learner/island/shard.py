@@ -30,19 +30,21 @@ from torch import Tensor
 
 from atoll.learner.island.devices import HOST
 from atoll.learner.island.division import Placed, Portion, Slice
-from atoll.tensors.codecs import decode_range
-from atoll.tensors.kernels import Kernels
+from atoll.tensors.codecs import decode_range, encode_range
+from atoll.tensors.kernels import Kernels, change_of
 from atoll.tensors.published import TileUpdate
 from atoll.tensors.raw_bytes import private_floats
 from atoll.tensors.settings import Codec
-from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tile_files import TileFile, sum_of_bits
 from atoll.tensors.tiles import ALIGN, Tile
 
-WINDOW_NUMEL = 1 << 18
-"""The arithmetic is done on this many values at a time, so that they stay in the cache."""
+WINDOW_NUMEL = 1 << 20
+"""A kernel gets this many values at a time: few enough for the cache, and enough that the Python
+between two calls hardly counts."""
 
 Staging = Mapping[Slice, Tensor]
 """Flat memory for each slice of a fragment, in the dtype of its tensor, on any device."""
+Dtypes = Mapping[str, torch.dtype]
 
 
 class Encoded(NamedTuple):
@@ -66,16 +68,23 @@ class _Overlap:
 
 
 class _Window(NamedTuple):
-    """Some blocks of a portion."""
+    """Some blocks of a portion, whose tensors have the same dtype in the model."""
 
     at: slice
+    dtype: torch.dtype
     overlaps: list[_Overlap]
+
+    @property
+    def is_one_slice(self) -> bool:
+        """Whether one slice has all its values, as is usual. Then they needn't be copied."""
+        there = self.overlaps[0].there
+        return bool(there.stop - there.start == self.at.stop - self.at.start)
 
 
 class ModelShard:
     """One process's shard of each fragment. Different threads may use different fragments."""
 
-    def __init__(self, portions: Sequence[Sequence[Portion]], use: Kernels):
+    def __init__(self, portions: Sequence[Sequence[Portion]], dtypes: Dtypes, use: Kernels):
         self.portions, self._use = portions, use
         sizes = [[each.size for each in of_fragment] for of_fragment in portions]
         self.values = [private_floats(sum(each)) for each in sizes]
@@ -83,7 +92,9 @@ class ModelShard:
         self._values = [
             flat.split_with_sizes(each) for flat, each in zip(self.values, sizes, strict=True)
         ]
-        self._windows = [[_windows_of(each) for each in of_fragment] for of_fragment in portions]
+        self._windows = [
+            [_windows_of(portion, dtypes) for portion in of_fragment] for of_fragment in portions
+        ]
 
     def _each(self, fragment: int) -> Iterator[tuple[Portion, Tensor, list[_Window]]]:
         lists = self.portions[fragment], self._values[fragment], self._windows[fragment]
@@ -97,28 +108,24 @@ class ModelShard:
         """
         found = []
         for portion, values, windows in self._each(fragment):
-            dtypes = {copied[each.slice].dtype for each in portion.placed}
-            exact: Codec = "bf16" if dtypes == {torch.bfloat16} else "fp32"
+            is_bf16 = all(window.dtype == torch.bfloat16 for window in windows)
+            exact: Codec = "bf16" if is_bf16 else "fp32"
             file = TileFile.empty(portion.tile.codec(codec) if codec else exact, portion.size)
-            shared = _empty(len(portion.shared) * ALIGN).view(-1, ALIGN)
-            for at, overlaps in windows:
-                work, published = _empty(at.stop - at.start), values[at]
-                if sum(each.there.stop - each.there.start for each in overlaps) < len(work):
-                    work.zero_()
-                for overlap in overlaps:
-                    now, old = copied[overlap.of][overlap.there].to(HOST), published[overlap.here]
-                    with _writing(work, overlap.here) as out:
-                        if codec is None:
-                            out.copy_(old if of_shard else now)
-                        elif portion.tile.is_buffer:  # a bf16 model only has a rounded copy
-                            out.copy_(torch.where(now == old.to(now.dtype), old, now))
-                        else:
-                            self._use.subtract_(out, now, old, now.dtype)
+            shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
+            for window in windows:
+                published, start = values[window.at], window.at.start
+                model = _gathered(window, copied, published)
+                if codec is not None and not portion.tile.is_buffer:
+                    self._use.cut_(model, published, file, start)
+                    if len(shared):
+                        _keep_shared(portion, start, change_of(model, published), shared)
+                    continue
+                if codec is not None:  # a bf16 model only has a rounded copy of a buffer
+                    model = torch.where(model == published.to(model.dtype), published, model)
+                own = _only_own(window, published if of_shard else model)
+                encode_range(file.codec, own, file.arrays, start)
                 if len(shared):
-                    blocks = portion.shared - at.start // ALIGN
-                    inside = (blocks >= 0) & (blocks < len(work) // ALIGN)
-                    shared[inside] = work.view(-1, ALIGN)[blocks[inside]]
-                self._use.encode_(work, file, at.start)
+                    _keep_shared(portion, start, own.float(), shared)
             if not file.is_finite():
                 names = (each.slice.name for each in portion.placed if _is_bad(copied[each.slice]))
                 raise NotFiniteError(f"{next(names, 'a tensor')} has infinite or NaN values")
@@ -140,17 +147,11 @@ class ModelShard:
             terms = [(step, 1.0) for step in steps]
             if adds and accepted:
                 terms.append((accepted[number], -scale))
-            for at, overlaps in windows:
-                published = values[at]
-                new = (published if full is None else _decoded(full, at)).clone()
-                self._use.add_(new, terms, at.start)
-                for overlap in overlaps:
-                    with _writing(out[overlap.of], overlap.there) as target:
-                        if adds:
-                            old = published[overlap.here]
-                            self._use.subtract_(target, new[overlap.here], old, target.dtype)
-                        else:
-                            target.copy_(new[overlap.here])
+            for window in windows:
+                at, published = window.at, values[window.at]
+                base = published if full is None else _decoded(full, at)
+                with _scattering(window, out) as target:
+                    self._use.install_(target, base, terms, at.start, published if adds else None)
 
     def advance(self, fragment: int, updates: list[TileUpdate]) -> int:
         """Become the next version. Returns this process's part of its `tile_files.checksum`.
@@ -160,11 +161,10 @@ class ModelShard:
         total = 0
         for _, values, windows in self._each(fragment):
             full, steps = updates.pop(0)
-            for at, overlaps in windows:
+            for at, _, overlaps in windows:
                 window = values[at] if full is None else values[at].copy_(_decoded(full, at))
                 self._use.add_(window, [(step, 1.0) for step in steps], at.start)
-                bits = window.view(torch.int32)
-                total += sum(int(bits[overlap.here].sum(dtype=torch.int32)) for overlap in overlaps)
+                total += sum(sum_of_bits(window[overlap.here]) for overlap in overlaps)
         return total % 2**32
 
     def slices(self, fragment: int) -> Iterator[tuple[Slice, Tensor]]:
@@ -215,16 +215,18 @@ def by_block(file: TileFile) -> list[Tensor]:
     return [array.view(file.size // ALIGN, -1) for array in file.arrays]
 
 
-def _windows_of(portion: Portion) -> list[_Window]:
+def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
     """Large slices are split, and small ones share a window."""
     windows: list[_Window] = []
     for each in portion.placed:
+        dtype = dtypes[each.slice.name]
         for start, stop in _bounds(each):
             end = -(-stop // ALIGN) * ALIGN
-            if not windows or end - windows[-1].at.start > WINDOW_NUMEL:
-                windows.append(_Window(slice(start // ALIGN * ALIGN, end), []))
+            last = windows[-1] if windows else None
+            if last is None or last.dtype != dtype or end - last.at.start > WINDOW_NUMEL:
+                windows.append(_Window(slice(start // ALIGN * ALIGN, end), dtype, []))
             first, overlaps = windows[-1].at.start, windows[-1].overlaps
-            windows[-1] = _Window(slice(first, end), overlaps)
+            windows[-1] = _Window(slice(first, end), dtype, overlaps)
             here: slice | Tensor = slice(start - first, stop - first)
             there = slice(start - each.at, stop - each.at)
             if each.mask is not None:
@@ -241,18 +243,45 @@ def _bounds(placed: Placed) -> Iterator[tuple[int, int]]:
         yield max(start, placed.at), min(start + WINDOW_NUMEL, stop)
 
 
+def _gathered(window: _Window, copied: Staging, published: Tensor) -> Tensor:
+    """The model's values in a window, on the host. Those of other processes are unchanged."""
+    if window.is_one_slice:
+        (overlap,) = window.overlaps
+        return copied[overlap.of][overlap.there].to(HOST)
+    model = published.to(window.dtype, copy=True)
+    for overlap in window.overlaps:
+        model[overlap.here] = copied[overlap.of][overlap.there].to(HOST)
+    return model
+
+
 @contextmanager
-def _writing(tensor: Tensor, at: slice | Tensor) -> Iterator[Tensor]:
-    """Host memory for some values of a tensor: a view if possible, or else it is copied there."""
-    if isinstance(at, slice) and tensor.is_cpu:
-        yield tensor[at]
+def _scattering(window: _Window, out: Staging) -> Iterator[Tensor]:
+    """Host memory for a window: a view of `out` if possible, or else it is copied there."""
+    first = window.overlaps[0]
+    if window.is_one_slice and out[first.of].is_cpu:
+        yield out[first.of][first.there]
         return
-    numel = at.stop - at.start if isinstance(at, slice) else len(at)
-    yield (values := torch.empty(numel, dtype=tensor.dtype, device=HOST))
-    if isinstance(at, slice):
-        tensor[at].copy_(values)
-    else:
-        tensor[at] = values
+    values = torch.empty(window.at.stop - window.at.start, dtype=window.dtype, device=HOST)
+    yield values
+    for overlap in window.overlaps:
+        out[overlap.of][overlap.there].copy_(values[overlap.here])
+
+
+def _only_own(window: _Window, values: Tensor) -> Tensor:
+    """A window's values, with zeros in place of those of other processes."""
+    if window.is_one_slice:
+        return values
+    own = torch.zeros_like(values)
+    for overlap in window.overlaps:
+        own[overlap.here] = values[overlap.here]
+    return own
+
+
+def _keep_shared(portion: Portion, start: int, values: Tensor, shared: Tensor) -> None:
+    """Copy the blocks that have several owners from a window's values to `shared`."""
+    blocks = portion.shared - start // ALIGN
+    inside = (blocks >= 0) & (blocks < len(values) // ALIGN)
+    shared[inside] = values.view(-1, ALIGN)[blocks[inside]]
 
 
 def _decoded(file: TileFile, at: slice) -> Tensor:
@@ -261,8 +290,3 @@ def _decoded(file: TileFile, at: slice) -> Tensor:
 
 def _is_bad(values: Tensor) -> bool:
     return not bool(values.to(HOST).isfinite().all())
-
-
-def _empty(numel: int) -> Tensor:
-    """Host memory for fp32 values, whatever the script's default dtype and device are."""
-    return torch.empty(numel, dtype=torch.float32, device=HOST)

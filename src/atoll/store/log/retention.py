@@ -11,7 +11,7 @@ the last two are the only way back.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -19,10 +19,11 @@ import msgspec
 
 from atoll.store.interface import Blobs
 from atoll.store.log import LogDamaged
-from atoll.store.log.chain import VERSIONS, place_of
+from atoll.store.log.chain import VERSIONS, Chain, place_of
 from atoll.store.log.entries import entry_name, number_in
 from atoll.store.log.reader import LOG
 from atoll.store.log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, snapshot_name
+from atoll.tensors.sizes import DISK_SHARE
 
 KEEP_LAST = 2
 """How many of the newest snapshots to keep, along with the log from the oldest of them onwards."""
@@ -55,6 +56,27 @@ class Retention:
             return ""
         before, now = (self.num_permanent * each // self.budget for each in (spent_before, spent))
         return f"{now / self.num_permanent:.0%}" if now > before else ""
+
+
+def beyond_share(
+    blobs: Blobs, kept: Sequence[Kept], chains: Mapping[int, Chain], free_bytes: int
+) -> list[Kept]:
+    """The oldest permanent snapshots that have to go, so that the others take at most `DISK_SHARE`
+    of the space that would be free without them. Files that the `chains` need don't count.
+    """
+    needed, sizes = _file_sizes(chains), dict[str, int]()
+    totals: dict[Kept, int] = {}  # the bytes of each snapshot together with all newer ones
+    for permanent in reversed([each for each in kept if each.mark]):
+        with suppress(LogDamaged):  # its files aren't kept
+            snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
+            sizes |= _file_sizes(snapshot.chains) if snapshot else {}
+        totals[permanent] = sum(size for name, size in sizes.items() if name not in needed)
+    allowed_bytes = DISK_SHARE * (free_bytes + max(totals.values(), default=0))
+    return [each for each in kept if totals.get(each, 0) > allowed_bytes]
+
+
+def _file_sizes(chains: Mapping[int, Chain]) -> dict[str, int]:
+    return {each.name: each.num_bytes for chain in chains.values() for each in chain.needed}
 
 
 def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:

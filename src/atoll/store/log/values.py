@@ -14,7 +14,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import fsum
 
 import torch
@@ -35,7 +35,7 @@ from atoll.store.log.chain import (
     version_digest,
 )
 from atoll.tensors.codecs import as_uint8
-from atoll.tensors.kernels import Kernels, kernels
+from atoll.tensors.fastest import FASTEST
 from atoll.tensors.merge import Measured, measured
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.raw_bytes import byte_view
@@ -47,6 +47,9 @@ Kept = dict[int, tuple[Version, TileUpdate]]
 """The tiles of a download that have arrived, each with the version that it leads to."""
 Get = Callable[[str, int], Body | None]
 """Reads a file of at most this many bytes, like `Blobs.get`."""
+
+STEPS_AT_ONCE = 8
+"""How many steps are added in one pass over a tile. In int4 they are as large as its values."""
 
 log = logging.getLogger("atoll.store")
 
@@ -61,7 +64,6 @@ class TileReader:
 
     get: Get
     tiles: Sequence[Tile]
-    use: Kernels = field(default_factory=lambda: kernels(fast=False))
 
     def file(self, stored: Stored, tile: Tile) -> TileFile:
         """One file of a version, restored from its spare if necessary."""
@@ -97,8 +99,9 @@ class TileReader:
         if tile.is_buffer or not steps:
             return self.file(chain.newest if steps else full, tile).values()
         values = self.file(full, tile).values()
-        for step in self.files(steps, tile):
-            self.use.add_(values, [(step, 1.0)])
+        for first in range(0, len(steps), STEPS_AT_ONCE):
+            files = self.files(steps[first : first + STEPS_AT_ONCE], tile)
+            FASTEST.add_(values, [(file, 1.0) for file in files])
         return values
 
     def files(self, steps: Sequence[Stored], tile: Tile) -> Iterator[TileFile]:
@@ -231,8 +234,8 @@ class Spare:
 class TileWriter:
     """Writes one merger's tiles of a version, from any threads. Raises StoreError."""
 
-    def __init__(self, blobs: Blobs, name: str, use: Kernels) -> None:
-        self._blobs, self._name, self._use = blobs, name, use
+    def __init__(self, blobs: Blobs, name: str) -> None:
+        self._blobs, self._name = blobs, name
         self._spare, self._lock = Spare(), threading.Lock()
         self._saved: dict[int, Saved] = {}
         self.steps: dict[str, TileFile] = {}
@@ -258,7 +261,7 @@ class TileWriter:
         values = file.values()
         bounds = ((span.piece.name, *values[span.in_tile].aminmax()) for span in tile.spans)
         varied = tuple(name for name, low, high in bounds if is_varied(float(low), float(high)))
-        self._note(tile, measured(self._use, tile, file), checksum(tile, values), varied)
+        self._note(tile, measured(FASTEST, tile, file), checksum(tile, values), varied)
 
     def _create(self, name: str, body: memoryview) -> None:
         # After a part of the log was lost, the next owner uses the same names as the lost one.
@@ -283,7 +286,7 @@ def write_full(
     blobs: Blobs, name: str, tiles: Sequence[Tile], values_of: Callable[[Tile], Tensor]
 ) -> Saved:
     """Write a full copy of a fragment without any mergers."""
-    writer = TileWriter(blobs, name, kernels(fast=False))
+    writer = TileWriter(blobs, name)
     for tile in tiles:
         writer.full(tile, TileFile.exact(values_of(tile)))
     return writer.finish(0)

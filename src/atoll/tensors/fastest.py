@@ -1,0 +1,148 @@
+"""Chooses between torch's kernels and the fused ones, by how much work a process has.
+
+Both give the same bits, so a process can change over at any time, and never waits for numba:
+
+    little work   torch's kernels. The fused ones would take a second and 100 MB to load
+    much work     still torch's, while a child process fills numba's cache. On a machine's first
+                  run, that means compiling for some seconds
+    then          the fused kernels. If the child has failed, torch's stay, with a warning
+
+A thread can't do the child's part: numba compiles in Python, and would take the interpreter lock
+from the training thread. And a broken numba could crash the process.
+"""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Sequence
+from typing import cast
+
+from torch import Tensor
+
+from atoll.tensors import kernels
+from atoll.tensors.kernels import Kernels, Rates, Term
+from atoll.tensors.tile_files import TileFile
+
+BUSY_NUMEL, PERIOD_S = 1 << 28, 60.0
+"""Much work is this many values in this time. They take torch about a second."""
+PASSES_PER_ROUND = 4
+"""A round passes every parameter through the kernels at least this often."""
+COMPILE = [sys.executable, "-P", "-m", "atoll.tensors.precompile"]
+TROUBLE = (
+    "numba doesn't work here, so merging and coding take several times as long: {}. Repair it with "
+    "pip install --upgrade numba, or set NUMBA_CACHE_DIR to a folder that it can write to"
+)
+
+log = logging.getLogger("atoll.kernels")
+
+
+class FastestKernels:
+    """See `Kernels`. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self.trouble = ""
+        """Why the fused kernels can't be used; empty if nothing is known against them."""
+        self._fused: Kernels | None = None
+        self._child: _Compiler | None = None
+        self._period_began_s, self._numel = time.monotonic(), 0
+        self._lock = threading.RLock()
+        # A loader's worker that is forked in the middle of an import could never import numba.
+        lock = self._lock
+        os.register_at_fork(
+            before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
+        )
+
+    def expect(self, num_parameters: int) -> None:
+        """Count a first round in advance, so that a large model's kernels are ready for it."""
+        self._chosen(PASSES_PER_ROUND * num_parameters)
+
+    def settle(self) -> None:
+        """If the fused kernels are on their way, wait for them. This is for measurements."""
+        if self._child is not None:
+            self._child.process.wait()
+            self._chosen(0)
+
+    def code_squares(self, file: TileFile) -> Tensor:
+        """See `Kernels`."""
+        return self._chosen(file.size).code_squares(file)
+
+    def add_(self, out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
+        """See `Kernels`."""
+        self._chosen(len(out) * len(terms)).add_(out, terms, start)
+
+    def cut_(self, model: Tensor, published: Tensor, out: TileFile, start: int) -> None:
+        """See `Kernels`."""
+        self._chosen(len(model)).cut_(model, published, out, start)
+
+    def install_(
+        self, out: Tensor, base: Tensor, terms: Sequence[Term], start: int, published: Tensor | None
+    ) -> None:
+        """See `Kernels`."""
+        self._chosen(len(out) * len(terms)).install_(out, base, terms, start, published)
+
+    def step_(
+        self, owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
+    ) -> None:
+        """See `Kernels`."""
+        self._chosen(len(span) * (1 + len(terms))).step_(owed, terms, rates, out, span)
+
+    def _chosen(self, numel: int) -> Kernels:
+        """The kernels for a call with this many values."""
+        if self._fused is None and not self.trouble:
+            with self._lock:
+                try:
+                    self._move_on(numel)
+                except (OSError, ImportError, RuntimeError) as error:
+                    self.trouble, self._child = TROUBLE.format(error), None
+                    log.warning("%s", self.trouble)
+        return self._fused or cast(Kernels, kernels)
+
+    def _move_on(self, numel: int) -> None:
+        if self._fused is not None or self.trouble:
+            return  # another thread was quicker
+        if self._child is None:
+            if time.monotonic() > self._period_began_s + PERIOD_S:
+                self._period_began_s, self._numel = time.monotonic(), 0
+            self._numel += numel
+            if self._numel >= BUSY_NUMEL:
+                self._child = _Compiler()
+        elif self._child.has_succeeded():
+            self._fused = cast(Kernels, importlib.import_module("atoll.tensors.fused"))
+            self._child = None
+
+
+class _Compiler:
+    """The child process. It exits when its input is closed, so it never outlives this one."""
+
+    def __init__(self) -> None:
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115  # a pipe could fill up
+        self.process = subprocess.Popen(
+            COMPILE,
+            stdin=subprocess.PIPE,
+            stdout=self._output,
+            stderr=self._output,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+            process_group=0,  # a scheduler's warning signal is for the trainer
+        )
+
+    def has_succeeded(self) -> bool:
+        """False while it runs. Raises RuntimeError if it has failed."""
+        if self.process.poll() is None:
+            return False
+        with self.process, self._output:
+            self._output.seek(0)
+            lines = self._output.read().decode(errors="replace").strip().splitlines()
+        if self.process.returncode != 0:
+            raise RuntimeError(lines[-1] if lines else f"exit code {self.process.returncode}")
+        return True
+
+
+FASTEST = FastestKernels()
+"""One for the process, like the import that it makes."""

@@ -1,0 +1,261 @@
+"""The loops of `fused.py`. Importing this module compiles them, or reads them from numba's cache.
+
+Each loop works on `ALIGN` values at a time, which stay in the processor's first cache. A file is
+passed as its address, bits per value and number of values, because the number of files varies from
+merge to merge. A model's values are passed like a file in bf16 or fp32.
+
+It doesn't import torch, so that `fastest.py` can cheaply run it in a process of its own.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numba import carray, config, njit, types
+from numba.extending import intrinsic
+
+from atoll.tensors.sizes import INT2_SPACING, SMALLEST_SCALE
+from atoll.tensors.tiles import ALIGN
+
+if config.DISABLE_JIT:
+    raise ImportError("NUMBA_DISABLE_JIT is set")
+
+f32, i32, u32 = np.float32, np.int32, np.uint32
+TINY, BF16_NAN = f32(SMALLEST_SCALE), np.uint16(0x7FC0)
+assert ALIGN == 256, "the loops below take two blocks of int4, or one of the other codecs"
+
+
+@intrinsic
+def _pointer(_: Any, address: Any) -> Any:
+    def convert(context: Any, builder: Any, __: Any, arguments: Any) -> Any:
+        return builder.inttoptr(arguments[0], context.get_value_type(types.voidptr))
+
+    return types.voidptr(address), convert
+
+
+_inline = njit(inline="always", error_model="numpy")
+
+
+def _kernel(signature: str) -> Any:
+    return njit(signature, nogil=True, cache=True, error_model="numpy")
+
+
+@_inline
+def _widened(half: Any) -> Any:
+    return u32(u32(half) << u32(16)).view(f32)
+
+
+@_inline
+def _to_bf16(value: Any) -> Any:
+    """Round to nearest even. A NaN only stays one if it came from bf16 or from arithmetic."""
+    raw = f32(value).view(u32)
+    return np.uint16(u32(raw + u32(0x7FFF) + (u32(raw >> u32(16)) & u32(1))) >> u32(16))
+
+
+@_inline
+def _rounded(value: Any) -> Any:
+    return _widened(_to_bf16(value))
+
+
+@_inline
+def _blocks(file: Any, at: Any) -> Any:
+    """The scales and the codes of the `ALIGN` values from `at` on."""
+    address, bits, size = file[0], file[1], file[2]
+    block = 128 if bits == 4 else 256
+    scales = carray(_pointer(address + at // block * 4), ALIGN // block, f32)
+    codes = carray(_pointer(address + size // block * 4 + at * bits // 8), 32 * bits, np.int8)
+    return scales, codes
+
+
+@_inline
+def _two_bits(byte: Any, quarter: Any) -> Any:
+    """One of the four codes in a byte of int2."""
+    return i32(i32(i32(byte) << i32(30 - 2 * quarter)) >> 30)
+
+
+@_inline
+def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
+    for index in range(len(factors)):
+        file, factor = files[index], factors[index]
+        if file[1] == 4:
+            scales, codes = _blocks(file, at)
+            for block in range(2):
+                scale = scales[block] * factor
+                for j in range(64):
+                    both = i32(codes[64 * block + j])
+                    low, high = f32(i32(i32(both << 28) >> 28)), f32(i32(both >> 4))
+                    total[128 * block + j] += low * scale
+                    total[128 * block + 64 + j] += high * scale
+        elif file[1] == 2:
+            scales, codes = _blocks(file, at)
+            scale = scales[0] * factor
+            for quarter in range(4):
+                for j in range(64):
+                    total[64 * quarter + j] += f32(_two_bits(codes[j], quarter)) * scale
+        elif file[1] == 8:
+            scales, codes = _blocks(file, at)
+            scale = scales[0] * factor
+            for j in range(ALIGN):
+                total[j] += f32(codes[j]) * scale
+        elif file[1] == 16:
+            halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
+            for j in range(ALIGN):
+                total[j] += _widened(halves[j]) * factor
+        else:
+            values = carray(_pointer(file[0] + 4 * at), ALIGN, f32)
+            for j in range(ALIGN):
+                total[j] += values[j] * factor
+
+
+@_inline
+def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any) -> Any:
+    """Round a block to `codes`, and replace its values with what they decode to."""
+    top = i32(0)
+    for j in range(numel):  # as integers, the largest of the bit patterns may be found in any order
+        top = i32(max(top, i32(f32(values[first + j]).view(i32) & 0x7FFFFFFF)))
+    scale = i32(top).view(f32) / f32(largest_code)
+    scale = f32(0) if scale < TINY else scale
+    divisor = f32(np.inf) if scale == 0 else scale
+    for j in range(numel):
+        code = i32(np.rint(values[first + j] / divisor))
+        codes[first + j], values[first + j] = code, f32(code) * scale
+    return scale
+
+
+@_inline
+def _four_levels(values: Any, codes: Any) -> Any:
+    """Like `_quantise`, for a block of int2. See `codecs._four_levels`."""
+    fine_scale = _quantise(values, 0, ALIGN, 127, codes)
+    squares, magnitudes, low, high = i32(0), i32(0), i32(0), i32(0)
+    for j in range(ALIGN):
+        squares, magnitudes = i32(squares + codes[j] * codes[j]), i32(magnitudes + abs(codes[j]))
+        low, high = min(low, codes[j]), max(high, codes[j])
+    typical = f32(squares) / f32(magnitudes) if magnitudes else f32(1)
+    spacing = (-typical if high > -low else typical) * f32(INT2_SPACING)
+    products, code_squares = i32(0), i32(0)
+    for j in range(ALIGN):
+        code = min(i32(1), max(i32(-2), i32(np.rint(f32(codes[j]) / spacing))))
+        products, code_squares = i32(products + code * codes[j]), i32(code_squares + code * code)
+        codes[j] = code
+    scale = fine_scale * (f32(products) / (f32(code_squares) if code_squares else f32(1)))
+    scale = f32(0) if abs(scale) < TINY else scale
+    for j in range(ALIGN):
+        values[j] = f32(codes[j]) * scale
+    return scale
+
+
+@_inline
+def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
+    """Write values to a file, and replace them with what they decode to."""
+    if file[1] == 4:
+        scales, codes = _blocks(file, at)
+        for block in range(2):
+            scales[block] = _quantise(values, 128 * block, 128, 7, wide)
+            for j in range(64):
+                low, high = wide[128 * block + j], wide[128 * block + 64 + j]
+                codes[64 * block + j] = (low & 15) | (high << 4)
+    elif file[1] == 2:
+        scales, codes = _blocks(file, at)
+        scales[0] = _four_levels(values, wide)
+        for j in range(64):
+            first, second, third = wide[j] & 3, wide[64 + j] & 3, wide[128 + j] & 3
+            codes[j] = first | (second << 2) | (third << 4) | (wide[192 + j] << 6)
+    elif file[1] == 8:
+        scales, codes = _blocks(file, at)
+        scales[0] = _quantise(values, 0, ALIGN, 127, wide)
+        for j in range(ALIGN):
+            codes[j] = wide[j]
+    elif file[1] == 16:
+        halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
+        for j in range(ALIGN):
+            halves[j] = BF16_NAN if np.isnan(values[j]) else _to_bf16(values[j])
+            values[j] = _widened(halves[j])
+    else:
+        exact = carray(_pointer(file[0] + 4 * at), ALIGN, f32)
+        for j in range(ALIGN):
+            exact[j] = values[j]
+
+
+@_kernel("void(int64, int8[:, ::1], int32[::1])")
+def code_squares(bits: int, codes: Any, out: Any) -> None:
+    """See `Kernels.code_squares`."""
+    for block in range(len(out)):
+        total = i32(0)
+        if bits == 4:
+            for j in range(64):
+                both = i32(codes[block, j])
+                low, high = i32(i32(both << 28) >> 28), i32(both >> 4)
+                total = i32(total + i32(low * low) + i32(high * high))
+        elif bits == 2:
+            for quarter in range(4):
+                for j in range(64):
+                    code = _two_bits(codes[block, j], quarter)
+                    total = i32(total + i32(code * code))
+        else:
+            for j in range(256):
+                total = i32(total + i32(codes[block, j]) * i32(codes[block, j]))
+        out[block] = total
+
+
+@_kernel("void(float32[::1], int64[:, ::1], float32[::1], int64)")
+def add(out: Any, files: Any, factors: Any, start: int) -> None:
+    """See `Kernels.add_`."""
+    for first in range(0, len(out), ALIGN):
+        total = carray(_pointer(out.ctypes.data + 4 * first), ALIGN, f32)
+        _add_chunk(total, files, factors, start + first)
+
+
+@_kernel("void(int64[::1], float32[::1], int64[::1], int64)")
+def cut(model: Any, published: Any, out: Any, start: int) -> None:
+    """See `Kernels.cut_`."""
+    work, wide = np.empty(ALIGN, f32), np.empty(ALIGN, i32)
+    for at in range(0, len(published), ALIGN):
+        old = carray(_pointer(published.ctypes.data + 4 * at), ALIGN, f32)
+        if model[1] == 16:
+            halves = carray(_pointer(model[0] + 2 * at), ALIGN, np.uint16)
+            for j in range(ALIGN):
+                work[j] = _rounded(_widened(halves[j]) - _rounded(old[j]))
+        else:
+            exact = carray(_pointer(model[0] + 4 * at), ALIGN, f32)
+            for j in range(ALIGN):
+                work[j] = exact[j] - old[j]
+        _encode_chunk(work, out, start + at, wide)
+
+
+@_kernel("void(int64[::1], float32[::1], int64[:, ::1], float32[::1], int64, float32[::1])")
+def install(out: Any, base: Any, files: Any, factors: Any, start: int, published: Any) -> None:
+    """See `Kernels.install_`."""
+    work, old = np.empty(ALIGN, f32), np.zeros(ALIGN, f32)
+    for at in range(0, len(base), ALIGN):
+        first = carray(_pointer(base.ctypes.data + 4 * at), ALIGN, f32)
+        if len(published):  # otherwise nothing is subtracted
+            old = carray(_pointer(published.ctypes.data + 4 * at), ALIGN, f32)
+        for j in range(ALIGN):
+            work[j] = first[j]
+        _add_chunk(work, files, factors, start + at)
+        if out[1] == 16:
+            halves = carray(_pointer(out[0] + 2 * at), ALIGN, np.uint16)
+            for j in range(ALIGN):
+                halves[j] = _to_bf16(_rounded(work[j]) - _rounded(old[j]))
+        else:
+            exact = carray(_pointer(out[0] + 4 * at), ALIGN, f32)
+            for j in range(ALIGN):
+                exact[j] = work[j] - old[j]
+
+
+@_kernel("void(uint16[::1], int64[:, ::1], float32[::1], float32[::1], int64[::1], int64, int64)")
+def step(owed: Any, files: Any, factors: Any, rates: Any, out: Any, start: int, stop: int) -> None:
+    """See `Kernels.step_`."""
+    now, paid, ever = rates[0], rates[1], rates[2]
+    work, due, wide = np.empty(ALIGN, f32), np.empty(ALIGN, f32), np.empty(ALIGN, i32)
+    for at in range(start, stop, ALIGN):
+        state = carray(_pointer(owed.ctypes.data + 2 * at), ALIGN, np.uint16)
+        work[:] = 0
+        _add_chunk(work, files, factors, at)
+        for j in range(ALIGN):
+            old = _widened(state[j])
+            work[j], due[j] = work[j] * now + old * paid, work[j] * ever + old
+        _encode_chunk(work, out, at, wide)
+        for j in range(ALIGN):
+            state[j] = _to_bf16(due[j] - work[j])

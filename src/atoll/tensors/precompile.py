@@ -1,0 +1,31 @@
+"""The child process of `fastest.py`: puts the fused kernels into numba's cache, if they aren't."""
+
+from __future__ import annotations
+
+import fcntl
+import importlib
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from atoll.threads import exit_on_crash, new_thread
+
+
+def main() -> None:
+    """Compile, or exit as soon as the parent is gone."""
+    new_thread("parent", _exit_with_parent, on_crash=exit_on_crash).start()
+    with Path(__file__).open("rb") as this_file:
+        # All of a machine's processes get here at once. One compiles, and the others find that.
+        with suppress(OSError):
+            fcntl.flock(this_file, fcntl.LOCK_EX)
+        importlib.import_module("atoll.tensors.fused_loops")
+
+
+def _exit_with_parent() -> None:
+    os.read(sys.stdin.fileno(), 1)
+    os._exit(1)
+
+
+if __name__ == "__main__":
+    main()
