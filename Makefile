@@ -31,13 +31,14 @@ SEEDS ?= 1000
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-all test-engines test-gpu check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-simulated test-all test-engines test-gpu check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
 	@echo 'make test      run the quick tests and one whole run, in three minutes'
 	@echo 'make test-scenarios  play whole runs with real trainers, S3 and SSH; needs root'
 	@echo 'make test-slow run tests that take seconds each'
+	@echo 'make test-simulated  run long simulations of the cores, with faults'
 	@echo 'make test-all  run all tests, also those that CI leaves out; needs root'
 	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
 	@echo 'make test-gpu  try Atoll on the GPUs here, and print a report for an issue'
@@ -114,7 +115,11 @@ test-scenarios: $(EXTRAS_STAMP)
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
 
 test-slow: $(EXTRAS_STAMP)
-	$(PYTEST) -m 'slow and not heavy' $(PYTEST_FLAGS)
+	$(PYTEST) -m 'slow and not heavy' --ignore tests/core $(PYTEST_FLAGS)
+
+# They use no clock, so CI runs them at a low priority whenever a core is idle.
+test-simulated: $(STAMP)
+	$(BIN)/python -m pytest -m 'slow and not heavy' -p no:cacheprovider --timeout 0 tests/core $(PYTEST_FLAGS)
 
 test-all: $(EXTRAS_STAMP) setup-trainers
 	$(BIN)/python scripts/lab.py

@@ -183,7 +183,7 @@ def whole_run(num_steps: int, num_tensors: int = 0) -> dict[str, float]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-"))) / "reef"
         new_run(folder, num_steps=2 * num_steps)
         if num_tensors:
-            with (folder / "run.toml").open("a") as run_file:
+            with (folder / "reef.toml").open("a") as run_file:
                 run_file.write('[merge]\nrule = "rda"\n')
         syncer = subprocess.Popen(command("syncer", folder), stdout=subprocess.DEVNULL)
         stack.callback(syncer.kill)
@@ -222,7 +222,8 @@ def measure_tensors() -> dict[str, Any]:
         report[str(num_tensors)] = {
             "join_s": found["join_s"],
             "learner_round_s": found["train_s"] / found["rounds"],
-            "syncer_round_s": found["syncer_s"] / found["rounds"],
+            "rounds": found["rounds"],
+            "syncer_s": found["syncer_s"],
         }
     return report
 

@@ -16,6 +16,8 @@ import pytest
 
 # The tests' tensors are tiny, and the workers share the cores. More threads would only spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# The default of 700 objects has the collector run all the time during imports and simulations.
+gc.set_threshold(50_000)
 
 LONGEST_FILES = ("test_checks.py", "test_up.py", "test_over_ssh.py", "test_swarm.py")
 

@@ -42,6 +42,12 @@ budget_steps = 1_000_000
 command = "python train.py"
 """
 SITE = '[[site]]\nname = "{}"\non = "here"\nprice_per_hour = 3600\n'
+COUNTS_AS_BUSY = """
+import sys
+if "syncer" in sys.orig_argv or "train.py" == sys.orig_argv[1]:
+    import atoll.tensors.fastest
+    atoll.tensors.fastest.BUSY_NUMEL = 1
+"""
 RUN = Path(".atoll/runs/reef")
 
 
@@ -123,6 +129,23 @@ def test_script_that_fails_is_shown_and_leaves_nothing(capsys: pytest.CaptureFix
     said = " ".join(capsys.readouterr().err.split())
     assert "| ModuleNotFoundError: No module named 'numpi'" in said
     assert "atoll: here (here): the command exited with code 1" in said
+
+
+def test_numba_that_does_not_work_is_shown_for_the_site_and_the_syncer(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path("broken").mkdir()
+    Path("broken/numba.py").write_text(
+        "import os; raise ImportError('at the site' if os.getenv('TRAINS') else 'at the syncer')"
+    )
+    Path("broken/sitecustomize.py").write_text(COUNTS_AS_BUSY)
+    monkeypatch.setenv("PYTHONPATH", str(Path("broken").absolute()))
+    up = ("up", "--name", "reef", "--steps", 400, "--site", "here")
+    assert command(*up, "--", "env", "TRAINS=1", "python", "train.py") == 0
+    said = " ".join(capsys.readouterr().err.split())
+    assert "here warns: numba doesn't work" in said and "syncer warns: numba doesn't work" in said
+    assert command("down", "reef") == 0
+    assert error_of_model() < 0.1
 
 
 def test_files_of_the_user_survive_even_in_the_runs_folder() -> None:

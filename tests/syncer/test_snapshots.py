@@ -33,6 +33,7 @@ from atoll.store.log.rollback import roll_back
 from atoll.store.log.snapshots import read_snapshot
 from atoll.store.log.versions import stored_model
 from atoll.syncer.service import SyncerOptions, SyncerService
+from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.flat import gather
 from cli.served import command
@@ -90,13 +91,14 @@ class WatchedDisk(Disk):
 class Site:
     """A learner. `seen` has the digest of the values of each version that it has downloaded."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, settings: SyncerSettings = SETTINGS) -> None:
+        self.settings = settings
         self.root, self.disk, self.blobs = root, WatchedDisk(), blobs_of(root, RUN)
         self.seen: dict[tuple[int, int], str] = {}
 
     @contextmanager
     def served(self) -> Iterator[SyncerService]:
-        with serving(self.root, SETTINGS, new=not self.seen, disk=self.disk) as service:
+        with serving(self.root, self.settings, new=not self.seen, disk=self.disk) as service:
             self.join(service)
             with closing(self.merger.client):
                 yield service
@@ -252,6 +254,40 @@ def test_without_room_for_a_full_copy_merges_continue_and_it_is_written_later(
         site.disk.room_bytes, site.disk.before = lambda: 1 << 40, lambda _: None
         site.until_folded()
         assert not service.driver.snapshots.trouble
+    site.check(site.blobs)
+
+
+@pytest.mark.parametrize(("free_bytes", "num_rounds"), [(1 << 40, 4), (24_000, 2)])
+def test_full_copy_is_written_once_it_pays_and_sooner_on_a_crowded_disk(
+    tmp_path: Path, free_bytes: int, num_rounds: int
+) -> None:
+    """A step in bf16 is half as large as a full copy."""
+    site = Site(tmp_path, replace(settings_of(snapshot_every_merges=2), tile_numel=256))
+    site.disk.room_bytes = lambda: free_bytes
+    with site.served():
+        site.until_folded()
+        assert site.chains()[0].full.version == num_rounds
+        warnings = site.merger.client.http.status()["warnings"]
+        assert ("a long run needs at least" in "".join(warnings)) == (num_rounds == 2)
+
+
+def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path: Path) -> None:
+    settings = settings_of(snapshot_every_merges=8, keep_snapshots=10**9)
+    site = Site(tmp_path, replace(settings, tile_numel=256))
+
+    def used_bytes() -> int:
+        return sum(path.stat().st_size for path in (tmp_path / RUN / "f").rglob("*.*"))
+
+    with site.served() as service:
+        site.until_folded(4)
+        before, roomy_bytes = service.driver.snapshots.newest.kept, used_bytes()
+        site.disk.room_bytes = lambda: 40_000  # the trainer has saved a checkpoint
+        site.until_folded()
+        assert before[0] in service.driver.snapshots.newest.kept, "it may delete an older one soon"
+        site.until_folded()
+        permanent = [kept for kept in service.driver.snapshots.newest.kept if kept.mark]
+        assert before[0] not in permanent and 1 < len(permanent) < len(before)
+        assert used_bytes() < roomy_bytes
     site.check(site.blobs)
 
 

@@ -34,7 +34,7 @@ from atoll.merger.orders import (
     UploadId,
 )
 from atoll.merger.pipe import StartCall
-from atoll.merger.process import MergerProcess
+from atoll.merger.process import MergerProcess, import_merger
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log.chain import Chain, Saved, Stored, files_of, place_of
@@ -247,6 +247,7 @@ class _Inside:
     """See `MergerHandle`. A merger in this process, whose calls run in the caller's thread."""
 
     def __init__(self, assignment: Assignment, options: PoolOptions) -> None:
+        import_merger()
         from atoll.merger.merger import Merger
         from atoll.merger.server import TileServer
 

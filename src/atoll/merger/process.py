@@ -8,6 +8,8 @@ syncer was killed.
 
 from __future__ import annotations
 
+import gc
+import importlib
 import logging
 import os
 import signal
@@ -103,10 +105,23 @@ class _RemoteGate:
         self._pipe.tell("done", learner, upload, received, sent)
 
 
+def import_merger() -> None:
+    """Import torch and the rest, and hide them from the garbage collector. Otherwise it would take
+    a quarter of this import, and stop all threads for each later look at torch's objects.
+    """
+    if "torch" in sys.modules:
+        return  # this process isn't only ours
+    gc.disable()
+    importlib.import_module("atoll.merger.server")
+    gc.freeze()
+    gc.enable()
+
+
 def main(calls: socket.socket, connections: socket.socket) -> None:
     """Run a merger until the syncer is gone."""
     # systemd and Slurm send this to all processes at once, but the syncer still needs us to stop.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    import_merger()
     from atoll.control.access.tls import server_context
     from atoll.merger.merger import Merger
     from atoll.merger.server import TileServer

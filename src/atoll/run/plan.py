@@ -26,6 +26,7 @@ from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
 from atoll.merger.pool import num_processes
 from atoll.observe.tape.record import KEPT_BYTES
 from atoll.run import costs
+from atoll.store.log.retention import FOLD_AT
 from atoll.syncer.settings import ServiceSettings, from_table, settings_from
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import BITS, FINE_TUNING, Codec, Rule, codec_of, rule_for_new
@@ -158,8 +159,6 @@ STATE_BYTES = 2
 """Bytes per parameter of the mergers' state."""
 FULL_BYTES = 4
 """Bytes per parameter in a full copy, for a snapshot or a late learner."""
-FOLD_AT = 2
-"""A snapshot only writes a full copy once the increments are this many times as large."""
 FULL_COPIES = 3
 """On disk at once: two are kept, and one is being written."""
 LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
@@ -442,8 +441,12 @@ class Plan:
 
     @property
     def rollback_bytes(self) -> int:
-        """The space for the snapshots for `atoll rollback`. They are only kept if there is room."""
-        return ServiceSettings().keep_snapshots * FULL_BYTES * self.setup.params
+        """The space for the snapshots for `atoll rollback`, if four times as much is free. Each has
+        a full copy, and on average half of the increments until the next.
+        """
+        params = self.setup.params
+        increments = self.snapshot_rounds / 2 * encoded_bytes(self.downlink, params)
+        return ServiceSettings().keep_snapshots * round(FULL_BYTES * params + increments)
 
     # ------------------------------------------------------------ a learner
 

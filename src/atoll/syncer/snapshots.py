@@ -18,8 +18,10 @@ from __future__ import annotations
 import logging
 import sys
 import time
+from collections import deque
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -35,7 +37,7 @@ from atoll.store.folder import FolderBlobs
 from atoll.store.listing import by_folder
 from atoll.store.log.chain import ALL, Chain, Stored, place_of
 from atoll.store.log.entries import Folded
-from atoll.store.log.retention import Retention, beyond_share, make_room, remove_unneeded
+from atoll.store.log.retention import FOLD_AT, Retention, beyond_share, make_room, remove_unneeded
 from atoll.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import OpenRun
@@ -48,12 +50,8 @@ log = logging.getLogger("atoll.syncer")
 MAX_ENTRIES = 2000
 """The maximum number of log entries between snapshots. A restart reads them all, and even an idle
 syncer writes one per second."""
-FOLD_AT = 2
-"""Fold once a fragment's steps are this many times as large as a full copy: after 15 rounds in
-int4. Adding them up for one late site then costs the mergers more than writing the copy. From a
-bucket the site downloads them instead, so there it pays as soon as they are larger."""
 LEAST_COPIES = 5
-"""What a long run needs on disk, in full copies: two kept, a new one, and the steps."""
+"""What a long run needs on a crowded disk, in full copies: two kept, a new one, and the steps."""
 BUCKET_S = 30.0
 """In a bucket, nobody adds up steps for a late learner. So a snapshot is due after
 `KEPT_INCREMENTS` rounds, if that took this long: readers need time before old files are deleted."""
@@ -101,6 +99,7 @@ class Snapshots:
         """A snapshot whose full copies are in the log, and which has to be written next."""
         self._last_s = 0.0
         self._last_entry = 0 if newest is None else newest.entry
+        self._last_free_bytes = deque([sys.maxsize], maxlen=2)
         self._left_s: dict[str, float] = {}
         """When each uploaded tile in the bucket was first seen."""
 
@@ -110,14 +109,14 @@ class Snapshots:
         # Otherwise a syncer that is restarted often would never fold.
         self._num_merges = sum(len(each.needed) - 1 for each in run.parameters.chains.values())
         if isinstance(self._blobs, FolderBlobs):
-            self._check_disk(run, self._blobs)
+            self._check_disk(run, self._blobs.root)
 
-    def _check_disk(self, run: OpenRun, blobs: FolderBlobs) -> None:
+    def _check_disk(self, run: OpenRun, folder: Path) -> None:
         needed_bytes = LEAST_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
-        chains, free_bytes = run.parameters.chains.values(), blobs.free_bytes()
+        chains, free_bytes = run.parameters.chains.values(), self._free_bytes()
         own_bytes = sum(each.num_bytes for chain in chains for each in chain.needed)
         if 2 * needed_bytes > free_bytes + own_bytes:
-            self.crowding = CROWDED.format(decimal(needed_bytes), blobs.root, decimal(free_bytes))
+            self.crowding = CROWDED.format(decimal(needed_bytes), folder, decimal(free_bytes))
             log.warning("%s", self.crowding)
 
     def has_merged(self) -> None:
@@ -261,7 +260,10 @@ class Snapshots:
         return self._room_bytes(copied, chains) <= self._free_bytes()
 
     def _free_bytes(self) -> int:
-        return self._blobs.free_bytes() if isinstance(self._blobs, FolderBlobs) else sys.maxsize
+        if isinstance(self._blobs, FolderBlobs):
+            with suppress(StoreError):  # the next write reports that
+                return self._blobs.free_bytes()
+        return sys.maxsize
 
     def make_room(self) -> None:
         """The disk is short: keep only the models of the newest and the permanent snapshots."""
@@ -285,7 +287,9 @@ class Snapshots:
             replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
             for each in (self.newest.kept if self.newest else ())
         ]
-        for given_up in beyond_share(self._blobs, before, chains, self._free_bytes()):
+        # A trainer may write its new checkpoint before it deletes the old one, so ask twice.
+        self._last_free_bytes.append(self._free_bytes())
+        for given_up in beyond_share(self._blobs, before, chains, max(self._last_free_bytes)):
             log.warning(GIVEN_UP, given_up.mark)
             before[before.index(given_up)] = replace(given_up, mark="")
         return replace(snapshot, kept=retention.kept([*before, kept]))

@@ -1,11 +1,12 @@
 """Chooses between torch's kernels and the fused ones, by how much work a process has.
 
-Both give the same bits, so a process can change over at any time, and never waits for numba:
+Both give the same bits, so a process can change over at any time, and needn't wait:
 
     little work   torch's kernels. The fused ones would take a second and 100 MB to load
     much work     still torch's, while a child process fills numba's cache. On a machine's first
                   run, that means compiling for some seconds
-    then          the fused kernels. If the child has failed, torch's stay, with a warning
+    then          the next caller imports the fused kernels. If that or the child fails, torch's
+                  stay, with a warning
 
 A thread can't do the child's part: numba compiles in Python, and would take the interpreter lock
 from the training thread. And a broken numba could crash the process.
@@ -36,7 +37,7 @@ PASSES_PER_ROUND = 4
 """A round passes every parameter through the kernels at least this often."""
 COMPILE = [sys.executable, "-P", "-m", "atoll.tensors.precompile"]
 TROUBLE = (
-    "numba doesn't work here, so merging and coding take several times as long: {}. Repair it with "
+    "numba doesn't work here, so merging and coding take several times as long: %s. Repair it with "
     "pip install --upgrade numba, or set NUMBA_CACHE_DIR to a folder that it can write to"
 )
 
@@ -95,18 +96,19 @@ class FastestKernels:
 
     def _chosen(self, numel: int) -> Kernels:
         """The kernels for a call with this many values."""
-        if self._fused is None and not self.trouble:
-            with self._lock:
-                try:
-                    self._move_on(numel)
-                except (OSError, ImportError, RuntimeError) as error:
-                    self.trouble, self._child = TROUBLE.format(error), None
-                    log.warning("%s", self.trouble)
+        if self._fused is None and self._lock.acquire(blocking=False):
+            try:
+                self._move_on(numel)
+            except Exception as error:  # noqa: BLE001  # whatever numba raises only costs speed
+                self.trouble, self._child = TROUBLE % error, None
+                log.warning(TROUBLE, error)
+            finally:
+                self._lock.release()
         return self._fused or cast(Kernels, kernels)
 
     def _move_on(self, numel: int) -> None:
         if self._fused is not None or self.trouble:
-            return  # another thread was quicker
+            return
         if self._child is None:
             if time.monotonic() > self._period_began_s + PERIOD_S:
                 self._period_began_s, self._numel = time.monotonic(), 0
@@ -123,12 +125,13 @@ class _Compiler:
 
     def __init__(self) -> None:
         self._output = tempfile.TemporaryFile()  # noqa: SIM115  # a pipe could fill up
+        paths = [path for path in sys.path if path and isinstance(path, str)]
         self.process = subprocess.Popen(
             COMPILE,
             stdin=subprocess.PIPE,
             stdout=self._output,
             stderr=self._output,
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},
             process_group=0,  # a scheduler's warning signal is for the trainer
         )
 

@@ -256,7 +256,7 @@ def _gathered(window: _Window, copied: Staging, published: Tensor) -> Tensor:
 
 @contextmanager
 def _scattering(window: _Window, out: Staging) -> Iterator[Tensor]:
-    """Host memory for a window: a view of `out` if possible, or else it is copied there."""
+    """Host memory for a window's values, which are in `out` after the block."""
     first = window.overlaps[0]
     if window.is_one_slice and out[first.of].is_cpu:
         yield out[first.of][first.there]

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log import LogDamaged
 from atoll.store.log.chain import VERSIONS, Chain, place_of
@@ -27,6 +28,10 @@ from atoll.tensors.sizes import DISK_SHARE
 
 KEEP_LAST = 2
 """How many of the newest snapshots to keep, along with the log from the oldest of them onwards."""
+FOLD_AT = 2
+"""A fragment gets a new full copy once its steps are this many times as large: after 15 rounds in
+int4. Adding them up for one late site then costs the mergers more than writing the copy. From a
+bucket the site downloads them instead, so there it pays as soon as they are larger."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,13 +66,15 @@ class Retention:
 def beyond_share(
     blobs: Blobs, kept: Sequence[Kept], chains: Mapping[int, Chain], free_bytes: int
 ) -> list[Kept]:
-    """The oldest permanent snapshots that have to go, so that the others take at most `DISK_SHARE`
-    of the space that would be free without them. Files that the `chains` need don't count.
+    """The permanent snapshots that have to go, so that the others take at most `DISK_SHARE` of the
+    space that would be free without them: first those that a rollback has undone, then the oldest.
+    Files that the `chains` need don't count.
     """
     needed, sizes = _file_sizes(chains), dict[str, int]()
-    totals: dict[Kept, int] = {}  # the bytes of each snapshot together with all newer ones
-    for permanent in reversed([each for each in kept if each.mark]):
-        with suppress(LogDamaged):  # its files aren't kept
+    totals: dict[Kept, int] = {}  # the bytes of each snapshot together with all better ones
+    marked = [each for each in kept if each.mark]
+    for permanent in sorted(marked, key=lambda each: (each.is_undone, -each.entry)):
+        with suppress(StoreError):  # that mustn't prevent a new snapshot
             snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
             sizes |= _file_sizes(snapshot.chains) if snapshot else {}
         totals[permanent] = sum(size for name, size in sizes.items() if name not in needed)
