@@ -281,10 +281,12 @@ def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path:
     with site.served() as service:
         site.until_folded(4)
         before, roomy_bytes = service.driver.snapshots.newest.kept, used_bytes()
-        site.disk.room_bytes = lambda: 40_000  # the trainer has saved a checkpoint
-        site.until_folded()
+        site.disk.room_bytes = lambda: 100_000  # the trainer has saved a checkpoint
+        site.rounds()
+        site.settle()
         assert before[0] in service.driver.snapshots.newest.kept, "it may delete an older one soon"
-        site.until_folded()
+        site.rounds(2)
+        site.settle()
         permanent = [kept for kept in service.driver.snapshots.newest.kept if kept.mark]
         assert before[0] not in permanent and 1 < len(permanent) < len(before)
         assert used_bytes() < roomy_bytes

@@ -5,11 +5,15 @@ from __future__ import annotations
 import fcntl
 import importlib
 import os
+import signal
 import sys
 from contextlib import suppress
 from pathlib import Path
 
 from atoll.threads import exit_on_crash, new_thread
+
+LIMIT_S = 600
+"""Compiling takes about 20 s."""
 
 
 def main() -> None:
@@ -19,6 +23,7 @@ def main() -> None:
         # All of a machine's processes get here at once. One compiles, and the others find that.
         with suppress(OSError):
             fcntl.flock(this_file, fcntl.LOCK_EX)
+        signal.alarm(LIMIT_S)  # its default action ends the process
         importlib.import_module("atoll.tensors.fused_loops")
 
 

@@ -83,7 +83,9 @@ def beyond_share(
 
 
 def _file_sizes(chains: Mapping[int, Chain]) -> dict[str, int]:
-    return {each.name: each.num_bytes for chain in chains.values() for each in chain.needed}
+    """The bytes of each version that the chains need. A spare is about as large as a tile."""
+    versions = [stored for chain in chains.values() for stored in chain.needed]
+    return {v.name: v.num_bytes * len(v.files) // len(v.tiles) for v in versions}
 
 
 def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
