@@ -35,7 +35,7 @@ import torch
 from _common import instructions, machine, write_results
 from _syncer import ScriptedSyncer
 from large_run import command, model_of, new_run
-from large_syncer import Rounds, plain_tls, rounded
+from large_syncer import IN_STEP, Rounds, plain_tls, rounded
 from torch import nn
 
 import atoll
@@ -43,8 +43,7 @@ from atoll.run.run_folder import RunFolder
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.tiles import bytes_of
 
-P = 8
-STEP_S = 0.2
+P, H, STEP_S = 8, 24, 0.2
 LOAD_S = 5.0
 """Time for the mergers to change over to the fused kernels, before anything is measured."""
 
@@ -81,9 +80,8 @@ def layout_with(shapes: list[tuple[int, int]]) -> Layout:
 @contextmanager
 def scripted(layout: Layout, M: int) -> Iterator[Rounds]:
     """A run that is past its first rounds. Its settings only keep the learners in step."""
-    protocol = {"M": M, "P": P, "H": P, "first_H": P, "K": "all"}
     settings = {
-        "protocol": protocol | {"silence_s": 3600.0, "first_round_s": 3600.0},
+        "protocol": IN_STEP | {"M": M, "P": P, "H": H, "first_H": H},
         "uplink": "int4",
         "merge": {"rule": "mean"},
         "run": {"initialise_s": 3600.0, "max_away_s": 7200.0},
@@ -91,6 +89,8 @@ def scripted(layout: Layout, M: int) -> Iterator[Rounds]:
     with ScriptedSyncer(settings, tls=True) as syncer:
         rounds = Rounds(syncer, layout, M)
         rounds.join()
+        for learner in rounds.learners:
+            learner.pace_s = 5.0  # with the rig's 600 s, so many steps wouldn't be credible
         for _ in range(2):
             round_s(rounds)
             time.sleep(LOAD_S / 2)

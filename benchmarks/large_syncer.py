@@ -53,6 +53,8 @@ from atoll.tensors.tiles import HEADER_BYTES, TILE_NUMEL, bytes_of, file_bytes
 OUTER = OuterSettings(lr=0.7, momentum=0.9, ramp_merges=0)
 NEVER = 10**9
 WAIT_S = 600.0
+IN_STEP = {"K": "all", "silence_s": 3600.0, "first_round_s": 3600.0, "follows_links": False}
+"""Scripted learners do every round together, and don't measure their links."""
 COST_AIM, RESTART_AIM_S, STALL_AIM_MS = 2.5, 5.0, 50.0
 
 
@@ -293,8 +295,7 @@ def main() -> None:
     asked = parser.parse_args()
     torch.set_num_threads(1)
     layout, M, P = layout_of(asked.layers, asked.P), asked.learners, asked.P
-    protocol = {"M": M, "P": P, "H": P, "first_H": P, "K": "all"}
-    protocol |= {"silence_s": 3600.0, "first_round_s": 3600.0}
+    protocol = IN_STEP | {"M": M, "P": P, "H": P, "first_H": P}
     settings = {
         "protocol": protocol,
         "uplink": "int4",

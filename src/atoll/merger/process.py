@@ -106,8 +106,8 @@ class _RemoteGate:
 
 
 def import_merger() -> None:
-    """Import torch and the rest, and hide them from the garbage collector. Otherwise it would take
-    a quarter of this import, and stop all threads for each later look at torch's objects.
+    """Import torch and the rest, and hide them from the garbage collector. Otherwise it slows the
+    import down, and each full collection stops all threads while it visits torch's objects.
     """
     if "torch" in sys.modules:
         return  # this process isn't only ours

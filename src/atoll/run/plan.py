@@ -435,9 +435,8 @@ class Plan:
         # Increments are kept from some rounds before the second newest snapshot's full copy.
         num_rounds = KEPT_INCREMENTS + self.snapshot_rounds + self._rounds_between_snapshots
         increments = num_rounds * encoded_bytes(self.downlink, params)
-        return (
-            FULL_COPIES * FULL_BYTES * params + increments + self.state_on_disk_bytes + KEPT_BYTES
-        )
+        copies = FULL_COPIES * FULL_BYTES * params
+        return copies + increments + self.state_on_disk_bytes + KEPT_BYTES
 
     @property
     def rollback_bytes(self) -> int:

@@ -117,15 +117,14 @@ class ModelShard:
                 model = _gathered(window, copied, published)
                 if codec is not None and not portion.tile.is_buffer:
                     self._use.cut_(model, published, file, start)
-                    if len(shared):
+                    if len(shared):  # that is rare, so the kernel doesn't keep the change
                         _keep_shared(portion, start, change_of(model, published), shared)
-                    continue
-                if codec is not None:  # a bf16 model only has a rounded copy of a buffer
-                    model = torch.where(model == published.to(model.dtype), published, model)
-                own = _only_own(window, published if of_shard else model)
-                encode_range(file.codec, own, file.arrays, start)
-                if len(shared):
-                    _keep_shared(portion, start, own.float(), shared)
+                else:
+                    if codec is not None:  # a bf16 model only has a rounded copy of a buffer
+                        model = torch.where(model == published.to(model.dtype), published, model)
+                    own = _only_own(window, published if of_shard else model)
+                    encode_range(file.codec, own, file.arrays, start)
+                    _keep_shared(portion, start, own, shared)
             if not file.is_finite():
                 names = (each.slice.name for each in portion.placed if _is_bad(copied[each.slice]))
                 raise NotFiniteError(f"{next(names, 'a tensor')} has infinite or NaN values")
@@ -281,7 +280,7 @@ def _keep_shared(portion: Portion, start: int, values: Tensor, shared: Tensor) -
     """Copy the blocks that have several owners from a window's values to `shared`."""
     blocks = portion.shared - start // ALIGN
     inside = (blocks >= 0) & (blocks < len(values) // ALIGN)
-    shared[inside] = values.view(-1, ALIGN)[blocks[inside]]
+    shared[inside] = values.view(-1, ALIGN)[blocks[inside]].float()
 
 
 def _decoded(file: TileFile, at: slice) -> Tensor:

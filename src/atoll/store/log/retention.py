@@ -85,7 +85,7 @@ def beyond_share(
 def _file_sizes(chains: Mapping[int, Chain]) -> dict[str, int]:
     """The bytes of each version that the chains need. A spare is about as large as a tile."""
     versions = [stored for chain in chains.values() for stored in chain.needed]
-    return {v.name: v.num_bytes * len(v.files) // len(v.tiles) for v in versions}
+    return {each.name: each.num_bytes * len(each.files) // len(each.tiles) for each in versions}
 
 
 def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
