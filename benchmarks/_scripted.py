@@ -88,6 +88,8 @@ class Scripted:
         self.said = 0
         self.pace_s = 0.05
         """The step time that it claims."""
+        self.link_bytes_s = 0.0
+        """The speed that it claims for its link; 0 if that wasn't measured."""
         self.versions: dict[int, int] = {}
         self.digests: dict[int, str] = {}
         self.news: deque[int] = deque()
@@ -143,6 +145,8 @@ class Scripted:
             tokens=self.step * STEP_TOKENS,
             pace_s=self.pace_s,
             sending=sending,
+            up_bytes_s=self.link_bytes_s,
+            down_bytes_s=self.link_bytes_s,
         )
         self.socket.send(frame_of(standing))
 

@@ -53,8 +53,8 @@ from atoll.tensors.tiles import HEADER_BYTES, TILE_NUMEL, bytes_of, file_bytes
 OUTER = OuterSettings(lr=0.7, momentum=0.9, ramp_merges=0)
 NEVER = 10**9
 WAIT_S = 600.0
-IN_STEP = {"K": "all", "silence_s": 3600.0, "first_round_s": 3600.0, "follows_links": False}
-"""Scripted learners do every round together, and don't measure their links."""
+IN_STEP = {"K": "all", "silence_s": 3600.0, "first_round_s": 3600.0}
+"""Scripted learners do every round together."""
 COST_AIM, RESTART_AIM_S, STALL_AIM_MS = 2.5, 5.0, 50.0
 
 
@@ -88,6 +88,7 @@ class Rounds:
             invite = self.syncer.invite_for(name := f"site-{number}", Role.TRUSTED)
             self.learners.append(Scripted(invite, name, self.layout, NUM_CONNECTIONS))
             self.learners[-1].pace_s = WAIT_S  # so that no round runs out of time
+            self.learners[-1].link_bytes_s = 10e9 / 8  # or calls would wait for a thin link
             self.learners[-1].join(self._make_sparse)
 
     def leave(self) -> None:
