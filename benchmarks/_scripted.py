@@ -88,7 +88,7 @@ class Scripted:
         self.said = 0
         self.pace_s = 0.05
         """The step time that it claims."""
-        self.link_bytes_s = 0.0
+        self.link_bytes_s = 0
         """The speed that it claims for its link; 0 if that wasn't measured."""
         self.versions: dict[int, int] = {}
         self.digests: dict[int, str] = {}
