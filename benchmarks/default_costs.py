@@ -32,7 +32,7 @@ from statistics import median
 from typing import Any
 
 import torch
-from _common import instructions, machine, write_results
+from _common import RESULTS, instructions, machine, write_results
 from _syncer import ScriptedSyncer
 from large_run import command, model_of, new_run
 from large_syncer import IN_STEP, Rounds, plain_tls, rounded
@@ -241,19 +241,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("parts", nargs="*", help="with some, the results aren't written")
+    parser.add_argument("parts", nargs="*", help="the results of the other parts are kept")
     parts = parser.parse_args().parts
     torch.set_num_threads(1)
-    report: dict[str, Any] = {"machine": machine(), "instructions": instructions()}
+    earlier = RESULTS / "default_costs-plain-install.json"
+    report: dict[str, Any] = json.loads(earlier.read_text()) if parts and earlier.exists() else {}
+    report = {"machine": machine(), "instructions": instructions()} | report
     with tempfile.TemporaryDirectory(prefix="atoll-") as cache:
-        if not parts:
-            os.environ["NUMBA_CACHE_DIR"] = cache
+        os.environ["NUMBA_CACHE_DIR"] = cache
         report["compile_s"] = round(compile_s(), 1)
         for name in parts or PARTS:
             report[name] = rounded(PARTS[name]())
             print(name, json.dumps(report[name]), flush=True)
-    if not parts:
-        write_results("default_costs", report["instructions"], report)
+    write_results("default_costs", "plain-install", report)
 
 
 if __name__ == "__main__":

@@ -33,6 +33,8 @@ from atoll.tensors.tile_files import TileFile
 
 BUSY_NUMEL, PERIOD_S = 1 << 28, 60.0
 """Much work is this many values in this time. They take torch about a second."""
+SMALLEST_STEP_NUMEL = 1 << 17
+"""Even a tiny `step_` takes torch as long as this many values. `rda` makes one for each tensor."""
 PASSES_PER_ROUND = 4
 """A round passes every parameter through the kernels at least this often."""
 COMPILE = [sys.executable, "-P", "-m", "atoll.tensors.precompile"]
@@ -92,7 +94,8 @@ class FastestKernels:
         self, owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
     ) -> None:
         """See `Kernels`."""
-        self._chosen(len(span) * (1 + len(terms))).step_(owed, terms, rates, out, span)
+        numel = max(SMALLEST_STEP_NUMEL, len(span) * (1 + len(terms)))
+        self._chosen(numel).step_(owed, terms, rates, out, span)
 
     def _chosen(self, numel: int) -> Kernels:
         """The kernels for a call with this many values."""
