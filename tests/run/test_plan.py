@@ -116,16 +116,16 @@ def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:
 
 
 def test_version_0_travels_in_its_dtype_and_a_late_learner_gets_fp32() -> None:
-    plan = Plan(regions(2000.0), 24, 24, 24, "int4", "int4")
-    site, bf16_s = plan.setup.sites[0], 24e9 * 8 / 2e9
+    plan = Plan(regions(1000.0), 24, 24, 24, "int4", "int4")
+    site, bf16_s = plan.setup.sites[0], 24e9 * 8 / 1e9
     assert plan.start_s == pytest.approx(2 * bf16_s)
-    assert replace(plan, setup=regions(2000.0, pretrained=True)).start_s == pytest.approx(
+    assert replace(plan, setup=regions(1000.0, pretrained=True)).start_s == pytest.approx(
         bf16_s / 4
     )
-    assert replace(plan, setup=regions(2000.0, dtype="fp32")).start_s == pytest.approx(4 * bf16_s)
+    assert replace(plan, setup=regions(1000.0, dtype="fp32")).start_s == pytest.approx(4 * bf16_s)
     assert plan.join_s(site) == pytest.approx(2 * bf16_s + 0.08)
-    in_bucket = replace(plan, setup=regions(2000.0, bucket=Bucket(latency_ms=0)))
-    increments_s = 4 * encoded_bytes("int4", 12 * 10**9) * 8 / 2e9
+    in_bucket = replace(plan, setup=regions(1000.0, bucket=Bucket(latency_ms=0)))
+    increments_s = 4 * encoded_bytes("int4", 12 * 10**9) * 8 / 1e9
     assert in_bucket.join_s(site) == pytest.approx(plan.join_s(site) + increments_s)
 
 
@@ -183,18 +183,26 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
     setup = regions(0.0, measured["M"], params=params, syncer=place, pretrained=True)
     plan, cost = Plan(setup, P, P, P, "int4", "int4"), measured["rounds"][-1]["cost"]
     assert (plan.rule, plan.num_mergers) == (measured["rule"], measured["mergers"])
-    # The benchmark's late learner and its restart come after two rounds.
+    # The benchmark's restart comes after two rounds.
     planned_s = {
         **{part: plan.cpu_s[part] for part in ("decide", "receive", "merge", "serve")},
         "start": costs.START_S * params,
-        "join": plan.join_cpu_s(2),
         "restart": plan.cpu_s["merge"] + plan.rebuild_cpu_s(2),
     }
-    cost |= {"start": measured["start"]["cost"], "join": measured["late_join"]["cost"]}
+    cost["start"] = measured["start"]["cost"]
     cost["restart"] = measured["restart"]["first_merge_cost"]
     per_billion = {part: each / params * 1e9 for part, each in planned_s.items()}
     expected = {part: cost[part] for part in planned_s}
     assert per_billion == pytest.approx(expected, rel=0.25), "update src/atoll/run/costs.py"
+
+
+def test_plan_agrees_with_the_benchmark_of_snapshots() -> None:
+    """A late learner costs the mergers the same reading and adding."""
+    measured = json.loads((RESULTS / "default_costs-plain-install.json").read_text())
+    cost = measured["snapshots"]["share"] * measured["syncer"]["105m"]["cost"]
+    plan = Plan(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
+    assert plan.snapshot_rounds == 25
+    assert plan.cpu_s["snapshots"] == pytest.approx(cost, rel=0.25)
 
 
 @pytest.mark.parametrize("case", ["fsdp", "ddp", "zero3"])
@@ -205,8 +213,7 @@ def test_plan_agrees_with_the_benchmark_of_a_real_site(case: str) -> None:
     assert (
         pytest.approx(site["processor"] - site["between_steps"], rel=0.25) == costs.LEARNER_S * 1e9
     )
-    host = needs.host - needs.set_aside  # it was measured before `join` reserved that
-    assert measured["ranks"] * host / params == pytest.approx(site["host"], rel=0.25)
+    assert measured["ranks"] * needs.host / params == pytest.approx(site["host"], rel=0.25)
     if case != "ddp":
         assert measured["ranks"] * needs.device / params == pytest.approx(site["device"], rel=0.1)
 

@@ -15,20 +15,23 @@ RECEIVE_S, SERVE_S = 1.7e-9, 1.0e-9
 """Per byte that a merger receives or sends, with TLS."""
 DECIDE_S = 0.2e-9
 """Per byte in either direction, for the syncer itself: it lets in each request for a tile."""
-STEP_S, ADD_S = 1.85e-9, 0.35e-9
+STEP_S, ADD_S = 2.2e-9, 0.4e-9
 """Per parameter merged, and per parameter and contribution. `rda` reads each contribution twice.
 The benchmark measures their sum for four learners; the split is an estimate."""
-FOLD_S, REPLAY_S = 5.7e-9, 0.9e-9
-"""Per parameter, to read or write a full copy with its digests, and to add a stored increment to
-it. The benchmark measures their sum for two increments; the split is an estimate."""
-COLD_S = 11e-9
+COLD_S = 4.5e-9
 """Per parameter, for what else makes a merger's first merge slow, such as fresh memory."""
-START_S = 10e-9
+START_S = 11.5e-9
 """Per parameter, to receive and store version 0 in bf16."""
-RESTART_S = 17.0
-"""Seconds on a busy machine until the mergers of a killed syncer are ready, whatever the model."""
+RESTART_S = 13.0
+"""Seconds until the mergers of a killed syncer are ready, whatever the model."""
 PROCESS_BYTES = 400_000_000
 """The memory of the syncer, and of each merger process, without state and uploads."""
+
+# ---------------------------------------------------------------- benchmarks/default_costs.py
+
+FOLD_S, REPLAY_S = 12e-9, 1.5e-9
+"""Per parameter, to read or write a full copy with its digests, and to add a stored increment to
+it. The benchmark measures their sum for 25 increments; the split is an estimate."""
 
 # ---------------------------------------------------------------- benchmarks/large_island.py
 
