@@ -40,7 +40,7 @@ PASSES_PER_ROUND = 4
 COMPILE = [sys.executable, "-P", "-m", "atoll.tensors.precompile"]
 TROUBLE = (
     "numba doesn't work here, so merging and coding take several times as long: %s. Repair it with "
-    "pip install --upgrade numba, or set NUMBA_CACHE_DIR to a folder that it can write to"
+    "pip install -U numba, or set NUMBA_CACHE_DIR to a folder that it can write to"
 )
 
 log = logging.getLogger("atoll.kernels")
