@@ -101,7 +101,8 @@ class TransferThreads:
             connection.abort()
         until_s = time.monotonic() + limit_s
         for thread in self._threads:
-            thread.join(max(0.0, until_s - time.monotonic()))
+            if thread is not threading.current_thread():  # a finalizer may run in one of them
+                thread.join(max(0.0, until_s - time.monotonic()))
 
     def carry(self, own: Connection, parts: Sequence[int], carry_part: CarryPart) -> None:
         """Call `carry_part` for every part, using this thread and any idle ones. Raises the first
