@@ -158,6 +158,12 @@ def peak_bytes(pid: int) -> int:
     return 1024 * next(int(line.split()[1]) for line in lines if line.startswith("VmHWM"))
 
 
+def disk_reads_bytes(pid: int) -> int:
+    """How much a process has read that wasn't in the page cache. Linux only."""
+    lines = Path(f"/proc/{pid}/io").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("read_bytes"))
+
+
 def busy_cores_s() -> float:
     """The CPU time of everything on this machine since it was started. Linux only.
 

@@ -3,14 +3,16 @@
     syncer     four scripted learners at three sizes, as a multiple of plain TLS for the same bytes
     adapters   a round of LoRA at 16 sites: rank 8 on every matrix of an 8B Llama
     snapshots  the first two full copies of a run with four learners, as a share of its merging
+    late       a learner that joins after 12 rounds, for which the mergers add up the increments
     run        200 steps of 100M in bf16, with two real learners: the syncer from its start to its
                exit, and a learner between joining and the end. Both as multiples of copying the
                merged parameters once in fp32
     tensors    how the cost of joining and of a round grows from 2,500 to 20,000 tensors, with RDA
+    pieces     what the costs above are made of: hashing, writing, the kernels, a merge of nothing
 
 The kernels are compiled first, as they are after a machine's first run, and that is timed too.
 
-    python benchmarks/default_costs.py [syncer adapters snapshots run tensors]
+    python benchmarks/default_costs.py [syncer adapters snapshots late run tensors pieces]
 """
 
 from __future__ import annotations
@@ -24,8 +26,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import count
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import median
@@ -40,10 +43,16 @@ from torch import nn
 
 import atoll
 from atoll.run.run_folder import RunFolder
+from atoll.store.folder import FolderBlobs
+from atoll.store.log.chain import tile_digest
+from atoll.store.log.values import STEPS_AT_ONCE
 from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import bytes_of
 
 P, H, STEP_S = 8, 24, 0.2
+NUMEL = 1 << 26
+"""Far more values than fit into the processor's cache."""
 LOAD_S = 5.0
 """Time for the mergers to change over to the fused kernels, before anything is measured."""
 
@@ -60,14 +69,20 @@ def compile_s() -> float:
     return processor_s() - before_s
 
 
-def copy_cost() -> float:
-    """Processor seconds for copying 10^9 fp32 values."""
-    source, target, costs = torch.ones(1 << 26), torch.ones(1 << 26), []
+def cost_of(work: Callable[[], object]) -> float:
+    """Processor seconds per 10^9 values, for work on `NUMEL` values."""
+    costs = []
     for _ in range(9):
         began_s = time.process_time()
-        target.copy_(source)
-        costs.append((time.process_time() - began_s) / len(source) * 1e9)
+        work()
+        costs.append((time.process_time() - began_s) / NUMEL * 1e9)
     return median(costs)
+
+
+def copy_cost() -> float:
+    """Processor seconds for copying 10^9 fp32 values."""
+    source, target = torch.ones(NUMEL), torch.ones(NUMEL)
+    return cost_of(lambda: target.copy_(source))
 
 
 # ---------------------------------------------------------------- scripted learners
@@ -140,6 +155,19 @@ def measure_snapshots() -> dict[str, Any]:
     num_rounds, merging_s = 3 + len(times_s), median(times_s)
     folding_s = sum(each - merging_s for each in times_s if each > 1.5 * merging_s)
     return {"rounds": num_rounds, "share": folding_s / (num_rounds * merging_s)}
+
+
+def measure_late() -> dict[str, Any]:
+    layout = layout_with([(1280, 1024)] * 80)
+    with scripted(layout, 4) as rounds:
+        late = rounds.learners[0]
+        while late.versions[0] < 12:
+            round_s(rounds)
+        before_s = rounds.syncer.cpu_s()
+        for fragment in range(P):
+            late.transport.download(late.own, layout, fragment, None)
+        cost = (rounds.syncer.cpu_s() - before_s) / layout.numel * 1e9
+    return {"rounds": late.versions[0], "cost": cost}
 
 
 def _wait_until_idle(syncer: ScriptedSyncer) -> None:
@@ -228,12 +256,53 @@ def measure_tensors() -> dict[str, Any]:
     return report
 
 
+# ---------------------------------------------------------------- pieces
+
+
+def measure_pieces() -> dict[str, Any]:
+    """Costs per 10^9 parameters of single operations, without any of Atoll around them."""
+    from atoll.tensors import fused  # not before its compilation was timed
+
+    shard = torch.randn(NUMEL)
+    model, staged = shard.bfloat16(), shard.bfloat16()
+    full, increment = TileFile.of("fp32", shard), TileFile.of("int4", shard)
+    terms = [(increment, 1.0)]
+
+    def kernels_of_a_round() -> None:
+        fused.cut_(model, shard, increment, 0)
+        fused.install_(staged, shard, 2 * terms, 0, shard)  # the increment, less its own cut
+        fused.add_(shard, terms)
+
+    def between_steps() -> None:
+        staged.copy_(model)
+        model.add_(staged, alpha=1e-3)
+
+    with tempfile.TemporaryDirectory(prefix="atoll-") as folder:
+        blobs, names = FolderBlobs(Path(folder)), map(str, count())
+        costs = {
+            "copy": copy_cost(),
+            "hash_full_copy": cost_of(lambda: tile_digest(full.body)),
+            "write_full_copy": cost_of(lambda: blobs.create(next(names), full.body)),
+            "hash_increment": cost_of(lambda: tile_digest(increment.body)),
+            "add_increment": cost_of(lambda: fused.add_(shard, STEPS_AT_ONCE * terms))
+            / STEPS_AT_ONCE,
+            "learner_kernels": cost_of(kernels_of_a_round),
+            "learner_between_steps": cost_of(between_steps),
+        }
+    with scripted(layout_with([(32, 32)] * P), 4) as rounds, plain_tls(rounds.syncer) as tls_s:
+        costs["tls_both_ways"] = median(tls_s(len(increment.raw)) for _ in range(9)) / NUMEL * 1e9
+        empty_merge_s = sum(round_s(rounds) for _ in range(10)) / (10 * P)
+    return costs | {"empty_merge_ms": 1e3 * empty_merge_s}
+
+
 PARTS = {
     "syncer": measure_syncer,
     "adapters": measure_adapters,
     "snapshots": measure_snapshots,
+    "late": measure_late,
     "run": measure_run,
     "tensors": measure_tensors,
+    "pieces": measure_pieces,
 }
 
 

@@ -39,7 +39,7 @@ from typing import Any
 import torch
 from _common import instructions, machine, write_results
 from _scripted import Displacement, Scripted
-from _syncer import RUN, ScriptedSyncer, family_of, peak_bytes, process_cpu_s
+from _syncer import RUN, ScriptedSyncer, disk_reads_bytes, family_of, peak_bytes, process_cpu_s
 
 from atoll.control.access.passes import Role
 from atoll.control.access.tls import client_context, server_context
@@ -263,9 +263,11 @@ def measure(syncer: ScriptedSyncer, layout: Layout, M: int, rule: Rule) -> dict[
     syncer.signal(signal.SIGKILL)
     began_s = time.monotonic()
     syncer.start()
+    report["restart"] = {"listening_s": time.monotonic() - began_s}
     rounds.join()
-    report["restart"] = {"accepted_s": time.monotonic() - began_s}
+    report["restart"]["accepted_s"] = time.monotonic() - began_s
     report["restart"]["processor_s"] = process_cpu_s(syncer.pid)
+    report["restart"]["read_from_disk_mb"] = disk_reads_bytes(syncer.pid) / 1e6
     for lane in range(report["mergers"]):  # as for real learners, this waits until they are ready
         one = rounds.learners[0]
         one.transport.get(one.own, lane, "f/00/0.step.0", 1 << 10)

@@ -36,8 +36,6 @@ from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import tiles_of
 from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, judge
 
-USE = kernels
-
 
 @dataclass(frozen=True, slots=True)
 class Displacement:
@@ -107,10 +105,10 @@ class FragmentMerger:
         """The state that a merger rebuilds after a restart."""
         first = state.version - len(state.steps) + 1
         steps = [(step, self.settings.outer.at(at)) for at, step in enumerate(state.steps, first)]
-        owed = (
-            owed_after(USE, tile.size, [(step[tile.number].file, outer) for step, outer in steps])
-            for tile in self.tiles
-        )
+        owed = []
+        for tile in self.tiles:
+            increments = [(step[tile.number].file, outer) for step, outer in steps]
+            owed.append(owed_after(kernels, tile.size, increments))
         return replace(state, owed=tuple(owed))
 
     def follow(self, order: Merge) -> None:
@@ -124,7 +122,7 @@ class FragmentMerger:
         judged = [tile.number for tile in self.tiles if not tile.is_buffer]
         agreement = torch.zeros(len(sent), len(sent), dtype=torch.float64)
         for tile in judged:
-            agreement += products(USE, [each[tile].file for each in sent], None)
+            agreement += products(kernels, [each[tile].file for each in sent], None)
         outer = self.settings.outer.at(state.version + 1, self._skipped_rounds)
         last = fsum(fsum(each.squares) for step in state.steps[-1:] for each in step)
         sums = Sums(
@@ -150,7 +148,7 @@ class FragmentMerger:
             files = [TileFile.of("fp32", packed(tile, flat)) for tile in self.tiles]
         except ValueError as error:
             raise MergeError("a contribution has infinite or NaN values") from error
-        return [measured(USE, tile, file) for tile, file in zip(self.tiles, files, strict=True)]
+        return [measured(kernels, tile, file) for tile, file in zip(self.tiles, files, strict=True)]
 
     def _step(
         self,
@@ -173,7 +171,7 @@ class FragmentMerger:
                 unpack_(tiles[0], step[-1].file.values(), values)
                 continue
             works = list(map(Work, arrived, verdict.parameters, guests))
-            merged = MergedWork(USE, rule, tiles, works)
+            merged = MergedWork(kernels, rule, tiles, works)
             for index, tile in enumerate(tiles):
                 step.append(merged.step_(index, owed[tile.number], outer, codec))
                 unpack_(tile, packed(tile, values) + step[-1].file.values(), values)

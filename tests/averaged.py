@@ -14,8 +14,6 @@ from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import TILE_NUMEL, tiles_of
 
-USE = kernels
-
 
 def averaged(
     fragment: FragmentLayout,
@@ -31,9 +29,11 @@ def averaged(
     for _, grouped in groupby(tiles_of(fragment, tile_numel), lambda tile: tile.group):
         tiles, works = list(grouped), []
         for number, (vector, share) in enumerate(zip(vectors, shares, strict=True)):
-            sent = [measured(USE, each, TileFile.of(codec, packed(each, vector))) for each in tiles]
+            sent = [
+                measured(kernels, each, TileFile.of(codec, packed(each, vector))) for each in tiles
+            ]
             works.append(Work(sent, share, number in guests))
-        merged = MergedWork(USE, rule, tiles, works)
+        merged = MergedWork(kernels, rule, tiles, works)
         for index, tile in enumerate(tiles):
             owed = torch.zeros(tile.size, dtype=torch.bfloat16)
             step = merged.step_(index, owed, OuterSettings(1.0, 0.0), "fp32")

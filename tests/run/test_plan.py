@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from atoll.control.wire.protocol import KEPT_INCREMENTS
 from atoll.core.settings import SettingsError
 from atoll.observe.tape.record import KEPT_BYTES
 from atoll.run import costs
@@ -140,13 +141,19 @@ def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
     assert small.disk_bytes_s - large.disk_bytes_s == pytest.approx(2 * 9e9 / 72)
 
 
-@pytest.mark.parametrize(("step_s", "snapshot_s"), [(0.5, 200.0), (3.0, 1200.0), (30.0, 7200.0)])
-def test_planned_disk_traffic_includes_all_snapshots(step_s: float, snapshot_s: float) -> None:
+@pytest.mark.parametrize(
+    ("step_s", "snapshot_rounds", "copy_rounds"), [(0.5, 25, 25), (3.0, 12.5, 25), (30.0, 1.25, 15)]
+)
+def test_planned_disk_includes_all_snapshots(
+    step_s: float, snapshot_rounds: float, copy_rounds: float
+) -> None:
     plan = Plan(Setup(1000, (Site("a", step_s),)), 8, 16, 16, "int4", "int4")
-    written = encoded_bytes(plan.downlink, 1000) / (16 * step_s) + 4000 / snapshot_s
+    increment = encoded_bytes("int4", 1000)
+    written = (increment + 4000 / copy_rounds) / (16 * step_s)
     assert plan.disk_bytes_s == pytest.approx(2 * written)
-    assert 6 * 4000 < plan.disk_bytes - KEPT_BYTES < 11 * 4000
-    assert 10 * 8000 <= plan.rollback_bytes < 10 * 12000
+    num_increments = KEPT_INCREMENTS + copy_rounds + snapshot_rounds
+    assert plan.disk_bytes - KEPT_BYTES == pytest.approx(3 * 4000 + num_increments * increment)
+    assert plan.rollback_bytes == 10 * round(4000 + copy_rounds / 2 * increment)
 
 
 def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
@@ -197,12 +204,17 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
 
 
 def test_plan_agrees_with_the_benchmark_of_snapshots() -> None:
-    """A late learner costs the mergers the same reading and adding."""
     measured = json.loads((RESULTS / "default_costs-plain-install.json").read_text())
     cost = measured["snapshots"]["share"] * measured["syncer"]["105m"]["cost"]
     plan = Plan(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
     assert plan.snapshot_rounds == 25
     assert plan.cpu_s["snapshots"] == pytest.approx(cost, rel=0.25)
+
+
+def test_plan_agrees_with_the_benchmark_of_a_late_learner() -> None:
+    measured = json.loads((RESULTS / "default_costs-plain-install.json").read_text())["late"]
+    plan = Plan(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
+    assert plan.join_cpu_s(measured["rounds"]) == pytest.approx(measured["cost"], rel=0.25)
 
 
 @pytest.mark.parametrize("case", ["fsdp", "ddp", "zero3"])

@@ -34,6 +34,7 @@ from atoll.store.log.snapshots import read_snapshot
 from atoll.store.log.versions import stored_model
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
+from atoll.syncer.snapshots import GIVEN_UP
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.flat import gather
 from cli.served import command
@@ -285,11 +286,13 @@ def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path:
         site.rounds()
         site.settle()
         assert before[0] in service.driver.snapshots.newest.kept, "it may delete an older one soon"
+        assert read_run(site.blobs).snapshot.kept[-1].free_bytes == 100_000, "for a next syncer"
         site.rounds(2)
         site.settle()
         permanent = [kept for kept in service.driver.snapshots.newest.kept if kept.mark]
         assert before[0] not in permanent and 1 < len(permanent) < len(before)
         assert used_bytes() < roomy_bytes
+        assert GIVEN_UP.format(before[0].mark) in site.merger.client.http.status()["warnings"]
     site.check(site.blobs)
 
 

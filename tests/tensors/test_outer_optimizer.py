@@ -12,7 +12,6 @@ from atoll.tensors.merge import owed_after
 from atoll.tensors.settings import Codec, OuterSettings
 from atoll.tensors.tile_files import TileFile
 
-USE = kernels
 SIZE = 1024
 RAMP = OuterSettings(lr=0.4, momentum=0.8, ramp_merges=4)
 
@@ -26,7 +25,7 @@ def deltas(num: int, size: int = SIZE) -> list[Tensor]:
 
 def step_(owed: Tensor, delta: Tensor, outer: OuterSettings, codec: Codec) -> TileFile:
     out, work = TileFile.empty(codec, len(owed)), TileFile.of("fp32", delta)
-    USE.step_(owed, [(work, 1.0)], Rates.of(outer), out, range(len(owed)))
+    kernels.step_(owed, [(work, 1.0)], Rates.of(outer), out, range(len(owed)))
     assert torch.equal(work.values(), delta), "the contribution isn't changed"
     return out
 
@@ -120,5 +119,5 @@ def test_state_is_rebuilt_with_the_settings_of_each_version(
     owed, steps = torch.zeros(SIZE, dtype=torch.bfloat16), []
     for version, delta in enumerate(deltas(num_steps), 1):
         steps.append((step_(owed, delta, outer.at(version), codec), outer.at(version)))
-    error = owed_after(USE, SIZE, steps[-8:]).float() - owed
+    error = owed_after(kernels, SIZE, steps[-8:]).float() - owed
     assert error.norm() < tolerance * (owed + steps[-1][0].values()).norm()

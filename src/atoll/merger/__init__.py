@@ -16,7 +16,7 @@ the run's store. With two mergers and a fragment of three tiles, a round goes li
     merger.py     one merger
     owed.py       its only state, 2 bytes per parameter
     server.py     its connections to the learners
-    process.py    a merger as a process, for large models; `pipe.py` carries its calls
+    process.py    a merger as a process, if there is much work; `pipe.py` carries its calls
     on_ray.py     mergers on several machines
 
 A merger keeps nothing that can't be rebuilt from the store or sent again. So there is one way to

@@ -90,7 +90,8 @@ class MergerPool:
         self._closing = threading.Event()
         self.trouble = ""
         """Which merger has stopped answering; empty if none has."""
-        self._slowness: dict[int, str] = {}
+        self._answers: dict[int, str] = {}
+        """Each merger's last answer to a ping: why it is slow, if it is."""
         cores = machine.num_cores()
         num_own = num_processes(layout, options.num_learners, cores)
         num_mergers = num_own or 1
@@ -122,11 +123,12 @@ class MergerPool:
         new_thread("mergers", self._watch, on_crash=self._lost).start()
 
     @property
-    def slowness(self) -> str:
-        """Why a merger is slower than it could be; empty if none is. It doesn't block."""
-        if isinstance(self.mergers[0], _Inside):
-            return self.mergers[0].merger.ping()
-        return max(self._slowness.copy().values(), default="")
+    def warnings(self) -> list[str]:
+        """Why mergers are slower than they could be. This doesn't block."""
+        answers = set(self._answers.copy().values())
+        if isinstance(self.mergers[0], _Inside):  # nobody pings that one
+            answers = {self.mergers[0].merger.ping()}
+        return sorted(answer for answer in answers if answer)
 
     def close(self) -> None:
         """Stop the mergers."""
@@ -220,7 +222,7 @@ class MergerPool:
                     f"be restarted after {SILENCE_S:.0f} s"
                 )
         self.trouble = ""
-        self._slowness[number] = ping.result()
+        self._answers[number] = ping.result()
 
     def _lost(self, error: Exception) -> None:
         """End the other mergers too, so that nobody waits for them."""

@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections import deque
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -58,8 +57,8 @@ BUCKET_S = 30.0
 LEFT_S = 3600.0
 """An uploaded tile that has been in a bucket for this long will never be committed."""
 GIVEN_UP = (
-    "the snapshot at %s of the budget is no longer kept: those for rollbacks may only take a "
-    "quarter of the free disk"
+    "the snapshot at {} of the budget was deleted: snapshots for rollbacks may only take a quarter "
+    "of the free disk"
 )
 CROWDED = (
     "a long run needs at least {} in {}, and {} are free there. If a trainer saves its checkpoints "
@@ -86,8 +85,8 @@ class Snapshots:
     def __init__(self, context: Context, newest: Snapshot | None) -> None:
         self.trouble = ""
         """Why the last snapshot couldn't be written; empty if it was."""
-        self.crowding = ""
-        """A warning if the run may take more than half of the free disk."""
+        self.disk_warnings: list[str] = []
+        """For the user: the run may take most of the free disk, or had to delete a snapshot."""
         self.newest = newest
         self._context, self._blobs = context, context.log.blobs
         self._run: OpenRun | None = None
@@ -99,7 +98,6 @@ class Snapshots:
         """A snapshot whose full copies are in the log, and which has to be written next."""
         self._last_s = 0.0
         self._last_entry = 0 if newest is None else newest.entry
-        self._last_free_bytes = deque([sys.maxsize], maxlen=2)
         self._left_s: dict[str, float] = {}
         """When each uploaded tile in the bucket was first seen."""
 
@@ -116,8 +114,11 @@ class Snapshots:
         chains, free_bytes = run.parameters.chains.values(), self._free_bytes()
         own_bytes = sum(each.num_bytes for chain in chains for each in chain.needed)
         if 2 * needed_bytes > free_bytes + own_bytes:
-            self.crowding = CROWDED.format(decimal(needed_bytes), folder, decimal(free_bytes))
-            log.warning("%s", self.crowding)
+            self._warn(CROWDED.format(decimal(needed_bytes), folder, decimal(free_bytes)))
+
+    def _warn(self, text: str) -> None:
+        log.warning("%s", text)
+        self.disk_warnings.append(text)
 
     def has_merged(self) -> None:
         """Count a merge."""
@@ -179,8 +180,8 @@ class Snapshots:
     # ------------------------------------------------------------ on a worker
 
     def _fold_all(self, taken: _Taken) -> None:
-        """Fold all fragments, if that pays for one of them. Those with most go first: the others
-        may not fit on the disk.
+        """Fold all fragments, if that pays for one of them. The fragment with the most steps goes
+        first, because the disk may not have room for all copies.
         """
         chains, folded, trouble = dict(taken.snapshot.chains), list[Stored](), ""
         due = []
@@ -280,17 +281,25 @@ class Snapshots:
         has_new_files = chains != (self.newest.chains if self.newest else {})
         is_full = has_new_files and all(len(chain.needed) == 1 for chain in chains.values())
         kept = Kept(
-            snapshot.entry, taken.merged, taken.spent, mark, time.time(), num_bytes, is_full=is_full
+            entry=snapshot.entry,
+            tokens=taken.merged,
+            spent=taken.spent,
+            mark=mark,
+            written_s=time.time(),
+            num_bytes=num_bytes,
+            is_full=is_full,
+            free_bytes=self._free_bytes(),
         )
         # An older snapshot can only have more tokens than this one if a rollback has undone it.
         before = [
             replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
             for each in (self.newest.kept if self.newest else ())
         ]
-        # A trainer may write its new checkpoint before it deletes the old one, so ask twice.
-        self._last_free_bytes.append(self._free_bytes())
-        for given_up in beyond_share(self._blobs, before, chains, max(self._last_free_bytes)):
-            log.warning(GIVEN_UP, given_up.mark)
+        # A trainer may write its new checkpoint before it deletes the old one. So the disk only
+        # counts as short if it was at the last snapshot too.
+        free_bytes = max(recent.free_bytes for recent in [*before[-1:], kept])
+        for given_up in beyond_share(self._blobs, before, chains, free_bytes):
+            self._warn(GIVEN_UP.format(given_up.mark))
             before[before.index(given_up)] = replace(given_up, mark="")
         return replace(snapshot, kept=retention.kept([*before, kept]))
 

@@ -10,10 +10,11 @@ import pytest
 from atoll.store import DiskFailed
 from atoll.store.disk import Disk
 from atoll.store.folder import FolderBlobs
+from atoll.store.log.chain import ALL, Chain, Stored, version_name
 from atoll.store.log.entries import Decided
 from atoll.store.log.reader import read_run
-from atoll.store.log.retention import Retention, make_room
-from atoll.store.log.snapshots import Kept
+from atoll.store.log.retention import Retention, beyond_share, make_room
+from atoll.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.store.log.writer import begin_run, take_over
 from store.log.test_disk import snapshot_of
 from store.log.test_owners import facts_of
@@ -27,6 +28,20 @@ def test_newest_snapshots_and_one_per_share_of_the_budget_are_kept() -> None:
         kept = keep.kept([*kept, Kept(entry, 9 * spent, spent, keep.mark(before, spent))])
     assert [each.spent for each in kept] == [130, 210, 250, 290]
     assert keep.reason(kept[0], kept) == "the first after 25% of the budget"
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "given_up"), [(9000, []), (5000, [2]), (1000, [1, 2]), (0, [1, 2, 3])]
+)
+def test_on_a_short_disk_undone_snapshots_go_first_and_then_the_oldest(
+    tmp_path: Path, free_bytes: int, given_up: list[int]
+) -> None:
+    blobs = FolderBlobs(tmp_path)
+    kept = [Kept(entry, 0, 0, f"{entry}0%", is_undone=entry == 2) for entry in (1, 2, 3)]
+    for entry in (1, 2, 3):
+        full = Stored(version_name(0, entry, 1, entry, ALL), "", ("",), 0, 1000, 0.0)
+        write_snapshot(blobs, Snapshot(entry, "", 1, (), {}, None, {}, {0: Chain(full)}, b"", ()))
+    assert [one.entry for one in beyond_share(blobs, kept, {}, free_bytes)] == given_up
 
 
 def test_long_run_keeps_few_files_but_all_facts(tmp_path: Path) -> None:

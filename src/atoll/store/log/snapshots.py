@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import msgspec
@@ -33,6 +34,8 @@ class Kept(msgspec.Struct, frozen=True):
     """The run was rolled back to an earlier snapshot."""
     is_full: bool = False
     """It has its own full copy of every fragment, so damage to earlier files can't hide in it."""
+    free_bytes: int = sys.maxsize
+    """The free disk space when it was written. A bucket has no limit."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):
