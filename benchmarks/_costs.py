@@ -15,14 +15,14 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from atoll.chaos.campaign import Campaign
-from atoll.chaos.faults import Struck
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.learner.state import LearnerState
 from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.roster import LIVE
+from atoll.demo.chaos.campaign import Campaign
+from atoll.demo.chaos.faults import Struck
 from atoll.demo.report import KILL, Report
 from atoll.observe.tape.read import Tape, Tapes, read_tapes
 from atoll.observe.tape.verify import played

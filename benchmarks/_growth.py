@@ -23,8 +23,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from atoll.chaos.campaign import Campaign
-from atoll.chaos.orders import pid_of
+from atoll.demo.chaos.campaign import Campaign
+from atoll.demo.chaos.orders import pid_of
 
 EVERY_S = 5.0
 SETTLED_S = 20.0

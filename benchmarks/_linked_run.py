@@ -12,11 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from atoll.chaos.network import Links
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import read_invite, write_invite
-from atoll.run.run_folder import RunFolder, free_port, invite_at
-from atoll.run.watcher import fetch_status
+from atoll.demo.chaos.network import Links
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import read_invite, write_invite
+from atoll.runs.run_folder import RunFolder, free_port, invite_at
+from atoll.runs.watcher import fetch_status
 
 ATOLL = [sys.executable, "-m", "atoll"]
 

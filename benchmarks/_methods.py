@@ -25,10 +25,10 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
 import atoll
-from atoll.train.data import load_batch, load_sources
-from atoll.train.model import Decoder, Layer, build_model
-from atoll.train.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
-from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
+from atoll.demo.trainer.data import load_batch, load_sources
+from atoll.demo.trainer.model import Decoder, Layer, build_model
+from atoll.demo.trainer.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
+from atoll.demo.trainer.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
 
 MODEL = ModelSettings(dim=128, num_layers=3, num_heads=4, context=32)
 OPTIMIZER = OptimizerSettings(learning_rate=1e-3, warmup_share=0.05)

@@ -9,8 +9,8 @@ from typing import Any
 
 from _costs import Costs, Measured, Pace, Round
 
-from atoll.chaos.campaign import Campaign
-from atoll.chaos.kinds import KINDS, Group
+from atoll.demo.chaos.campaign import Campaign
+from atoll.demo.chaos.kinds import KINDS, Group
 from atoll.demo.report import Fault
 
 COLOURS: dict[Group, str] = {

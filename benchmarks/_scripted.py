@@ -13,10 +13,6 @@ from collections.abc import Callable
 import torch
 from websockets.sync.client import connect
 
-from atoll.control.access.invite import Invite
-from atoll.control.wire.frames import decode
-from atoll.control.wire.frames import encode as frame_of
-from atoll.control.wire.protocol import CONTROL, SYNCER_FRAME_BYTES
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import FragmentNews, News, Standing
 from atoll.core.syncer.state import INITIAL
@@ -25,6 +21,10 @@ from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Parcel, in_lane_order
+from atoll.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
+from atoll.protocol.frames import decode
+from atoll.protocol.frames import encode as frame_of
+from atoll.protocol.invite import Invite
 from atoll.store.log.chain import tile_digest, tile_name
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import Codec

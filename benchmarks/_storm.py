@@ -20,9 +20,9 @@ from _growth import Growth
 from _picture import draw
 from _syncer import busy_cores_s
 
-from atoll.chaos.campaign import Campaign
-from atoll.chaos.fault_plan import FaultPlan, StormSettings, faults_of, read_plan
 from atoll.cli.up import show_run
+from atoll.demo.chaos.campaign import Campaign
+from atoll.demo.chaos.fault_plan import FaultPlan, StormSettings, faults_of, read_plan
 from atoll.demo.file import DemoFile, read_demo_file
 
 ROOT = Path(__file__).resolve().parents[1]

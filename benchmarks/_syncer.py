@@ -18,15 +18,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from atoll.chaos.network import Links
-from atoll.chaos.proxy import Shape
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import Invite, invite_to
-from atoll.control.access.passes import Role, new_secret
-from atoll.control.access.private import write_private
-from atoll.control.access.tls import make_certificate, write_credentials
+from atoll.demo.chaos.network import Links
+from atoll.demo.chaos.proxy import Shape
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import Invite, invite_to
+from atoll.protocol.passes import Role, new_secret
+from atoll.protocol.private import write_private
+from atoll.protocol.tls import make_certificate, write_credentials
 
 SERVE = Path(__file__).parents[1] / "tests" / "syncer" / "serve.py"
 RUN = "bench"

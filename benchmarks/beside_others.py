@@ -58,9 +58,9 @@ from _methods import (
     wait_until,
 )
 
-from atoll.train.model import build_model
-from atoll.train.settings import StepSettings
-from atoll.train.step import evaluate
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.settings import StepSettings
+from atoll.demo.trainer.step import evaluate
 
 STEP_S = 0.25
 RUN_STEPS, SHORT_STEPS = 50 * H, 6 * H

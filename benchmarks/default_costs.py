@@ -42,7 +42,7 @@ from large_syncer import IN_STEP, Rounds, plain_tls, rounded
 from torch import nn
 
 import atoll
-from atoll.run.run_folder import RunFolder
+from atoll.runs.run_folder import RunFolder
 from atoll.store.folder import FolderBlobs
 from atoll.store.log.chain import tile_digest
 from atoll.store.log.values import STEPS_AT_ONCE

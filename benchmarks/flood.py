@@ -36,20 +36,20 @@ from websockets.exceptions import WebSocketException
 from websockets.sync.client import ClientConnection, connect
 
 import atoll
-from atoll.control.access.invite import Invite
-from atoll.control.access.passes import Role
-from atoll.control.wire.frames import encode
-from atoll.control.wire.protocol import CONTROL, LANE
 from atoll.core.messages import Standing
+from atoll.demo.trainer.data import load_batch, load_sources
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
+from atoll.demo.trainer.step import build_optimizer, evaluate, set_learning_rate, train_step
 from atoll.links import LinkError
 from atoll.links.bulk_connection import Request
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
+from atoll.protocol.constants import CONTROL, LANE
+from atoll.protocol.frames import encode
+from atoll.protocol.invite import Invite
+from atoll.protocol.passes import Role
 from atoll.store.log.chain import folded_name
-from atoll.train.data import load_batch, load_sources
-from atoll.train.model import build_model
-from atoll.train.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
-from atoll.train.step import build_optimizer, evaluate, set_learning_rate, train_step
 
 MODEL = ModelSettings.preset("tiny", context=64)
 BATCH, STEP_S, RATE = 4, 0.3, 3e-3
@@ -160,7 +160,7 @@ def strangers(port: int, each_s: float, num_hosts: int) -> None:
 def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> str:
     """A row of the table."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["atoll.learner", "atoll.train.step", "torch._dynamo"])
+    context.set_forkserver_preload(["atoll.learner", "atoll.demo.trainer.step", "torch._dynamo"])
     settings = {"protocol": {"M": options.learners + 1}, "uplink": "int4"}
     role = Role.TRUSTED if options.trusted else Role.LEARNER
     with ScriptedSyncer(settings, tls=True) as syncer, context.Pool(options.learners) as pool:

@@ -41,7 +41,7 @@ from torch.distributed.fsdp import fully_shard
 
 from atoll.learner import join
 from atoll.learner.island.zero import FLAT_COPIES
-from atoll.run.run_folder import RunFolder, free_port
+from atoll.runs.run_folder import RunFolder, free_port
 from atoll.tensors.fastest import FASTEST
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))

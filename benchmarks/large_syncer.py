@@ -41,10 +41,10 @@ from _common import instructions, machine, write_results
 from _scripted import Displacement, Scripted
 from _syncer import RUN, ScriptedSyncer, disk_reads_bytes, family_of, peak_bytes, process_cpu_s
 
-from atoll.control.access.passes import Role
-from atoll.control.access.tls import client_context, server_context
 from atoll.core.ids import Cut
 from atoll.links.transport import NUM_CONNECTIONS
+from atoll.protocol.passes import Role
+from atoll.protocol.tls import client_context, server_context
 from atoll.tensors import Layout, TensorSpec, kernels
 from atoll.tensors.merge import MergedWork, Work, measured
 from atoll.tensors.settings import OuterSettings, Rule

@@ -36,11 +36,11 @@ from _scripted import STEP_TOKENS, Displacement, Scripted
 from _syncer import ScriptedSyncer
 
 import atoll
-from atoll.chaos.network import Links
-from atoll.chaos.proxy import Shape
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import Invite
+from atoll.demo.chaos.network import Links
+from atoll.demo.chaos.proxy import Shape
 from atoll.links import RefusedError
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import Invite
 from atoll.tensors import Layout, TensorSpec
 
 P, SHAPE, NUMEL = 8, (32, 32), 1024

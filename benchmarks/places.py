@@ -25,11 +25,11 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import invite_to
-from atoll.control.access.passes import new_secret
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.run.watcher import fetch_status
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import invite_to
+from atoll.protocol.passes import new_secret
+from atoll.runs.watcher import fetch_status
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.store.bucket import BucketBlobs
 from atoll.store.interface import ANY, Body

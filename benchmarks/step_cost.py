@@ -36,10 +36,10 @@ from _syncer import ScriptedSyncer
 from torch import nn
 
 import atoll
-from atoll.control.access.invite import write_invite
 from atoll.learner import Learner
 from atoll.learner.island.jobs import CarriedOut, Jobs
-from atoll.run.run_folder import free_port
+from atoll.protocol.invite import write_invite
+from atoll.runs.run_folder import free_port
 
 SEED = 0
 QUIET = {"M": 1, "P": 4, "H": 1 << 40}

@@ -23,7 +23,7 @@ from _growth import is_kept
 from _growth import show as show_growth
 from _storm import WITHOUT, Storms, only, options, plan_of, write
 
-from atoll.chaos.kinds import KINDS
+from atoll.demo.chaos.kinds import KINDS
 
 WITHIN = 0.01
 

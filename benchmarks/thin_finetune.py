@@ -29,7 +29,7 @@ from _common import machine, processor, write_results
 from _linked_run import ATOLL, LinkedRun
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from atoll.chaos.proxy import Shape
+from atoll.demo.chaos.proxy import Shape
 from atoll.tensors.sizes import encoded_bytes
 from finetuning.texts import Texts, load_texts
 

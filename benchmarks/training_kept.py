@@ -36,11 +36,11 @@ from _common import machine, write_results
 from _syncer import ScriptedSyncer, busy_cores_s
 
 import atoll
+from atoll.demo.trainer.data import load_batch, load_sources
+from atoll.demo.trainer.model import Decoder, build_model
+from atoll.demo.trainer.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
+from atoll.demo.trainer.step import build_optimizer, train_step
 from atoll.learner import Learner
-from atoll.train.data import load_batch, load_sources
-from atoll.train.model import Decoder, build_model
-from atoll.train.settings import DataSettings, ModelSettings, OptimizerSettings, StepSettings
-from atoll.train.step import build_optimizer, train_step
 
 SEED = 0
 MODEL = ModelSettings(dim=512, num_layers=8, num_heads=8, context=16)

@@ -36,9 +36,9 @@ from _twin_site import NUMEL, steps_of_sites
 from safetensors.torch import load_file
 from scripts.s3_server import s3_server
 
-from atoll.chaos.network import Links
-from atoll.chaos.proxy import Shape
-from atoll.run.run_folder import free_port
+from atoll.demo.chaos.network import Links
+from atoll.demo.chaos.proxy import Shape
+from atoll.runs.run_folder import free_port
 
 STEP_S = 2.0
 LEAST_SHARE = 0.9

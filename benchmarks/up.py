@@ -24,9 +24,9 @@ from typing import Any
 
 from _common import machine, write_results
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import read_invite
-from atoll.run.watcher import fetch_status
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import read_invite
+from atoll.runs.watcher import fetch_status
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from scripts.lab import ACTIVATE, ROOT, Lab, lab, wait_until, why_not

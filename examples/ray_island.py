@@ -17,7 +17,7 @@ from ray.train.torch import TorchTrainer, get_device, prepare_model
 from torch import nn
 
 import atoll
-from atoll.control.access.invite import read_invite
+from atoll.protocol.invite import read_invite
 
 BATCH_SIZE = 64
 

@@ -23,9 +23,9 @@ from torchft.process_group import ProcessGroupGloo
 
 from atoll.core.order import EpochOrder
 from atoll.demo.file import DemoFile, read_demo_file
-from atoll.train.data import load_batch, load_sources
-from atoll.train.model import build_model
-from atoll.train.step import build_optimizer, train_step
+from atoll.demo.trainer.data import load_batch, load_sources
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.step import build_optimizer, train_step
 
 LIMIT = timedelta(seconds=60)
 """torchft's own default for every wait."""

@@ -32,14 +32,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from atoll.chaos.campaign import Campaign
-from atoll.chaos.fault_plan import PlannedFault
-from atoll.chaos.faults import Struck
 from atoll.core.effects import Merge
 from atoll.core.events import Boundary, Merged
+from atoll.demo.chaos.campaign import Campaign
+from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.faults import Struck
 from atoll.demo.file import read_demo_file
 from atoll.observe.tape.read import Tapes, read_tapes
-from atoll.run.run_folder import free_port
+from atoll.runs.run_folder import free_port
 from common import write_results
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -23,9 +23,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parent / "quality"))
 import torch
 
 from atoll.core.syncer import pacing
+from atoll.demo.trainer.settings import DataSettings, ModelSettings, StepSettings
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors.settings import Codec
-from atoll.train.settings import DataSettings, ModelSettings, StepSettings
 from configuration import BATCH_SIZE, coded, decoupled, surrounded, trained
 from finetuning.models import load
 from finetuning.orders import orders_of_sites, with_looks

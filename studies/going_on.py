@@ -21,9 +21,9 @@ import torch
 from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel
 
 from atoll.launch.earlier_model import note_in
-from atoll.run.run_file import dump
-from atoll.run.run_folder import RUNS, invite_at
-from atoll.run.watcher import fetch_status
+from atoll.runs.run_file import dump
+from atoll.runs.run_folder import RUNS, invite_at
+from atoll.runs.watcher import fetch_status
 from common import parser_of, write_results
 from own_data.tasks import definitions
 from same_config.real import MODEL, NUM_HELD_OUT, call, loss_of

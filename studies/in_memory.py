@@ -12,9 +12,9 @@ from math import fsum
 import torch
 from torch import Tensor
 
-from atoll.control.wire.protocol import KEPT_INCREMENTS
 from atoll.core.effects import Merge
 from atoll.core.ids import USUAL, Coding
+from atoll.protocol.constants import KEPT_INCREMENTS
 from atoll.store.log.chain import tile_digest, version_digest
 from atoll.tensors import kernels
 from atoll.tensors.codecs import Payload, decode

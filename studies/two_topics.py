@@ -32,8 +32,8 @@ import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from atoll.run.run_folder import free_port, invite_at
-from atoll.run.watcher import fetch_status
+from atoll.runs.run_folder import free_port, invite_at
+from atoll.runs.watcher import fetch_status
 from common import parser_of, write_results
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"

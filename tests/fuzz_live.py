@@ -41,14 +41,14 @@ from torch import nn  # noqa: E402
 from websockets.exceptions import WebSocketException  # noqa: E402
 
 import atoll  # noqa: E402
-from atoll.control.access.invite import invite_to  # noqa: E402
-from atoll.control.access.passes import Role, issue  # noqa: E402
-from atoll.control.wire import WireError  # noqa: E402
-from atoll.control.wire.frames import encode  # noqa: E402
-from atoll.control.wire.protocol import PROTOCOL  # noqa: E402
 from atoll.core.ids import Cut, CutId  # noqa: E402
 from atoll.core.messages import Position, Standing  # noqa: E402
-from atoll.links.letters import IN, Asked, Letter, Postbox, seal  # noqa: E402
+from atoll.protocol import WireError  # noqa: E402
+from atoll.protocol.constants import PROTOCOL  # noqa: E402
+from atoll.protocol.frames import encode  # noqa: E402
+from atoll.protocol.invite import invite_to  # noqa: E402
+from atoll.protocol.letters import IN, Asked, Letter, Postbox, seal  # noqa: E402
+from atoll.protocol.passes import Role, issue  # noqa: E402
 from atoll.store import StoreError  # noqa: E402
 from atoll.store.folder import FolderBlobs  # noqa: E402
 from atoll.tensors import Layout  # noqa: E402

@@ -9,13 +9,9 @@ import gc
 
 import typer  # noqa: F401  # for the command line
 
-import atoll.learner
-import atoll.run.run_file
-import atoll.syncer.main
-import atoll.train.data  # noqa: F401
-from atoll.train.model import build_model
-from atoll.train.settings import PRESETS, OptimizerSettings
-from atoll.train.step import build_optimizer
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.settings import PRESETS, OptimizerSettings
+from atoll.demo.trainer.step import build_optimizer
 
 # torch imports more modules when the first optimizer is created.
 build_optimizer(build_model(PRESETS["tiny"], 0), OptimizerSettings()).zero_grad()

@@ -111,7 +111,9 @@ def test_threads_and_tasks_are_started_in_one_way() -> None:
 
 
 def test_wire_has_no_sockets() -> None:
-    assert_none(listed(sources("control/wire"), lambda tree, _: rules.wire_imports(tree)))
+    names = ("constants", "frames", "letters", "limits", "model_files", "records")
+    paths = [SOURCE / "protocol" / f"{name}.py" for name in names]
+    assert_none(listed(paths, lambda tree, _: rules.wire_imports(tree)))
 
 
 def test_tests_of_the_core_do_not_sleep_or_import_torch() -> None:
@@ -185,7 +187,8 @@ def test_commands_load_no_heavy_package_without_need(tmp_path: Path) -> None:
 
 
 def test_syncer_imports_no_tensors() -> None:
-    modules = [f"atoll.syncer.{path.stem}" for path in sources("syncer") if path.stem[0] != "_"]
+    paths = [path for path in sources("syncer") if path.stem != "__init__"]
+    modules = [".".join(path.relative_to(SOURCE.parent).with_suffix("").parts) for path in paths]
     program = f"""
         import sys
         sys.modules.update(torch=None, numpy=None)
@@ -241,12 +244,9 @@ def test_links_between_pages_work() -> None:
 def test_map_of_the_source_is_up_to_date() -> None:
     written = (ROOT / "docs" / "contributing" / "map.md").read_text(encoding="utf-8")
     assert written == draw_map.page(), "run python scripts/draw_map.py"
-    named = {
-        *re.findall(
-            r"`(\w+/\w+\.py)`", (ROOT / "docs/contributing/architecture.md").read_text("utf-8")
-        )
-    }
-    gone = {each for each in named if not (SOURCE / each).exists()}
+    architecture = (ROOT / "docs/contributing/architecture.md").read_text("utf-8")
+    named = re.findall(r"`(\w+/[\w/]+\.py)`", architecture)
+    gone = {name for name in named if not (SOURCE / name).exists() and not (ROOT / name).exists()}
     assert not gone, f"docs/contributing/architecture.md names missing files: {sorted(gone)}"
 
 
@@ -258,7 +258,7 @@ def complaints_about(rule: Callable[[ast.Module], Iterable[Complaint]], snippet:
 
 
 def test_ranks_are_parsed_in_order() -> None:
-    assert RANKS["cli"] > RANKS["learner"] == RANKS["syncer"] > RANKS["control"] > RANKS["core"]
+    assert RANKS["cli"] > RANKS["learner"] == RANKS["syncer"] > RANKS["protocol"] > RANKS["core"]
 
 
 @pytest.mark.parametrize(
@@ -314,7 +314,7 @@ def test_package_without_a_rank_is_found() -> None:
         "from time import monotonic",
         "import os.path",
         "import msgspec",
-        "from atoll.control.wire import messages",
+        "from atoll.protocol import messages",
         "from atoll import tensors",
         "from ..wire import messages",
     ],

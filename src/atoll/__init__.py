@@ -16,8 +16,8 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.learner.learning_rate import lr_by_progress as lr_by_progress
     from atoll.learner.learning_rate import lr_lambda as lr_lambda
     from atoll.links import LinkError as LinkError
-    from atoll.run.begin import begin as begin
-    from atoll.run.follow import follow as follow
+    from atoll.runs.begin import begin as begin
+    from atoll.runs.follow import follow as follow
 
 __version__: Final = "0.3.0"
 
@@ -25,8 +25,8 @@ _PUBLIC: Final[dict[str, str]] = {
     "IslandOptions": "atoll.learner",
     "LinkError": "atoll.links",
     "attach": "atoll.learner",
-    "begin": "atoll.run.begin",
-    "follow": "atoll.run.follow",
+    "begin": "atoll.runs.begin",
+    "follow": "atoll.runs.follow",
     "join": "atoll.learner",
     "lr_by_progress": "atoll.learner",
     "lr_lambda": "atoll.learner",

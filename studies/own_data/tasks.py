@@ -19,9 +19,9 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, softplus
 from torch.optim import Adam, AdamW, Optimizer
 
-from atoll.train.model import build_model
-from atoll.train.settings import ModelSettings, OptimizerSettings
-from atoll.train.step import build_optimizer, learning_rate_factor
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.settings import ModelSettings, OptimizerSettings
+from atoll.demo.trainer.step import build_optimizer, learning_rate_factor
 from finetuning.texts import KINDS, load_texts
 
 CACHE = Path(__file__).resolve().parents[2] / "build" / "own_data"

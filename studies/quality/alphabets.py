@@ -17,8 +17,8 @@ from unittest import mock
 
 import in_memory
 import training
+from atoll.demo.trainer.data import Ids, TokenSource, load_sources
 from atoll.tensors import trust
-from atoll.train.data import Ids, TokenSource, load_sources
 from configuration import half_run
 from judging import judge
 from tensors import TensorPayload

@@ -25,14 +25,14 @@ import torch
 from torch import Tensor, nn
 
 from atoll.core.order import EpochOrder
+from atoll.demo.trainer.data import Sources, load_batch
+from atoll.demo.trainer.model import Decoder
+from atoll.demo.trainer.step import build_optimizer
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
-from atoll.train.data import Sources, load_batch
-from atoll.train.model import Decoder
-from atoll.train.step import build_optimizer
 from in_memory import Displacement, FragmentMerger
 from judging import glance, judge, part_of
 from tensors import (

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 import training
-from atoll.train.data import load_sources
+from atoll.demo.trainer.data import load_sources
 from configuration import decoupled, half_run
 from tensors import TensorPayload
 from training import TrainingResult, simulate_training

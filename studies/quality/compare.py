@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from atoll.demo.file import read_demo_file
-from atoll.run.run_file import parse
+from atoll.runs.run_file import parse
 from atoll.tensors.settings import OUTER_FOR_RULE, OuterSettings
 from configuration import changed
 from table import markdown, rows

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from atoll.syncer.settings import settings_from
-from atoll.tensors.settings import Codec
-from atoll.train.settings import (
+from atoll.demo.trainer.settings import (
     DataSettings,
     ModelSettings,
     OptimizerSettings,
     StepSettings,
     TrainSettings,
 )
+from atoll.syncer.settings import settings_from
+from atoll.tensors.settings import Codec
 from training import Context, TrainingSettings
 from trial import Method, Trial
 

@@ -15,9 +15,9 @@ from typing import Literal
 
 from torch import nn
 
-from atoll.train.data import Ids, TokenSource
-from atoll.train.settings import TrainSettings
-from atoll.train.step import evaluate
+from atoll.demo.trainer.data import Ids, TokenSource
+from atoll.demo.trainer.settings import TrainSettings
+from atoll.demo.trainer.step import evaluate
 
 HeldOut = Literal["all", "tuning", "test"]
 """The whole held-out text, its first half, or its second one."""

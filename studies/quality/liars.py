@@ -26,12 +26,12 @@ from torch import Tensor
 
 from atoll.core.reasons import ENDED
 from atoll.core.settings import RunSettings
+from atoll.demo.trainer.data import Sources, load_batch, load_sources
+from atoll.demo.trainer.settings import DataSettings, ModelSettings, StepSettings
 from atoll.simulator.network import Island, Link
 from atoll.simulator.world import Conditions, World
 from atoll.tensors import FragmentLayout
 from atoll.tensors.flat import gather
-from atoll.train.data import Sources, load_batch, load_sources
-from atoll.train.settings import DataSettings, ModelSettings, StepSettings
 from configuration import decoupled
 from judging import judge
 from tensors import GONE, Lane, TensorPayload, TensorSettings, scheduled_step

@@ -17,13 +17,13 @@ from torch.func import functional_call, grad_and_value, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from atoll.core.order import EpochOrder
+from atoll.demo.trainer.data import load_batch, load_sources
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.settings import ModelSettings
+from atoll.demo.trainer.step import learning_rate_at
 from atoll.tensors.codecs import encode
 from atoll.tensors.flat import gather
 from atoll.tensors.layout import Layout
-from atoll.train.data import load_batch, load_sources
-from atoll.train.model import build_model
-from atoll.train.settings import ModelSettings
-from atoll.train.step import learning_rate_at
 from configuration import BATCH_SIZE, NUM_STEPS, decoupled
 from in_memory import Displacement, FragmentMerger, FragmentState, mergers_of
 from judging import part_of

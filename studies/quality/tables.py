@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal
 
-from atoll.train.settings import ModelSettings
+from atoll.demo.trainer.settings import ModelSettings
 from configuration import (
     LEARNING_RATE,
     NUM_STEPS,

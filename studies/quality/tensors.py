@@ -24,6 +24,10 @@ from torch import Tensor, nn
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
 from atoll.core.order import EpochOrder
+from atoll.demo.trainer.data import Batch, Sources, load_batch
+from atoll.demo.trainer.model import Decoder, build_model
+from atoll.demo.trainer.settings import TrainSettings
+from atoll.demo.trainer.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
 from atoll.simulator.payload import Payload
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.describe import tensors_of
@@ -32,10 +36,6 @@ from atoll.tensors.layout import Layout
 from atoll.tensors.merge import MergeError
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.settings import Codec, MergeSettings, codec_of
-from atoll.train.data import Batch, Sources, load_batch
-from atoll.train.model import Decoder, build_model
-from atoll.train.settings import TrainSettings
-from atoll.train.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
 from in_memory import Displacement, FragmentState, mergers_of, receive_
 from judging import Diverged
 

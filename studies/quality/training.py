@@ -20,14 +20,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from atoll.core import events as ev
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.demo.trainer.data import Sources
+from atoll.demo.trainer.settings import TrainSettings
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import Island, Link
 from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
 from atoll.tensors.settings import Codec, MergeSettings
 from atoll.tensors.sizes import coding_sizes, encoded_bytes
-from atoll.train.data import Sources
-from atoll.train.settings import TrainSettings
 from judging import HeldOut, glance, judge, part_of
 from tensors import GONE, Restart, TensorPayload, TensorSettings
 

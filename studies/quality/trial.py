@@ -22,8 +22,8 @@ import msgspec
 import torch
 
 from atoll import __version__
-from atoll.train.data import Sources, load_sources
-from atoll.train.settings import DataSettings
+from atoll.demo.trainer.data import Sources, load_sources
+from atoll.demo.trainer.settings import DataSettings
 from baselines import data_parallel, data_parallel_averaged, diloco, local_step_1
 from training import (
     Look,

@@ -18,7 +18,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from atoll.run.run_file import dump
+from atoll.runs.run_file import dump
 from common import parser_of, write_results
 from same_config.real import call
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Muon, Optimizer
 
-from atoll.train.step import build_optimizer
+from atoll.demo.trainer.step import build_optimizer
 from finetuning.models import load
 from finetuning.runs import Run
 from finetuning.texts import Texts, load_texts

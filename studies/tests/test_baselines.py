@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from atoll.train.data import load_batch
-from atoll.train.model import build_model
+from atoll.demo.trainer.data import load_batch
+from atoll.demo.trainer.model import build_model
 from baselines import (
     RateLimit,
     Together,

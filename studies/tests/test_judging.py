@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from atoll.train.model import build_model
-from atoll.train.step import evaluate
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.step import evaluate
 from judging import STRETCHES, Diverged, glance, judge, part_of
 from tiny_training import settings, sources
 

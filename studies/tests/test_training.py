@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from atoll.core.order import EpochOrder
-from atoll.train.data import load_batch
-from atoll.train.step import build_optimizer
+from atoll.demo.trainer.data import load_batch
+from atoll.demo.trainer.step import build_optimizer
 from tensors import Lane, Restart, TensorPayload, TensorSettings, scheduled_step
 from tiny_training import NUM_STEPS, alone, result_of, settings, sources
 from training import Context, Faults, TrainingSettings, _Run, dice_of, learner_mtbf_s

@@ -7,17 +7,17 @@ from typing import Any
 
 from atoll.core.order import EpochOrder
 from atoll.core.settings import ProtocolSettings
-from atoll.tensors.settings import MergeSettings, OuterSettings
-from atoll.train.data import Sources, load_batch, load_sources
-from atoll.train.model import build_model
-from atoll.train.settings import DataSettings, ModelSettings, TrainSettings
-from atoll.train.step import (
+from atoll.demo.trainer.data import Sources, load_batch, load_sources
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.settings import DataSettings, ModelSettings, TrainSettings
+from atoll.demo.trainer.step import (
     build_optimizer,
     evaluate,
     learning_rate_at,
     set_learning_rate,
     train_step,
 )
+from atoll.tensors.settings import MergeSettings, OuterSettings
 from training import (
     Context,
     Look,

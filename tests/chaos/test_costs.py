@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from atoll.chaos.fault_plan import PlannedFault
-from atoll.chaos.faults import Struck
+from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.faults import Struck
 from atoll.demo.report import Fault, heal
 from atoll.observe.tape.read import read_tapes
 from atoll.simulator.world import World

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from atoll.chaos.fault_plan import PlannedFault
-from atoll.chaos.faults import Struck, Targets
-from atoll.chaos.injector import Injector
-from atoll.chaos.network import Links
+from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.faults import Struck, Targets
+from atoll.demo.chaos.injector import Injector
+from atoll.demo.chaos.network import Links
 
 LIMIT_S = 20.0
 
@@ -33,7 +33,7 @@ class FastClock:
 
 SLEEPER = """
 import pathlib, sys
-from atoll.chaos.orders import announce
+from atoll.demo.chaos.orders import announce
 announce(pathlib.Path(sys.argv[1]), "island-0")
 sys.stdin.read()
 """

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.chaos.faults import tear_log, tear_snapshot
-from atoll.chaos.orders import DISK_FULL, DiskOnOrders, clock_order
+from atoll.demo.chaos.faults import tear_log, tear_snapshot
+from atoll.demo.chaos.orders import DISK_FULL, DiskOnOrders, clock_order
 from atoll.store import DiskFull
 from atoll.store.folder import TEMPORARY, FolderBlobs
 from atoll.store.log.entries import Decided
@@ -63,7 +63,7 @@ def test_torn_snapshot_is_skipped_and_only_one_is_torn(tmp_path: Path) -> None:
 def test_wall_clock_of_one_process_jumps_on_orders(tmp_path: Path) -> None:
     """This takes place in another process, so that our clock stays right."""
     program = (
-        "import sys, pathlib, time; from atoll.chaos.orders import jump_on_orders\n"
+        "import sys, pathlib, time; from atoll.demo.chaos.orders import jump_on_orders\n"
         "jump_on_orders(pathlib.Path(sys.argv[1]), 'island-1')\n"
         "for line in sys.stdin: print(time.time(), time.time_ns(), time.monotonic(), flush=True)\n"
     )

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from atoll.chaos.campaign import HEAL_S, WARM_ROUNDS, run_for
-from atoll.chaos.fault_plan import (
+from atoll.core.settings import SettingsError
+from atoll.demo.chaos.campaign import HEAL_S, WARM_ROUNDS, run_for
+from atoll.demo.chaos.fault_plan import (
     FaultPlan,
     PlannedFault,
     StormSettings,
@@ -16,8 +17,7 @@ from atoll.chaos.fault_plan import (
     parse_plan,
     read_plan,
 )
-from atoll.chaos.kinds import KINDS, SYNCER
-from atoll.core.settings import SettingsError
+from atoll.demo.chaos.kinds import KINDS, SYNCER
 from atoll.demo.file import read_demo_file
 
 STORMS = Path(__file__).resolve().parents[2] / "configs" / "storms"

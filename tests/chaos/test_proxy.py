@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.chaos.network import Links
-from atoll.chaos.proxy import CREDIT_S, Direction, Shape
+from atoll.demo.chaos.network import Links
+from atoll.demo.chaos.proxy import CREDIT_S, Direction, Shape
 from syncer.client import until
 
 LIMIT_S = 20.0

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import forked
 from atoll.cli import main
-from atoll.control.access.addresses import Address, parse_address
-from atoll.run.run_file import read_run_file
-from atoll.run.run_folder import RunFolder
+from atoll.protocol.addresses import Address, parse_address
+from atoll.runs.run_file import read_run_file
+from atoll.runs.run_folder import RunFolder
 from atoll.syncer.settings import SyncerSettings
 
 SRC = Path(__file__).resolve().parents[2] / "src"

@@ -18,7 +18,7 @@ from atoll import cli
 class RunFileError(ValueError):
     """A user error, with its fix as an attribute."""
 
-    __module__ = "atoll.run"
+    __module__ = "atoll.runs"
     fix = "write steps = 100"
     retryable = False
 

@@ -15,19 +15,19 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import invite_to, write_invite
-from atoll.control.access.passes import new_secret
-from atoll.control.wire.model_files import ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.demo.file import parse_demo
-from atoll.run.export import Exported, write_model
-from atoll.run.parameters import Parameters
+from atoll.demo.trainer.data import load_sources
+from atoll.demo.trainer.model import Decoder, build_model, to_hf_config
+from atoll.demo.trainer.step import evaluate
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import invite_to, write_invite
+from atoll.protocol.model_files import ModelFiles
+from atoll.protocol.passes import new_secret
+from atoll.runs.export import Exported, write_model
+from atoll.runs.parameters import Parameters
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
-from atoll.train.data import load_sources
-from atoll.train.model import Decoder, build_model, to_hf_config
-from atoll.train.step import evaluate
 from cli.served import atoll, command, served
 from full_disk import no_room
 from syncer import client
@@ -192,7 +192,7 @@ def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
     def fails(*_: object) -> None:
         raise OSError("no room")
 
-    monkeypatch.setattr("atoll.run.export.save_file", fails)
+    monkeypatch.setattr("atoll.runs.export.save_file", fails)
     with pytest.raises(OSError, match="no room"):
         export(trained[0], "--out", tmp_path / "model")
     assert list(tmp_path.iterdir()) == []
@@ -200,7 +200,7 @@ def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_an_invite_to_a_syncer_that_is_gone_names_the_fix(trained, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("atoll.run.parameters.FOLLOW_S", 0.2)
+    monkeypatch.setattr("atoll.runs.parameters.FOLLOW_S", 0.2)
     assert export(trained[0] / "run.invite", "--out", tmp_path / "model") == 2
     assert "start its syncer, or use the run's own folder" in capsys.readouterr().err
 
@@ -263,7 +263,7 @@ def test_own_model_with_frozen_tensors_is_partial_until_its_base_is_given(tmp_pa
 
 
 def test_large_model_is_written_in_shards_without_being_held_in_memory(tmp_path, monkeypatch):
-    monkeypatch.setattr("atoll.run.export.SHARD_BYTES", 3 * 400)
+    monkeypatch.setattr("atoll.runs.export.SHARD_BYTES", 3 * 400)
     alive: list[weakref.ref[torch.Tensor]] = []
 
     class OnDemand(UserDict):

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import read_invite, read_secret
-from atoll.control.access.passes import presented
-from atoll.control.access.tls import client_context, server_context
-from atoll.run.run_file import parse, read_run_file, to_plain
-from atoll.run.run_folder import RunFolder, free_port
-from atoll.run.template import run_file_text
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import read_invite, read_secret
+from atoll.protocol.passes import presented
+from atoll.protocol.tls import client_context, server_context
+from atoll.runs.run_file import parse, read_run_file, to_plain
+from atoll.runs.run_folder import RunFolder, free_port
+from atoll.runs.template import run_file_text
 from atoll.syncer.settings import RECIPES
 from cli.served import atoll, command, served
 

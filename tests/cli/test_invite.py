@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from atoll.control.access.invite import read_invite, write_invite
-from atoll.control.access.private import write_private
-from atoll.run.run_folder import free_port
-from atoll.run.watcher import history_of, watcher_at
+from atoll.protocol.invite import read_invite, write_invite
+from atoll.protocol.private import write_private
+from atoll.runs.run_folder import free_port
+from atoll.runs.watcher import history_of, watcher_at
 from cli.served import command
 from syncer.client import SECRET, begun, operators_invite, serving, settings_of, until
 

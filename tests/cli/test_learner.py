@@ -13,11 +13,11 @@ from torch import nn
 
 from atoll import cli
 from atoll.core.settings import SettingsError
+from atoll.demo.trainer import loop
+from atoll.demo.trainer.settings import train_settings_from
 from atoll.learner import IslandOptions, JoinError
-from atoll.run.run_folder import free_port
-from atoll.run.template import run_file_text
-from atoll.train import loop
-from atoll.train.settings import train_settings_from
+from atoll.runs.run_folder import free_port
+from atoll.runs.template import run_file_text
 from cli.served import atoll, environment, served
 
 

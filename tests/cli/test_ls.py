@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from atoll.observe.status import save_status
-from atoll.run.run_folder import RunFolder, free_port
+from atoll.runs.run_folder import RunFolder, free_port
 from cli.served import command
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from atoll.cli.watch import first_line
 from atoll.observe.page.history import load_history
-from atoll.run.run_folder import RunFolder, free_port
-from atoll.run.watcher import watcher_at
+from atoll.runs.run_folder import RunFolder, free_port
+from atoll.runs.watcher import watcher_at
 from atoll.store import BucketFailed
 from atoll.store.folder import FolderBlobs
 from atoll.store.log import OtherRun

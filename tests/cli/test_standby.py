@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import read_invite
-from atoll.run.run_file import read_run_file
-from atoll.run.run_folder import RunFolder, free_port
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import read_invite
+from atoll.runs.run_file import read_run_file
+from atoll.runs.run_folder import RunFolder, free_port
 from cli.served import command, served
 
 

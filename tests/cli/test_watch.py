@@ -10,14 +10,14 @@ import pytest
 from rich.console import Console
 
 from atoll.cli.watch import is_over, summary, view
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import invite_to, read_invite, write_invite
-from atoll.control.access.passes import new_secret
 from atoll.observe.page.history import Past
 from atoll.observe.status import save_status
-from atoll.run.run_folder import RunFolder, free_port
-from atoll.run.template import run_file_text
-from atoll.run.watcher import Look, Watcher
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import invite_to, read_invite, write_invite
+from atoll.protocol.passes import new_secret
+from atoll.runs.run_folder import RunFolder, free_port
+from atoll.runs.template import run_file_text
+from atoll.runs.watcher import Look, Watcher
 from atoll.store.log import documents
 from cli.served import command, served
 

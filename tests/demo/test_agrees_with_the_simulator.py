@@ -21,14 +21,14 @@ from typing import Any
 import pytest
 
 from atoll.demo.file import DemoFile, parse_demo
+from atoll.demo.trainer.model import build_model
 from atoll.launch.up import Launch
-from atoll.run.run_folder import RunFolder
+from atoll.runs.run_folder import RunFolder
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
 from atoll.tensors.layout import Layout
-from atoll.train.model import build_model
 
 LIMIT_S = 240.0
 STEPS = 110

@@ -9,8 +9,8 @@ import pytest
 
 from atoll.core.settings import SettingsError
 from atoll.demo.file import parse_demo, read_demo_file
-from atoll.run.run_folder import RunFolder
-from atoll.train.data import load_sources
+from atoll.demo.trainer.data import load_sources
+from atoll.runs.run_folder import RunFolder
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = {"run": {"run": "x", "budget_tokens": 100}}

@@ -14,7 +14,7 @@ import pytest
 
 import forked
 from atoll.observe.page.history import load_history
-from atoll.run.run_folder import RunFolder
+from atoll.runs.run_folder import RunFolder
 from atoll.store.log.reader import read_run
 from atoll.store.log.snapshots import Kept
 from leftovers import processes_of

@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 
 import forked
-from atoll.run.run_folder import free_port
-from atoll.run.watcher import watcher_at
+from atoll.runs.run_folder import free_port
+from atoll.runs.watcher import watcher_at
 from cli.served import LIMIT_S
 from docs.test_pages import ROOT, blocks
 from starter import Process

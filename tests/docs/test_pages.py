@@ -22,14 +22,14 @@ import typer
 from torch import nn
 
 import atoll
-from atoll.chaos.fault_plan import parse_plan
 from atoll.cli import build_app
+from atoll.demo.chaos.fault_plan import parse_plan
 from atoll.demo.file import parse_demo
-from atoll.run.run_file import parse
-from atoll.run.run_folder import RunFolder, free_port, invite_at
-from atoll.run.sites import sites_in
-from atoll.run.template import run_file_text
-from atoll.run.watcher import ask_to_stop
+from atoll.runs.run_file import parse
+from atoll.runs.run_folder import RunFolder, free_port, invite_at
+from atoll.runs.sites import sites_in
+from atoll.runs.template import run_file_text
+from atoll.runs.watcher import ask_to_stop
 from cli.served import served
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -7,9 +7,9 @@ import subprocess
 from pathlib import Path
 
 from atoll.launch.engines import sky
-from atoll.launch.part import Part
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import SiteTable
+from atoll.node.part import Part
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import SiteTable
 from engines.user import HEAD, User, lab, needs, site
 from lab import SKY, Lab
 

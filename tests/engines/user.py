@@ -16,9 +16,9 @@ import torch
 from safetensors.torch import load_file
 
 import lab as labs
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import read_invite
-from atoll.run.watcher import fetch_status
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import read_invite
+from atoll.runs.watcher import fetch_status
 from lab import ACTIVATE, Lab, Machine, wait_until
 
 TRAIN = """

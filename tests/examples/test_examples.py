@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from atoll.run.run_folder import RunFolder, free_port
-from atoll.run.template import run_file_text
+from atoll.runs.run_folder import RunFolder, free_port
+from atoll.runs.template import run_file_text
 from cli.served import LIMIT_S, environment, served
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"

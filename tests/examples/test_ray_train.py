@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from atoll.control.access.invite import read_invite
-from atoll.run.run_folder import RunFolder, free_port
-from atoll.run.template import run_file_text
-from atoll.run.watcher import fetch_status
+from atoll.protocol.invite import read_invite
+from atoll.runs.run_folder import RunFolder, free_port
+from atoll.runs.template import run_file_text
+from atoll.runs.watcher import fetch_status
 from cli.served import LIMIT_S, environment, served
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"

@@ -16,12 +16,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 import atoll
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import invite_to
 from atoll.integrations.trainers import shuffle_per_learner
 from atoll.learner import JoinError
 from atoll.learner.model_files import files_of
-from atoll.run.run_folder import RunFolder
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import invite_to
+from atoll.runs.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of
 from cli.served import LIMIT_S, command, environment, served
 from examples.test_examples import EXAMPLES, run_file, wait_until

@@ -11,11 +11,11 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.control.wire.model_files import model_files_in
 from atoll.core.settings import SettingsError
 from atoll.learner.model_files import files_of
-from atoll.run.export import write_model
-from atoll.run.parameters import Parameters
+from atoll.protocol.model_files import model_files_in
+from atoll.runs.export import write_model
+from atoll.runs.parameters import Parameters
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 
@@ -69,7 +69,7 @@ def classifier(transformers: Any, base: str, dtype: torch.dtype = torch.float32)
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_partly_frozen_model_is_complete(transformers, monkeypatch, dtype):
-    monkeypatch.setattr("atoll.run.export.SHARD_BYTES", 5000)
+    monkeypatch.setattr("atoll.runs.export.SHARD_BYTES", 5000)
     model = classifier(transformers, "some/bert", dtype)
     write_model(FOLDER, trained(model))
     assert (FOLDER / "model.safetensors.index.json").exists()

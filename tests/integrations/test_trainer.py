@@ -12,7 +12,7 @@ from torch import Tensor, nn
 import atoll
 import words
 from atoll.learner import JoinError
-from atoll.run.watcher import fetch_status
+from atoll.runs.watcher import fetch_status
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import SOON, flats, syncer, tiny
 from syncer.client import operators_invite, serving, settings_of

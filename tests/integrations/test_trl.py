@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from atoll.integrations.trainers import shuffle_per_learner
-from atoll.run.run_folder import RunFolder
+from atoll.runs.run_folder import RunFolder
 from cli.served import atoll, command, served
 from examples.test_examples import run_file, wait_until
 from integrations.test_examples_of_libraries import Example, tiny_gpt2

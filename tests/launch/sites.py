@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from atoll.observe.page.history import load_history
-from atoll.run.run_folder import RunFolder, free_port, invite_at
-from atoll.run.watcher import fetch_status
+from atoll.runs.run_folder import RunFolder, free_port, invite_at
+from atoll.runs.watcher import fetch_status
 from cli.served import command, environment, served
 from examples.test_examples import wait_until
 

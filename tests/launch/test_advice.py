@@ -8,10 +8,10 @@ import pytest
 
 from atoll.core.plans import NO_LENGTH
 from atoll.core.syncer.causes import MISSING, sentence
+from atoll.integrations.auto.last_lines import CUT_OFF, NOT_MERGED
 from atoll.launch.advice import under_up
-from atoll.launch.last_lines import CUT_OFF, NOT_MERGED
-from atoll.launch.site_job import OVER_ALREADY
 from atoll.learner.run_terms import CHECK_SYNCER
+from atoll.node.site_job import OVER_ALREADY
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from atoll.launch import boot
-from atoll.run.run_folder import free_port
+from atoll.integrations.auto import boot
+from atoll.runs.run_folder import free_port
 from cli.served import command
 from examples.test_examples import wait_until
 from launch.sites import Run, pid_of, run

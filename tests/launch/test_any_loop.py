@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 from torch import nn
 
-from atoll.launch.any_loop import _owner_of
+from atoll.integrations.auto.any_loop import _owner_of
 
 
 class Holder(nn.Module):

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from atoll.control.wire.model_files import ModelFiles
 from atoll.core.settings import SettingsError
 from atoll.launch.earlier_model import (
     RECEIPT,
@@ -16,8 +15,9 @@ from atoll.launch.earlier_model import (
     leave_note,
     note_new_start,
 )
-from atoll.run.parameters import Parameters
-from run.test_site_copy import LAYOUT
+from atoll.protocol.model_files import ModelFiles
+from atoll.runs.parameters import Parameters
+from runs.test_site_copy import LAYOUT
 
 
 @pytest.fixture(autouse=True)

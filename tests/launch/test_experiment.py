@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from atoll.launch.experiment import Experiment, experiment_of
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import sites_in
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import sites_in
 
 COMMAND = "python train.py --config ../shared/sft.yaml"
 COUNTS = ["train.py", "conf/lr.yaml", "../shared/sft.yaml", "net/model.py", "net/deep/block.py"]

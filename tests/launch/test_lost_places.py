@@ -13,11 +13,11 @@ from atoll.launch.engines.calls import EngineError
 from atoll.launch.engines.ssh import Ssh
 from atoll.launch.found_run import FoundRun
 from atoll.launch.model_search import ModelSearch, _SavedCopy
-from atoll.launch.node_state import NodeState
-from atoll.launch.part import Part, PartState
 from atoll.launch.up import Launch
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import sites_in
+from atoll.node.part import Part, PartState
+from atoll.node.state import NodeState
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import sites_in
 
 ON = "ssh://box"
 

@@ -15,10 +15,10 @@ from atoll.launch import outputs
 from atoll.launch.engines import Engine, engine_at
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.outputs import OutputFolder, nodes_of, remove_part
-from atoll.launch.part import Part
 from atoll.launch.work import pack_work
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import SiteTable
+from atoll.node.part import Part
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import SiteTable
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")
 LARGE = "x" * 1000

@@ -14,9 +14,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from atoll.launch.part import SshTunnel
-from atoll.launch.tunnel import Forward, tunnel_commands
-from atoll.run.run_folder import free_port
+from atoll.node.part import SshTunnel
+from atoll.node.tunnel import Forward, tunnel_commands
+from atoll.runs.run_folder import free_port
 from cli.served import SRC, command
 from engines.user import TRAIN
 from leftovers import processes_of

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from atoll.launch import part as parts
-from atoll.launch.restarts import FailedStart, Restarts
-from atoll.run.sites import SiteTable
+from atoll.node import part as parts
+from atoll.node.restarts import FailedStart, Restarts
+from atoll.runs.sites import SiteTable
 from atoll.store import bucket
 from cli.served import command
 

@@ -14,10 +14,10 @@ import pytest
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import label_of, share_gpus
 from atoll.launch.engines.calls import EngineError
-from atoll.launch.part import Part
 from atoll.launch.work import pack_work
-from atoll.run.plan import predict
-from atoll.run.sites import SiteTable, read_setup, sites_in
+from atoll.node.part import Part
+from atoll.runs.plan import predict
+from atoll.runs.sites import SiteTable, read_setup, sites_in
 from cli.served import command
 
 HEAD = '[launch]\ncommand = "python train.py"\n'

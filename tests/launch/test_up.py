@@ -16,16 +16,16 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from atoll.control.access.invite import Invite
 from atoll.launch import sent_model
 from atoll.launch.engines.here import Here
-from atoll.launch.part import Part
 from atoll.launch.sent_model import send_model
+from atoll.node.part import Part
 from atoll.observe.status import load_status
-from atoll.run import export
-from atoll.run.run_folder import RunFolder, free_port, invite_at
-from atoll.run.sites import SiteTable
-from atoll.run.watcher import ask_to_stop, fetch_status
+from atoll.protocol.invite import Invite
+from atoll.runs import export
+from atoll.runs.run_folder import RunFolder, free_port, invite_at
+from atoll.runs.sites import SiteTable
+from atoll.runs.watcher import ask_to_stop, fetch_status
 from cli.served import command
 from docs.test_pages import blocks
 from engines.user import TRAIN

@@ -22,12 +22,12 @@ from websockets.frames import Frame, Opcode
 from websockets.http11 import Request
 from websockets.server import ServerProtocol
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import Invite, invite_to
-from atoll.control.access.passes import new_secret, presented
-from atoll.control.wire.frames import decode, encode
 from atoll.core.messages import News, Standing
 from atoll.core.settings import ProtocolSettings
+from atoll.protocol.addresses import Address
+from atoll.protocol.frames import decode, encode
+from atoll.protocol.invite import Invite, invite_to
+from atoll.protocol.passes import new_secret, presented
 from atoll.store.log.chain import place_of, tile_digest
 from atoll.tensors import Layout
 from atoll.tensors.flat import gather

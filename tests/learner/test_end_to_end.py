@@ -17,17 +17,17 @@ from torch import nn
 import atoll
 import forked
 import words
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import Invite, invite_to, write_invite
-from atoll.control.access.passes import new_secret
-from atoll.control.access.tls import make_certificate, write_credentials
 from atoll.core.syncer.causes import OUTLIER, sentence
 from atoll.learner import IslandOptions
 from atoll.learner.follower import follow_run
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
-from atoll.run.parameters import from_syncer
-from atoll.run.watcher import fetch_status
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import Invite, invite_to, write_invite
+from atoll.protocol.passes import new_secret
+from atoll.protocol.tls import make_certificate, write_credentials
+from atoll.runs.parameters import from_syncer
+from atoll.runs.watcher import fetch_status
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather

@@ -22,8 +22,6 @@ from torch.utils.data import DataLoader
 
 import atoll
 import words
-from atoll.control.access.invite import write_invite
-from atoll.control.wire.limits import MAX_FIGURES
 from atoll.core.ids import Mark
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import DriverDiedError, JoinError, Learner, LearnerOverError
@@ -33,6 +31,8 @@ from atoll.learner.learner import FROZEN_STEPS
 from atoll.learner.transfers import FetchedVersion
 from atoll.links import LinkBrokenError
 from atoll.links.packets import Counted
+from atoll.protocol.invite import write_invite
+from atoll.protocol.limits import MAX_FIGURES
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather

@@ -10,10 +10,10 @@ import torch
 from torch.optim import SGD, AdamW, RMSprop
 
 from atoll.core.syncer.causes import CONSTANT_RATE, OTHER_OPTIMIZER
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.settings import ModelSettings, OptimizerSettings
+from atoll.demo.trainer.step import build_optimizer
 from atoll.learner.optimizer_watch import OptimizerWatch
-from atoll.train.model import build_model
-from atoll.train.settings import ModelSettings, OptimizerSettings
-from atoll.train.step import build_optimizer
 
 WEIGHTS = [torch.zeros(2, requires_grad=True)]
 

@@ -11,13 +11,13 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.control.access.addresses import Address
 from atoll.core import events as ev
 from atoll.learner.run_terms import FirstContact
 from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Destination, Endpoint, endpoint_of
+from atoll.protocol.addresses import Address
 from learner.scripted_syncer import ScriptedSyncer
 
 LIMIT_S = 20.0

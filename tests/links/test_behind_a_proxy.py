@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from atoll.control.access.addresses import Address
 from atoll.links.proxy import open_socket, proxy_for
+from atoll.protocol.addresses import Address
 from links.http_proxy import HttpProxy, http_proxy
 
 

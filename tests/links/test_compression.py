@@ -10,12 +10,12 @@ from queue import SimpleQueue
 
 import pytest
 
-from atoll.control.access.passes import Role
-from atoll.control.wire.frames import encode
 from atoll.core import events as ev
 from atoll.core.messages import Standing
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import endpoint_of
+from atoll.protocol.frames import encode
+from atoll.protocol.passes import Role
 from syncer.client import DEADLINE_S, SECRET, Client, operators_invite, serving, settings_of
 
 

@@ -8,13 +8,13 @@ from contextlib import closing
 from dataclasses import replace
 from queue import SimpleQueue
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import invite_to
-from atoll.control.access.passes import new_secret
 from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import STALL_S, endpoint_of
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import invite_to
+from atoll.protocol.passes import new_secret
 
 
 def test_request_on_a_half_open_connection_fails_when_control_is_back() -> None:

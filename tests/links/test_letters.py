@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.control.access.passes import Role, issue, new_secret
-from atoll.links.letters import (
+from atoll.protocol.letters import (
     Asked,
     Letter,
     Postbox,
@@ -16,6 +15,7 @@ from atoll.links.letters import (
     postbox_in,
     seal,
 )
+from atoll.protocol.passes import Role, issue, new_secret
 
 PLACE = Postbox("site-a", "site-a", "5f3c91")
 

@@ -11,17 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.passes import issue, new_secret
-from atoll.control.access.tls import (
+from atoll.links import LinkBrokenError
+from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.links.endpoint import Endpoint
+from atoll.protocol.addresses import Address
+from atoll.protocol.passes import issue, new_secret
+from atoll.protocol.tls import (
     client_context,
     make_certificate,
     server_context,
     write_credentials,
 )
-from atoll.links import LinkBrokenError
-from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
-from atoll.links.endpoint import Endpoint
 
 STALL_S = 1.5
 SIP_BYTES = 16 << 10

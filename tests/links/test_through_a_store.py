@@ -18,17 +18,15 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.control.access.invite import INVITE, Invite, invite_to, text_of
-from atoll.control.access.passes import Pass, Role, issue
-from atoll.control.wire.model_files import ModelFiles
-from atoll.control.wire.protocol import HISTORY, PROTOCOL, STATUS
 from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
 from atoll.learner.follower import follow_run
 from atoll.learner.run_terms import FirstContact
 from atoll.links import conversation
 from atoll.links.bulk_connection import Request
 from atoll.links.endpoint import endpoint_of, find_invite
-from atoll.links.letters import (
+from atoll.protocol.constants import HISTORY, PROTOCOL, STATUS
+from atoll.protocol.invite import INVITE, Invite, invite_to, text_of
+from atoll.protocol.letters import (
     IN,
     MAX_OPEN,
     TO,
@@ -40,14 +38,17 @@ from atoll.links.letters import (
     open_letter,
     seal,
 )
-from atoll.run.watcher import UnreachableError, ask_to_revoke, fetch_status
+from atoll.protocol.model_files import ModelFiles
+from atoll.protocol.passes import Pass, Role, issue
+from atoll.runs.watcher import UnreachableError, ask_to_revoke, fetch_status
 from atoll.store import StoreError, listing
 from atoll.store.folder import FolderBlobs
 from atoll.store.interface import ANY, Blobs
 from atoll.store.log.entries import Revoked
 from atoll.store.log.identity import reserve
 from atoll.store.log.reader import read_run
-from atoll.syncer import allowance, mailbox, pages
+from atoll.syncer import allowance
+from atoll.syncer.api import handlers, mailbox
 from atoll.tensors.describe import tensors_of
 from syncer.client import ROOT, RUN, SECRET, serving, settings_of, until
 
@@ -335,7 +336,7 @@ def test_processes_of_a_guest_are_limited(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_slow_commands_do_not_block_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "LOOK_S", 1000.0)
+    monkeypatch.setattr(handlers, "LOOK_S", 1000.0)
     with serving(tmp_path, settings_of(), new=True, letters=True):
         waits = [Asked(number, "GET", f"{HISTORY}?after=1e15") for number in range(MAX_OPEN)]
         post(FolderBlobs(tmp_path / RUN), issue(SECRET), Letter(asked=tuple(waits)))

@@ -14,10 +14,10 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.control.access.invite import Invite
 from atoll.core.syncer import contributions
 from atoll.merger.pool import MergerPool
-from atoll.run.parameters import from_store
+from atoll.protocol.invite import Invite
+from atoll.runs.parameters import from_store
 from atoll.store.interface import Blobs
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors.settings import MergeSettings, OuterSettings

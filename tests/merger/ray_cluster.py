@@ -18,8 +18,8 @@ from typing import Any
 import ray
 from ray.cluster_utils import Cluster
 
-from atoll.control.access.invite import invite_to
 from atoll.merger.pool import MergerPool
+from atoll.protocol.invite import invite_to
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.store.log.versions import stored_model
 from atoll.syncer.main import STOPPED, ProcessOptions, serve_run

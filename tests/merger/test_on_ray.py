@@ -14,7 +14,7 @@ import pytest
 import forked
 from atoll.merger.on_ray import _Actor
 from atoll.merger.orders import Assignment
-from atoll.run.run_folder import free_port
+from atoll.runs.run_folder import free_port
 from atoll.store.folder import FolderBlobs
 from atoll.syncer import SyncerError
 from atoll.syncer.service import SyncerOptions, SyncerService

@@ -17,12 +17,12 @@ from torch import nn
 
 import atoll
 import forked
-from atoll.control.access.invite import invite_to, read_invite
-from atoll.control.access.tls import make_certificate, server_context, write_credentials
 from atoll.merger import MergerLost, machine, pool
-from atoll.run.parameters import from_syncer
-from atoll.run.run_folder import free_port
-from atoll.run.watcher import fetch_status
+from atoll.protocol.invite import invite_to, read_invite
+from atoll.protocol.tls import make_certificate, server_context, write_credentials
+from atoll.runs.parameters import from_syncer
+from atoll.runs.run_folder import free_port
+from atoll.runs.watcher import fetch_status
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer.settings import settings_from
 from cli.served import command

@@ -15,15 +15,16 @@ from select import select
 import pytest
 import torch
 
-from atoll.control.access.passes import Role, issue
-from atoll.control.access.tls import (
+from atoll.merger import machine, server
+from atoll.protocol.passes import Role, issue
+from atoll.protocol.tls import (
     client_context,
     make_certificate,
     server_context,
     write_credentials,
 )
-from atoll.merger import machine, server
-from atoll.syncer import accept, allowance
+from atoll.syncer import allowance
+from atoll.syncer.api import accept
 from atoll.syncer.service import SyncerService
 from syncer.client import (
     LANE,

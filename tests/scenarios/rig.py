@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from atoll.run.run_file import dump
-from atoll.run.run_folder import free_port
+from atoll.runs.run_file import dump
+from atoll.runs.run_folder import free_port
 from atoll.store.places import store_at
 from leftovers import processes_of
 from s3_server import s3_server

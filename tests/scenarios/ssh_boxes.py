@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.run.run_folder import free_port
+from atoll.runs.run_folder import free_port
 from syncer.client import until
 
 SSHD = "/usr/sbin/sshd"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from atoll.control.wire.protocol import KEPT_INCREMENTS
+from atoll.protocol.constants import KEPT_INCREMENTS
 from atoll.simulator.network import Link
 from atoll.simulator.wire import BodySizes, Lane, Wire, body_sizes
 from atoll.tensors.layout import Layout

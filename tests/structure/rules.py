@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 RANKS = """
-simulator > cli > chaos > demo > launch, train > run > integrations > learner, syncer
-> links > merger > observe > store > tensors > control > core
+simulator > cli > demo > launch > node > integrations > runs > learner, syncer
+> links > merger > observe > store > tensors > protocol > core
 """
 """Packages only import from lines below their own, not from their own line."""
 

@@ -22,15 +22,15 @@ import torch
 from torch import Tensor
 from websockets.sync.client import ClientConnection, connect
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import Invite, invite_to
-from atoll.control.access.passes import Pass, Role, Secret, issue
-from atoll.control.wire.frames import decode
-from atoll.control.wire.frames import encode as frame_of
-from atoll.control.wire.protocol import PROTOCOL, PROTOCOL_HEADER
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.protocol.addresses import Address
+from atoll.protocol.constants import PROTOCOL, PROTOCOL_HEADER
+from atoll.protocol.frames import decode
+from atoll.protocol.frames import encode as frame_of
+from atoll.protocol.invite import Invite, invite_to
+from atoll.protocol.passes import Pass, Role, Secret, issue
 from atoll.store.log.chain import Chain, tile_digest
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSettings

@@ -11,11 +11,11 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from atoll.chaos.orders import DiskOnOrders
 from atoll.cli import is_users_mistake
 from atoll.cli.output import log_to_stderr
-from atoll.control.access.invite import read_secret
-from atoll.control.access.tls import server_context
+from atoll.demo.chaos.orders import DiskOnOrders
+from atoll.protocol.invite import read_secret
+from atoll.protocol.tls import server_context
 from atoll.syncer.main import MISTAKE, ProcessOptions, serve_run
 from atoll.syncer.service import SyncerOptions
 from atoll.syncer.settings import settings_from

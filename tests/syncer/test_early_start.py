@@ -12,11 +12,11 @@ import torch
 
 from atoll.core.syncer.state import INITIAL
 from atoll.learner.errors import LearnerOverError
-from atoll.run.watcher import ask_to_stop
+from atoll.runs.watcher import ask_to_stop
 from atoll.store.log.chain import Stored
 from atoll.store.log.reader import blobs_of
+from atoll.syncer.api.transfers import TransferDesk
 from atoll.syncer.service import SyncerService
-from atoll.syncer.transfers import TransferDesk
 from atoll.tensors.tiles import TILE_NUMEL
 from merger import counting
 from merger.counting import FIRST, LIMIT_S, STEP, Counter

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import words
-from atoll.control.access.passes import Role
 from atoll.observe.status import load_status
+from atoll.protocol.passes import Role
 from atoll.store.disk import Disk
 from atoll.store.log.entries import Stopped
 from atoll.store.log.reader import blobs_of, read_run

@@ -12,7 +12,7 @@ from torch import nn
 import atoll
 from atoll.core.ids import USUAL
 from atoll.core.pace import Pace
-from atoll.run.parameters import from_store, from_syncer
+from atoll.runs.parameters import from_store, from_syncer
 from atoll.store.log.entries import NewVersion
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer.settings import SyncerSettings

@@ -14,22 +14,22 @@ import pytest
 import torch
 
 import words
-from atoll.control.access.passes import Role, issue
-from atoll.control.wire import frames
-from atoll.control.wire.protocol import (
-    LAYOUT,
-    LAYOUT_BYTES,
-    MODEL_FILES,
-)
 from atoll.core.ids import CutId
 from atoll.core.messages import Standing
 from atoll.core.reasons import Reason
 from atoll.core.syncer.core import SyncerCore
+from atoll.protocol import frames
+from atoll.protocol.constants import (
+    LAYOUT,
+    LAYOUT_BYTES,
+    MODEL_FILES,
+)
+from atoll.protocol.passes import Role, issue
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer import Refusal, allowance
+from atoll.syncer.api.handlers import LARGE_BODIES
 from atoll.syncer.driver import LONGEST_LINE, MAX_LINES
 from atoll.syncer.open_run import GlobalParameters, OpenRun
-from atoll.syncer.pages import LARGE_BODIES
 from atoll.syncer.uploads import Uploads
 from syncer.client import (
     LANE,

@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.control.access.invite import Invite
 from atoll.learner import Learner
-from atoll.run.run_folder import free_port
-from atoll.run.watcher import fetch_status
+from atoll.protocol.invite import Invite
+from atoll.runs.run_folder import free_port
+from atoll.runs.watcher import fetch_status
 from syncer.client import operators_invite, serving, settings_of, until
 
 

@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import save_file
 from websockets.exceptions import ConnectionClosed
 
-from atoll.chaos.orders import DISK_FULL
+from atoll.demo.chaos.orders import DISK_FULL
 from atoll.store.folder import FolderBlobs
 from atoll.store.log import Fenced
 from atoll.store.log.entries import Begun, LaidOut, Stopped

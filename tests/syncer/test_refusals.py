@@ -16,14 +16,13 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection
 
 import words
-from atoll.control.access import AccessError
-from atoll.control.access.passes import Role
-from atoll.control.wire import WireError
-from atoll.control.wire.frames import encode as frame_of
-from atoll.control.wire.model_files import BASE, ModelFiles, model_files_in
-from atoll.control.wire.protocol import LEARNER_HEADER, PROTOCOL
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
+from atoll.protocol import AccessError, WireError
+from atoll.protocol.constants import LEARNER_HEADER, PROTOCOL
+from atoll.protocol.frames import encode as frame_of
+from atoll.protocol.model_files import BASE, ModelFiles, model_files_in
+from atoll.protocol.passes import Role
 from atoll.store.log.chain import tile_digest
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.tensors import Layout, TensorSpec

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import words
-from atoll.control.access.passes import Role, issue
-from atoll.run.watcher import ask_to_revoke
+from atoll.protocol.passes import Role, issue
+from atoll.runs.watcher import ask_to_revoke
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer.revocations import revocations_in
 from faulty_disk import Faults, FaultyDisk

@@ -21,21 +21,21 @@ from safetensors.torch import save_file
 from websockets.exceptions import ConnectionClosed
 
 import words
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import invite_to
-from atoll.control.access.passes import Role
-from atoll.control.access.tls import (
-    client_context,
-    make_certificate,
-    server_context,
-    write_credentials,
-)
-from atoll.control.wire.model_files import model_files_in
 from atoll.core import effects as fx
 from atoll.learner.run_terms import FirstContact
 from atoll.links import OtherServerError
 from atoll.links.endpoint import endpoint_of
 from atoll.observe.tape.verify import verify
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import invite_to
+from atoll.protocol.model_files import model_files_in
+from atoll.protocol.passes import Role
+from atoll.protocol.tls import (
+    client_context,
+    make_certificate,
+    server_context,
+    write_credentials,
+)
 from atoll.store.disk import Disk
 from atoll.store.folder import FolderBlobs
 from atoll.store.log.entries import LaidOut, NewVersion

@@ -17,10 +17,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from atoll.control.access.invite import write_invite
 from atoll.learner.follower import follow_run
-from atoll.run import parameters
-from atoll.run.parameters import NotPublishedError, from_store, from_syncer
+from atoll.protocol.invite import write_invite
+from atoll.runs import parameters
+from atoll.runs.parameters import NotPublishedError, from_store, from_syncer
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.store import DiskFull
 from atoll.store.disk import Disk

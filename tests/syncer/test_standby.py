@@ -1,4 +1,4 @@
-"""When a standby tries to take over. tests/run has whole takeovers."""
+"""When a standby tries to take over. tests/runs has whole takeovers."""
 
 from __future__ import annotations
 

@@ -17,12 +17,12 @@ from aiohttp import web
 
 import forked
 import words
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import invite_to
-from atoll.control.wire.protocol import PROTOCOL, PROTOCOL_HEADER
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
-from atoll.syncer import accept
+from atoll.protocol.addresses import Address
+from atoll.protocol.constants import PROTOCOL, PROTOCOL_HEADER
+from atoll.protocol.invite import invite_to
+from atoll.syncer.api import accept
 from syncer.client import (
     ROOT,
     RUN,

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 import torch
 
-from atoll.train.model import build_model
-from atoll.train.muon import MuonWithAdamW, split
-from atoll.train.settings import ModelSettings, OptimizerSettings
-from atoll.train.step import build_optimizer, set_learning_rate
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.muon import MuonWithAdamW, split
+from atoll.demo.trainer.settings import ModelSettings, OptimizerSettings
+from atoll.demo.trainer.step import build_optimizer, set_learning_rate
 
 SETTINGS = OptimizerSettings(kind="muon", learning_rate=0.01)
 MODEL = ModelSettings(dim=16, num_layers=1, num_heads=2)

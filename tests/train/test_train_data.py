@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import torch
 
-from atoll.train.data import Sources, Windows, load_batch, load_sources, stdlib_files
-from atoll.train.settings import DataSettings
+from atoll.demo.trainer.data import Sources, Windows, load_batch, load_sources, stdlib_files
+from atoll.demo.trainer.settings import DataSettings
 
 
 def documents_of(windows: object) -> set[bytes]:

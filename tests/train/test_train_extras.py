@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.train.data import Sources, Windows, load_sources
-from atoll.train.settings import DataSettings
+from atoll.demo.trainer.data import Sources, Windows, load_sources
+from atoll.demo.trainer.settings import DataSettings
 
 TEXTS = [f"line {number}: " + "words and more words. " * 4 for number in range(300)]
 

@@ -14,9 +14,8 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from atoll.tensors.describe import tensors_of
-from atoll.train import model as train_model
-from atoll.train.model import (
+from atoll.demo.trainer import model as train_model
+from atoll.demo.trainer.model import (
     NORM_EPSILON,
     ROPE_THETA,
     Decoder,
@@ -26,7 +25,8 @@ from atoll.train.model import (
     to_hf_config,
     to_hf_name,
 )
-from atoll.train.settings import PRESETS, ModelSettings
+from atoll.demo.trainer.settings import PRESETS, ModelSettings
+from atoll.tensors.describe import tensors_of
 
 Array = npt.NDArray[np.float64]
 SETTINGS = ModelSettings(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.train.settings import OptimizerSettings
-from atoll.train.step import learning_rate_at, learning_rate_factor
+from atoll.demo.trainer.settings import OptimizerSettings
+from atoll.demo.trainer.step import learning_rate_at, learning_rate_factor
 
 
 def test_warm_up_rises_in_a_straight_line_from_zero() -> None:

@@ -11,8 +11,7 @@ import msgspec
 import pytest
 
 from atoll.core.settings import SettingsError
-from atoll.run.run_file import table_of
-from atoll.train.settings import (
+from atoll.demo.trainer.settings import (
     PRESETS,
     ModelSettings,
     OptimizerSettings,
@@ -21,6 +20,7 @@ from atoll.train.settings import (
     train_settings_from,
     words_of,
 )
+from atoll.runs.run_file import table_of
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_settings_read_back_unchanged_from_a_command_line() -> None:
 
 def test_settings_load_without_torch_or_numpy() -> None:
     code = (
-        "import sys, atoll.train.settings; "
+        "import sys, atoll.demo.trainer.settings; "
         "sys.exit(' '.join({'torch', 'numpy'} & set(sys.modules)))"
     )
     ended = subprocess.run(

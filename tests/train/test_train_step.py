@@ -10,16 +10,16 @@ import pytest
 import torch
 from torch._dynamo.utils import counters
 
-from atoll.train.data import Sources, Windows, load_batch, load_sources
-from atoll.train.model import Decoder, build_model
-from atoll.train.settings import (
+from atoll.demo.trainer.data import Sources, Windows, load_batch, load_sources
+from atoll.demo.trainer.model import Decoder, build_model
+from atoll.demo.trainer.settings import (
     DataSettings,
     ModelSettings,
     OptimizerSettings,
     StepSettings,
     TrainSettings,
 )
-from atoll.train.step import (
+from atoll.demo.trainer.step import (
     build_optimizer,
     evaluate,
     learning_rate_at,

@@ -21,10 +21,10 @@ import msgspec
 import pytest
 import torch
 
-from atoll.control.wire.protocol import FORMAT, PROTOCOL, Formatted
 from atoll.core.messages import News, Standing
-from atoll.run.run_file import parse, read_run_file, write_resolved
-from atoll.run.template import run_file_text
+from atoll.protocol.constants import FORMAT, PROTOCOL, Formatted
+from atoll.runs.run_file import parse, read_run_file, write_resolved
+from atoll.runs.template import run_file_text
 from atoll.store.log import OtherVersion
 from atoll.store.log.entries import seal
 from atoll.store.log.reader import blobs_of, read_run

@@ -8,12 +8,12 @@ from typing import Annotated
 
 import typer
 
-from atoll.chaos.fault_plan import StormSettings, faults_of, read_plan
 from atoll.cli.demo import finish
 from atoll.cli.output import JsonLines
 from atoll.cli.up import show_run
+from atoll.demo.chaos.fault_plan import StormSettings, faults_of, read_plan
 from atoll.demo.file import read_demo_file
-from atoll.run.run_folder import RUNS
+from atoll.runs.run_folder import RUNS
 
 
 def chaos(
@@ -38,7 +38,7 @@ def chaos(
     exit code is 0 only if the run recovered from every fault, all tokens are accounted for, the
     recordings pass `atoll verify`, and the model didn't get worse.
     """
-    from atoll.chaos.campaign import Campaign  # deferred: importing torch takes seconds
+    from atoll.demo.chaos.campaign import Campaign  # deferred: importing torch takes seconds
 
     chosen = read_plan(plan)
     run = read_demo_file(plan.parent / chosen.run)

@@ -17,7 +17,7 @@ from atoll.demo.file import read_demo_file
 from atoll.demo.report import Report
 from atoll.demo.session import Session
 from atoll.launch.up import Launch
-from atoll.run.run_folder import RUNS, RunFolder
+from atoll.runs.run_folder import RUNS, RunFolder
 
 
 def demo(

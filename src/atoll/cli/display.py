@@ -17,7 +17,7 @@ from atoll.cli.headline import COLOURS, figures, truncated
 from atoll.cli.quantities import mega, short_duration
 from atoll.demo.report import Fault, Report
 from atoll.observe.page.history import HELD_OUT
-from atoll.run.progress import Progress
+from atoll.runs.progress import Progress
 
 BAR_COLUMNS = 30
 LAST_LINE_S = 10.0

@@ -14,8 +14,8 @@ from atoll.core.settings import SettingsError
 from atoll.launch.down import WantedExport
 from atoll.launch.engines import engine_at
 from atoll.launch.found_run import FoundRun, found_run
-from atoll.run.run_folder import RunFolder, file_of_run, folder_named, invite_at
-from atoll.run.sites import HERE, read_sites
+from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at
+from atoll.runs.sites import HERE, read_sites
 from atoll.store.log.entries import checked_name
 from atoll.store.places import checked_place
 

@@ -18,14 +18,14 @@ from atoll.cli.output import AsJson, Watched, page, print_json
 from atoll.cli.quantities import mega
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import TRAINING
-from atoll.run.run_folder import RunFolder, invite_at, refuse_taken
-from atoll.run.watcher import fetch_status
+from atoll.runs.run_folder import RunFolder, invite_at, refuse_taken
+from atoll.runs.watcher import fetch_status
 from atoll.store.log.reader import has_begun
 from atoll.store.places import address_of, copy_folder, is_bucket
 
 if TYPE_CHECKING:
-    from atoll.run.export import Exported
-    from atoll.run.parameters import KeptSnapshot, Parameters
+    from atoll.runs.export import Exported
+    from atoll.runs.parameters import KeptSnapshot, Parameters
 
 
 def export(
@@ -64,7 +64,7 @@ def export(
     sentence-transformers are saved as safetensors, under their original tensor names. Their frozen
     tensors are only included with --base.
     """
-    from atoll.run.parameters import snapshots_of  # deferred: importing torch takes seconds
+    from atoll.runs.parameters import snapshots_of  # deferred: importing torch takes seconds
 
     if only_list:
         _show(run, snapshots_of(RunFolder(run)), as_json)
@@ -108,8 +108,8 @@ def _write(
 ) -> tuple[Parameters, Exported]:
     """Write the model to `out`. If it isn't at hand, search the places of `atoll up`."""
     from atoll.launch.model_search import found_model
-    from atoll.run.export import export_run, write_model
-    from atoll.run.parameters import NotPublishedError
+    from atoll.runs.export import export_run, write_model
+    from atoll.runs.parameters import NotPublishedError
 
     if snapshot is not None or not _is_out_of_reach(RunFolder(run)):
         return export_run(run, snapshot, out, base, partial, fp32)

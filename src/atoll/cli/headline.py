@@ -12,7 +12,7 @@ from rich.text import Text
 from atoll.cli.quantities import mega, short_count, short_duration
 from atoll.core.syncer.causes import enumerated
 from atoll.observe.status import Status
-from atoll.run.run_folder import RUNS
+from atoll.runs.run_folder import RUNS
 from atoll.store.places import address_of, is_bucket
 
 COLOURS = {"healthy": "green", "finished": "green", "degraded": "yellow", "stopped": "bold red"}

@@ -10,12 +10,12 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, print_json
-from atoll.control.access import AccessError
-from atoll.control.access.addresses import Address, as_ip_or_name, is_loopback, parse_address
 from atoll.core.settings import SettingsError
-from atoll.run.run_file import parse
-from atoll.run.run_folder import RunFolder, run_file_name, whole_folder
-from atoll.run.template import PORT, run_file_text
+from atoll.protocol import AccessError
+from atoll.protocol.addresses import Address, as_ip_or_name, is_loopback, parse_address
+from atoll.runs.run_file import parse
+from atoll.runs.run_folder import RunFolder, run_file_name, whole_folder
+from atoll.runs.template import PORT, run_file_text
 from atoll.store.log.entries import checked_name
 from atoll.store.places import checked_place
 

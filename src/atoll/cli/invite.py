@@ -11,10 +11,10 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
-from atoll.control.access.invite import INVITE, read_invite, write_invite
-from atoll.control.access.passes import ANYBODY, Role
 from atoll.core.settings import SettingsError
-from atoll.run.run_folder import RunFolder
+from atoll.protocol.invite import INVITE, read_invite, write_invite
+from atoll.protocol.passes import ANYBODY, Role
+from atoll.runs.run_folder import RunFolder
 
 DAY_S = 86_400
 LEARNERS = 8

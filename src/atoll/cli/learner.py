@@ -11,12 +11,12 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import log_to_stderr
-from atoll.control.access import site
-from atoll.control.access.invite import INVITE
 from atoll.core.settings import LEAVE_S
+from atoll.demo.trainer.settings import table_in, train_settings_from
+from atoll.protocol import site
+from atoll.protocol.invite import INVITE
 from atoll.store.log.reader import LOG
 from atoll.store.places import is_bucket
-from atoll.train.settings import table_in, train_settings_from
 
 
 def learner(
@@ -73,8 +73,8 @@ def learner(
     With torchrun (`torchrun ... -m atoll learner ...`), all processes together form one learner.
     """
     train = train_settings_from(table_in(settings or ()))
+    from atoll.demo.trainer import loop
     from atoll.learner import IslandOptions  # deferred: importing torch takes seconds
-    from atoll.train import loop
 
     log_to_stderr("info")
     if checkpoint is None:  # use a fixed path, so that the same command finds it after a crash

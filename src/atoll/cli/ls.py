@@ -14,7 +14,7 @@ from atoll.cli.headline import COLOURS
 from atoll.cli.output import AsJson, page, print_json
 from atoll.launch.overview import Overview, overview_of
 from atoll.launch.parts import at_once
-from atoll.run.run_folder import RunFolder, folders_here
+from atoll.runs.run_folder import RunFolder, folders_here
 
 
 def ls(as_json: AsJson = False) -> None:

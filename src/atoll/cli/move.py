@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
-from atoll.control.access.invite import INVITE, invite_to, text_of
-from atoll.run.run_folder import RunFolder, invite_at
+from atoll.protocol.invite import INVITE, invite_to, text_of
+from atoll.runs.run_folder import RunFolder, invite_at
 from atoll.store.log.identity import reserve
 from atoll.store.log.moving import move_run
 from atoll.store.places import checked_place, store_at

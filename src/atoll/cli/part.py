@@ -9,10 +9,10 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import log_to_stderr
-from atoll.control.access.private import read_private
-from atoll.launch.keeper import keep_site
-from atoll.launch.part import part_in
-from atoll.launch.syncer_job import keep_syncer
+from atoll.node.keeper import keep_site
+from atoll.node.part import part_in
+from atoll.node.syncer_job import keep_syncer
+from atoll.protocol.private import read_private
 
 
 def part(

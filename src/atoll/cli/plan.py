@@ -14,9 +14,9 @@ from atoll.core.ids import USUAL
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.causes import shown_links, too_few_rounds
 from atoll.core.syncer.pacing import WITH_BITS, reason
-from atoll.run.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
-from atoll.run.run_folder import file_of_run
-from atoll.run.sites import read_setup
+from atoll.runs.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
+from atoll.runs.run_folder import file_of_run
+from atoll.runs.sites import read_setup
 from atoll.tensors.sizes import DISK_SHARE
 
 

@@ -9,7 +9,7 @@ import typer
 
 from atoll.cli.output import AsJson, Operated, print_json
 from atoll.cli.watch import first_line, summary
-from atoll.run.watcher import ask_to_retire, watcher_at
+from atoll.runs.watcher import ask_to_retire, watcher_at
 
 POLL_S = 0.5
 

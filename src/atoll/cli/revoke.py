@@ -9,10 +9,10 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, Operated, print_json
-from atoll.control.access.invite import read_invite
 from atoll.core.settings import SettingsError
-from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run.watcher import UnreachableError, ask_to_revoke, history_of, watcher_at
+from atoll.protocol.invite import read_invite
+from atoll.runs.run_folder import RunFolder, invite_at
+from atoll.runs.watcher import UnreachableError, ask_to_revoke, history_of, watcher_at
 from atoll.syncer.revocations import revoke_in_log
 
 

@@ -8,7 +8,7 @@ import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.cli.quantities import short_count
-from atoll.run.run_folder import RunFolder
+from atoll.runs.run_folder import RunFolder
 
 
 def rollback(

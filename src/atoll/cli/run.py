@@ -10,14 +10,14 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, log_to_stderr, print_json
-from atoll.control.access import site
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.settings import LEAVE_S, SettingsError
-from atoll.launch.node_state import StateFile
-from atoll.launch.restarts import Restarts
-from atoll.launch.site_job import SiteJob
-from atoll.launch.supervisor import Supervisor
 from atoll.links.endpoint import find_invite
+from atoll.node.restarts import Restarts
+from atoll.node.site_job import SiteJob
+from atoll.node.state import StateFile
+from atoll.node.supervisor import Supervisor
+from atoll.protocol import site
 from atoll.store.places import address_of, is_bucket
 
 WAIT_S = 300.0

@@ -12,14 +12,14 @@ import typer
 
 from atoll.cli.headline import data_seen, headline, next_step
 from atoll.cli.output import Served, log_to_stderr
-from atoll.control.access import site
-from atoll.control.access.addresses import parse_address, refuse_plain_listener
 from atoll.core.settings import SettingsError
 from atoll.observe.status import Status, load_status
-from atoll.run.run_file import ignored_changes
-from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run.sites import read_settings
-from atoll.run.watcher import fetch_status
+from atoll.protocol import site
+from atoll.protocol.addresses import parse_address, refuse_plain_listener
+from atoll.runs.run_file import ignored_changes
+from atoll.runs.run_folder import RunFolder, invite_at
+from atoll.runs.sites import read_settings
+from atoll.runs.watcher import fetch_status
 from atoll.store import StoreError
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import SILENCE_S
@@ -188,7 +188,7 @@ def _check_invite(folder: RunFolder, run: SyncerSettings, host: str) -> None:
 
 def _begin(folder: RunFolder, run: SyncerSettings, host: str, port: int) -> SyncerSettings:
     """Check and save the settings of a new run. Returns them as saved."""
-    from atoll.syncer.accept import listen  # deferred, as above
+    from atoll.syncer.api.accept import listen  # deferred, as above
 
     _check_invite(folder, run, host)
     run = run.with_table("service", host=host, port=port)

@@ -12,7 +12,7 @@ from atoll.cli.output import print_json
 from atoll.cli.watch import first_line, is_over, summary
 from atoll.launch.down import Teardown, WantedExport, end_and_wait
 from atoll.launch.found_run import FoundRun
-from atoll.run.watcher import Look, watcher_at
+from atoll.runs.watcher import Look, watcher_at
 
 
 def warn(text: str) -> None:

@@ -31,10 +31,10 @@ from atoll.launch.experiment import experiment_of, saved_experiment
 from atoll.launch.found_run import found_run
 from atoll.launch.outputs import numbered
 from atoll.launch.up import Launch, LogLostError
-from atoll.run.progress import Progress
-from atoll.run.run_file import dump
-from atoll.run.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
-from atoll.run.sites import SYNCER, names_of, read_sites, sites_in
+from atoll.runs.progress import Progress
+from atoll.runs.run_file import dump
+from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
+from atoll.runs.sites import SYNCER, names_of, read_sites, sites_in
 
 MOST_CHANGES = 5
 """How many changes of an experiment are named."""

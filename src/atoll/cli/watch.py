@@ -21,14 +21,14 @@ from rich.text import Text
 from atoll.cli.headline import COLOURS, figures, headline, next_step, truncated
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
-from atoll.control.access import AccessError
 from atoll.core.settings import SettingsError
 from atoll.observe.page import saved
 from atoll.observe.status import LearnerStatus, Status
-from atoll.run.run_file import parse
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import read_settings
-from atoll.run.watcher import Look, Watcher, history_of, page_address, watcher_at
+from atoll.protocol import AccessError
+from atoll.runs.run_file import parse
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import read_settings
+from atoll.runs.watcher import Look, Watcher, history_of, page_address, watcher_at
 from atoll.store import StoreError
 from atoll.store.log import documents
 

@@ -1,6 +1,6 @@
 """A demo file: a run file with two more tables, which only the demo reads.
 
-    [train] [train.model] ...   the built-in trainer's settings (`train/settings.py`)
+    [train] [train.model] ...   the built-in trainer's settings (`demo/trainer/settings.py`)
     [local]                     how many learners to start, and at what pace
 
 The tables become the sites' command, so the run sees a trainer like any other.
@@ -18,11 +18,17 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from atoll.core.settings import BUDGET_KEYS, SettingsError
-from atoll.run.run_file import parse, read_toml, table_of, to_plain
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import HERE, SitesFile, sites_in
+from atoll.demo.trainer.settings import (
+    Count,
+    Positive,
+    TrainSettings,
+    train_settings_from,
+    words_of,
+)
+from atoll.runs.run_file import parse, read_toml, table_of, to_plain
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import HERE, SitesFile, sites_in
 from atoll.syncer.settings import SyncerSettings, from_table
-from atoll.train.settings import Count, Positive, TrainSettings, train_settings_from, words_of
 
 STEPS_PER_LEASE = 64
 """The usual size of a lease."""
@@ -59,7 +65,7 @@ class DemoFile:
 
     def with_leases(self) -> SyncerSettings:
         """The run's settings, with leases that split each pass over the data among the learners."""
-        from atoll.train.data import load_sources  # deferred, because it imports torch
+        from atoll.demo.trainer.data import load_sources  # deferred, because it imports torch
 
         train, run = self.train, self.syncer.run
         if run.dataset_items or run.likeness == "unlike":

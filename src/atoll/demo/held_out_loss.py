@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import torch
 
-from atoll.control.access.invite import read_invite
+from atoll.demo.trainer.data import load_sources
+from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.settings import TrainSettings
+from atoll.demo.trainer.step import evaluate
 from atoll.learner.follower import Follower, follow_run
 from atoll.links import LinkError
-from atoll.run.lines import Lines
-from atoll.run.run_folder import RunFolder
+from atoll.protocol.invite import read_invite
+from atoll.runs.lines import Lines
+from atoll.runs.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of
-from atoll.train.data import load_sources
-from atoll.train.model import build_model
-from atoll.train.settings import TrainSettings
-from atoll.train.step import evaluate
 
 POLL_S = 10.0
 

@@ -23,7 +23,7 @@ from atoll.demo.file import DemoFile
 from atoll.observe.page.history import Sample, is_ruined, load_history
 from atoll.observe.tape.read import Tapes
 from atoll.observe.tape.verify import LEDGER, verify
-from atoll.run.run_folder import RunFolder
+from atoll.runs.run_folder import RunFolder
 from atoll.store.disk import write_whole
 
 if TYPE_CHECKING:

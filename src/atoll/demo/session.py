@@ -12,15 +12,15 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from atoll.control.access.invite import read_invite
 from atoll.demo.file import DemoFile
 from atoll.demo.report import KILL, Fault, Report, build_report, heal
 from atoll.launch.up import Launch
 from atoll.links import LinkError
 from atoll.observe.tape.read import read_tapes
-from atoll.run.progress import Progress
-from atoll.run.run_folder import RunFolder
-from atoll.run.watcher import tell_evaluation
+from atoll.protocol.invite import read_invite
+from atoll.runs.progress import Progress
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.watcher import tell_evaluation
 
 if TYPE_CHECKING:
     from atoll.demo.held_out_loss import PublishedLoss

@@ -19,9 +19,9 @@ import jax.numpy as jnp
 import torch
 from torch import Tensor
 
-from atoll.control.access.invite import Invite
 from atoll.learner import IslandOptions, JoinError, Learner
 from atoll.learner import join as join_tensors
+from atoll.protocol.invite import Invite
 
 Params = Any
 """A pytree of floating-point arrays."""

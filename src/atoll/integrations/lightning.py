@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
-from atoll.control.access.invite import Invite
 from atoll.core.plans import SitePlan
 from atoll.integrations.shared_rows import divide_rows, restore_sampler, step_rows_of
 from atoll.integrations.trainers import (
@@ -33,6 +32,7 @@ from atoll.integrations.trainers import (
 )
 from atoll.learner import IslandOptions, Learner, join, lr_by_progress
 from atoll.learner.attach import num_tokens
+from atoll.protocol.invite import Invite
 
 # Lightning has two names, and refuses a callback made for the other one.
 if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning" not in sys.modules:

@@ -16,10 +16,10 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from atoll.control.access import site
-from atoll.control.access.invite import Invite, read_invite
 from atoll.learner.join import IslandOptions
 from atoll.learner.learner import Learner
+from atoll.protocol import site
+from atoll.protocol.invite import Invite, read_invite
 
 NUM_SAMPLED_ROWS = 16
 log = logging.getLogger("atoll.learner")

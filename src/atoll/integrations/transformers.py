@@ -25,7 +25,6 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from atoll.control.access.invite import Invite
 from atoll.core.plans import SitePlan
 from atoll.integrations.shared_rows import divide_rows, step_rows_of
 from atoll.integrations.trainers import (
@@ -40,6 +39,7 @@ from atoll.integrations.trainers import (
 )
 from atoll.learner import IslandOptions, JoinError, Learner, join, lr_by_progress
 from atoll.learner.attach import Forwards
+from atoll.protocol.invite import Invite
 
 ENDLESS = 10**9
 """How many epochs a Trainer is allowed. A site may have to make up for others that are away."""

@@ -16,9 +16,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from atoll.control.access import AccessError
-from atoll.control.access.invite import Invite
-from atoll.control.access.passes import Role
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
@@ -30,9 +27,12 @@ from atoll.launch.parts import about, at_once
 from atoll.launch.up import ANSWER_S, POLL_S
 from atoll.links import LinkError
 from atoll.observe.page import saved
-from atoll.run.run_folder import delete_stored_run, refuse_taken
-from atoll.run.sites import HERE, SYNCER
-from atoll.run.watcher import (
+from atoll.protocol import AccessError
+from atoll.protocol.invite import Invite
+from atoll.protocol.passes import Role
+from atoll.runs.run_folder import delete_stored_run, refuse_taken
+from atoll.runs.sites import HERE, SYNCER
+from atoll.runs.watcher import (
     Look,
     RefusedHereError,
     UnreachableError,
@@ -263,7 +263,7 @@ class Teardown:
 
     def _fetch_model(self, output: OutputFolder, wanted: WantedExport) -> None:
         from atoll.launch.model_search import found_model  # deferred: torch takes seconds
-        from atoll.run.export import write_verified
+        from atoll.runs.export import write_verified
 
         run = self.run
         self._stopped.discard((SYNCER, run.syncer_on))  # the search may start it again

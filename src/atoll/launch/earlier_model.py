@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from atoll.control.wire.model_files import ModelFiles
 from atoll.core.settings import SettingsError
+from atoll.protocol.model_files import ModelFiles
 from atoll.store.disk import write_whole
 
 if TYPE_CHECKING:  # it imports torch
-    from atoll.run.parameters import Parameters
+    from atoll.runs.parameters import Parameters
 
 NOTE = "atoll-continue.json"
 RECEIPT, STARTED_ANEW = "fetched-model.json", "started-anew.txt"

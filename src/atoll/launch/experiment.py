@@ -16,10 +16,10 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.launch.own_files import is_result
+from atoll.integrations.auto.own_files import is_result
 from atoll.launch.work import MARKERS
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import SitesFile
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import SitesFile
 from atoll.store.disk import write_whole
 
 SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".jsonnet", ".toml", ".cfg", ".ini", ".gin")

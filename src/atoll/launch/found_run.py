@@ -11,17 +11,17 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from atoll.control.access.invite import INVITE, Invite, invite_in
-from atoll.control.access.passes import ANYBODY, Role, Secret
 from atoll.core.settings import SettingsError
 from atoll.launch.engines.calls import EngineError
-from atoll.launch.part import Part, PartState
 from atoll.launch.parts import Places, at_once
 from atoll.launch.up import recorded_places
 from atoll.links.endpoint import find_invite
-from atoll.run.run_folder import RunFolder, folders_here, invite_at
-from atoll.run.sites import HERE, SYNCER
-from atoll.run.watcher import Watcher
+from atoll.node.part import Part, PartState
+from atoll.protocol.invite import INVITE, Invite, invite_in
+from atoll.protocol.passes import ANYBODY, Role, Secret
+from atoll.runs.run_folder import RunFolder, folders_here, invite_at
+from atoll.runs.sites import HERE, SYNCER
+from atoll.runs.watcher import Watcher
 
 
 @dataclass

@@ -22,21 +22,21 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from atoll.control.access.invite import Invite
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import INITIAL
 from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.part_files import PartFile, PartFiles
 from atoll.launch.found_run import FoundRun
-from atoll.launch.part import Part, syncers_store
 from atoll.launch.parts import about
 from atoll.launch.site_news import NUM_LINES
 from atoll.launch.up import ANSWER_S, POLL_S, START_S, has_lost_log
+from atoll.node.part import Part, syncers_store
 from atoll.observe.page.history import Past, load_history
-from atoll.run.parameters import NotPublishedError, Parameters, from_store, from_syncer
-from atoll.run.site_copy import from_site_copy
-from atoll.run.sites import HERE, SYNCER
-from atoll.run.watcher import RefusedHereError, UnreachableError, history_of
+from atoll.protocol.invite import Invite
+from atoll.runs.parameters import NotPublishedError, Parameters, from_store, from_syncer
+from atoll.runs.site_copy import from_site_copy
+from atoll.runs.sites import HERE, SYNCER
+from atoll.runs.watcher import RefusedHereError, UnreachableError, history_of
 from atoll.store.interface import Blobs
 from atoll.store.log.chain import VERSIONS
 from atoll.store.log.identity import RUN_ID

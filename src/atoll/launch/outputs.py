@@ -30,11 +30,11 @@ from atoll.core.settings import SettingsError
 from atoll.launch.engines import Engine
 from atoll.launch.engines.part_files import PartFile, PartFiles
 from atoll.launch.engines.shell import COPIED, SET_UP
-from atoll.launch.node_state import STATE
-from atoll.launch.part import PART, SCRIPT, SECRETS, WORK
 from atoll.launch.parts import about
 from atoll.launch.work import ENVIRONMENTS, ORIGIN
-from atoll.run.sites import SYNCER
+from atoll.node.part import PART, SCRIPT, SECRETS, WORK
+from atoll.node.state import STATE
+from atoll.runs.sites import SYNCER
 
 LARGE_BYTES = 20 * 10**6
 LOG_LINES = 10**6

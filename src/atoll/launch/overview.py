@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from atoll.control.access.invite import Invite
 from atoll.core.reasons import ENDED
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.found_run import FoundRun, found_run
-from atoll.launch.part import syncers_store
-from atoll.launch.tunnel import CONNECT_S
 from atoll.launch.up import POLL_S
+from atoll.node.part import syncers_store
+from atoll.node.tunnel import CONNECT_S
 from atoll.observe.page.history import load_history
 from atoll.observe.status import Status, load_status
-from atoll.run.run_folder import RunFolder, invite_at
-from atoll.run.sites import HERE, SYNCER
-from atoll.run.watcher import Look, RefusedHereError
+from atoll.protocol.invite import Invite
+from atoll.runs.run_folder import RunFolder, invite_at
+from atoll.runs.sites import HERE, SYNCER
+from atoll.runs.watcher import Look, RefusedHereError
 from atoll.store.interface import Blobs
 from atoll.store.log.documents import HISTORY, STATUS
 from atoll.store.places import store_at

@@ -17,19 +17,19 @@ from typing import TypeVar
 
 import msgspec
 
-from atoll.control.access.addresses import Address, is_loopback, parse_address
-from atoll.control.access.invite import Invite, read_invite, text_of, write_invite
-from atoll.control.access.passes import Role
-from atoll.control.access.private import write_private
-from atoll.control.access.site import KEEPS_OFF_HUB, NUM_LOOPS
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, engine_at
 from atoll.launch.engines.calls import EngineError
-from atoll.launch.part import Part, SshTunnel
-from atoll.launch.tunnel import new_key, public_key
-from atoll.run.run_file import dump, read_run_file, to_plain
-from atoll.run.run_folder import LOOPBACK, RunFolder
-from atoll.run.sites import HERE, SitesFile, SiteTable
+from atoll.node.part import Part, SshTunnel
+from atoll.node.tunnel import new_key, public_key
+from atoll.protocol.addresses import Address, is_loopback, parse_address
+from atoll.protocol.invite import Invite, read_invite, text_of, write_invite
+from atoll.protocol.passes import Role
+from atoll.protocol.private import write_private
+from atoll.protocol.site import KEEPS_OFF_HUB, NUM_LOOPS
+from atoll.runs.run_file import dump, read_run_file, to_plain
+from atoll.runs.run_folder import LOOPBACK, RunFolder
+from atoll.runs.sites import HERE, SitesFile, SiteTable
 from atoll.syncer.settings import SyncerSettings
 from atoll.threads import thread_pool
 

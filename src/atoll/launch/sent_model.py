@@ -16,7 +16,6 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from atoll.control.access.invite import Invite
 from atoll.core.settings import SettingsError
 from atoll.launch.earlier_model import EarlierRun, note_in
 from atoll.learner.run_terms import FirstContact
@@ -26,6 +25,7 @@ from atoll.links.endpoint import endpoint_of
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Parcel, Transport
 from atoll.merger.initial import tile_values
+from atoll.protocol.invite import Invite
 from atoll.store.interface import Body
 from atoll.tensors import Layout
 from atoll.tensors.tile_files import TileFile

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 
-from atoll.launch.node_state import NodeState
-from atoll.launch.supervisor import STARTING_AGAIN
+from atoll.node.state import NodeState
+from atoll.node.supervisor import STARTING_AGAIN
 
 NUM_LINES = 30
 """How much of a failed part's log is shown."""

@@ -24,9 +24,6 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.control.access.addresses import Address, parse_address
-from atoll.control.access.invite import Invite, read_invite
-from atoll.control.access.tls import make_certificate, write_credentials
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
@@ -38,14 +35,17 @@ from atoll.launch.engines.calls import EngineError, last_line
 from atoll.launch.engines.here import Here
 from atoll.launch.experiment import Experiment
 from atoll.launch.outputs import remove_part
-from atoll.launch.part import Part, PartState, syncers_store
 from atoll.launch.parts import Places, about, at_once
 from atoll.launch.site_news import SEARCHED_LINES, SiteNews, crash_in, latest_line, own_last_lines
 from atoll.launch.work import pack_work
+from atoll.node.part import Part, PartState, syncers_store
 from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
-from atoll.run.progress import Incident, Progress
-from atoll.run.run_file import read_run_file
-from atoll.run.run_folder import (
+from atoll.protocol.addresses import Address, parse_address
+from atoll.protocol.invite import Invite, read_invite
+from atoll.protocol.tls import make_certificate, write_credentials
+from atoll.runs.progress import Incident, Progress
+from atoll.runs.run_file import read_run_file
+from atoll.runs.run_folder import (
     LOOPBACK,
     RUNS,
     RunFolder,
@@ -54,8 +54,8 @@ from atoll.run.run_folder import (
     invite_at,
     refuse_taken,
 )
-from atoll.run.sites import HERE, SYNCER, SitesFile
-from atoll.run.watcher import (
+from atoll.runs.sites import HERE, SYNCER, SitesFile
+from atoll.runs.watcher import (
     RefusedHereError,
     UnreachableError,
     Watcher,

@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
-from atoll.control.access.invite import INVITE
 from atoll.core.settings import SettingsError
+from atoll.protocol.invite import INVITE
 
 MAX_BYTES = 500 * 10**6
 ORIGIN = "atoll.json"

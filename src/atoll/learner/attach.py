@@ -17,10 +17,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from atoll.control.access.invite import Invite
 from atoll.learner.errors import LearnerOverError, TrainingOver, short_traceback
 from atoll.learner.join import IslandOptions, join
 from atoll.learner.learner import Learner
+from atoll.protocol.invite import Invite
 
 LAST_LINE = (
     "the run is over, so the script exits here. To run the code after the loop too, use "

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import ParamSpec, TypeVar
 
-from atoll.control.access import site
 from atoll.links import LinkError
+from atoll.protocol import site
 
 P = ParamSpec("P")
 T = TypeVar("T")

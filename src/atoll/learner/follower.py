@@ -14,7 +14,6 @@ from typing import TypeVar
 
 from torch import Tensor
 
-from atoll.control.access.invite import Invite
 from atoll.errors import is_temporary
 from atoll.learner.run_terms import FirstContact
 from atoll.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
@@ -23,6 +22,7 @@ from atoll.links.over_network import NetworkTransport
 from atoll.links.over_store import StoreTransport
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import NEWEST, Transport
+from atoll.protocol.invite import Invite
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log import OtherRun

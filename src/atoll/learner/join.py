@@ -31,9 +31,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from atoll.control.access import AccessError, site
-from atoll.control.access.invite import Invite
-from atoll.control.wire.model_files import ModelFiles
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import SitePlan
 from atoll.core.settings import LEAVE_S
@@ -60,6 +57,9 @@ from atoll.learner.scaled_steps import ScaledSteps, kind_of_training, rate_ceili
 from atoll.learner.spot_checks import SpotChecks
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
+from atoll.protocol import AccessError, site
+from atoll.protocol.invite import Invite
+from atoll.protocol.model_files import ModelFiles
 from atoll.tensors import Layout, first_difference
 from atoll.tensors.describe import canonical_tensors, describe, digest, shape_of, tensors_of
 from atoll.tensors.settings import Start

@@ -14,8 +14,8 @@ import time
 from collections.abc import Sequence
 from types import FrameType
 
-from atoll.control.access import site
 from atoll.learner.errors import JoinError
+from atoll.protocol import site
 
 RESERVE_S = 5.0
 """Time reserved for the process to exit, up to half of the total: with torch loaded, Python is slow

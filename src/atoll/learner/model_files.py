@@ -17,7 +17,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from atoll.control.wire.model_files import Dtype, ModelFiles, is_hub_name, is_sentence_layer
+from atoll.protocol.model_files import Dtype, ModelFiles, is_hub_name, is_sentence_layer
 from atoll.tensors.describe import describe, place_of
 
 _HALF_DTYPES: Mapping[torch.dtype, Dtype] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}

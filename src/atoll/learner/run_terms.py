@@ -15,14 +15,14 @@ from typing import Annotated, Any
 
 import msgspec
 
-from atoll.control.wire import WireError
-from atoll.control.wire.model_files import ModelFiles, model_files_in
-from atoll.control.wire.protocol import LAYOUT, MODEL_FILES, SETTINGS
 from atoll.core.settings import ProtocolSettings, SettingsError, StartSetting, from_mapping
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Request
 from atoll.links.choice import transport_for
 from atoll.links.endpoint import Endpoint
+from atoll.protocol import WireError
+from atoll.protocol.constants import LAYOUT, MODEL_FILES, SETTINGS
+from atoll.protocol.model_files import ModelFiles, model_files_in
 from atoll.tensors import Layout, Strategy, first_difference
 from atoll.tensors.settings import Codec
 from atoll.tensors.tiles import TILE_NUMEL

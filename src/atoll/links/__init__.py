@@ -6,8 +6,8 @@ There are two subclasses of `Transport` (`transport.py`), and `choice.py` picks 
     the `Transport`       over_network.py        over_store.py
     requests              bulk_connection.py     conversation.py
     control messages      control_link.py        conversation.py
-    format                atoll.control.wire             letters.py
-    the syncer's end      atoll.syncer           atoll.syncer.mailbox
+    format                protocol/frames.py     protocol/letters.py
+    the syncer's end      syncer/api/accept.py   syncer/api/mailbox.py
     helpers               packets.py, forks.py
 
 Both use `endpoint.py` (where the syncer is, and who we are), `transfer_threads.py`, `Request` and
@@ -18,9 +18,9 @@ A third transport needs:
 1. A `Transport` with `connect`, `control`, `upload` and `download`. The first two return a
    `transfer_threads.Connection` and a `transport.Control`.
 2. A field in `Endpoint` and the invite that selects it, and a case in `choice.transport_for`.
-   Watchers and followers don't use that: add a case to `run/watcher.py` and `learner/follower.py`.
-3. An end in the syncer that makes calls (`syncer/commands.py`) and links (`syncer/link.py`), as the
-   mailbox does. That keeps all checks of untrusted input in one place.
+   Watchers and followers don't use that: add a case to `runs/watcher.py` and `learner/follower.py`.
+3. An end in the syncer that makes calls (`syncer/api/commands.py`) and links (`syncer/link.py`),
+   as the mailbox does. That keeps all checks of untrusted input in one place.
 """
 
 from __future__ import annotations

@@ -20,8 +20,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from atoll.control.access.addresses import Address
-from atoll.control.wire.protocol import LAYOUT_BYTES
 from atoll.links import (
     GivenUpError,
     LinkBrokenError,
@@ -32,6 +30,8 @@ from atoll.links import (
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
 from atoll.links.proxy import open_socket
+from atoll.protocol.addresses import Address
+from atoll.protocol.constants import LAYOUT_BYTES
 
 SLICE_BYTES = 1 << 20
 SEND_BYTES = 1 << 16

@@ -24,8 +24,6 @@ from contextlib import AbstractContextManager, suppress
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 from websockets.sync.client import ClientConnection, connect
 
-from atoll.control.access.addresses import Address
-from atoll.control.wire.protocol import CONTROL, SYNCER_FRAME_BYTES
 from atoll.core import events as ev
 from atoll.core.syncer.causes import SMALL_MTU
 from atoll.links import describe_failure
@@ -33,6 +31,8 @@ from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
 from atoll.links.proxy import open_socket
+from atoll.protocol.addresses import Address
+from atoll.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
 from atoll.threads import new_thread
 
 FIRST_PAUSE_S = 0.2

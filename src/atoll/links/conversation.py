@@ -1,6 +1,6 @@
 """A process's end of the mailbox: sends its commands and control messages as letters.
 
-One thread writes letters, and another polls for replies (see `letters.py` for the format). Callers
+One thread writes letters, and another polls for replies (see `protocol/letters.py`). Callers
 only change the state that the next letter is made from, and wake the writer. One lock, `_changed`,
 guards that state. While the process waits for nothing, neither thread touches the store.
 """
@@ -18,12 +18,12 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from atoll.control.wire.protocol import is_order
 from atoll.core import events as ev
 from atoll.links import GivenUpError, LinkBrokenError, LinkError
 from atoll.links.bulk_connection import Answer, Request, refusal_in
 from atoll.links.endpoint import Endpoint
-from atoll.links.letters import (
+from atoll.protocol.constants import is_order
+from atoll.protocol.letters import (
     ALIVE_S,
     LONGEST_BYTES,
     MAX_OPEN,

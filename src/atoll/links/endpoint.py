@@ -15,12 +15,12 @@ from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.invite import INVITE, Invite, invite_in, read_invite
-from atoll.control.access.passes import Pass
-from atoll.control.access.tls import client_context
-from atoll.control.wire.protocol import LANE, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
 from atoll.links import LinkBrokenError
+from atoll.protocol.addresses import Address
+from atoll.protocol.constants import LANE, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
+from atoll.protocol.invite import INVITE, Invite, invite_in, read_invite
+from atoll.protocol.passes import Pass
+from atoll.protocol.tls import client_context
 from atoll.store import StoreError
 from atoll.store.places import address_of, is_bucket, store_at
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import socket
 
-from atoll.control.wire.protocol import FRAGMENT
 from atoll.links import GivenUpError, LinkBrokenError, RefusedError
 from atoll.links.bulk_connection import Answer, BulkConnection, RateLimit, Request
 from atoll.links.control_link import ControlLink
 from atoll.links.endpoint import Endpoint
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import TRIES, Transport, decoded
+from atoll.protocol.constants import FRAGMENT
 from atoll.store.interface import Body
 from atoll.store.log.chain import Chain
 from atoll.tensors.raw_bytes import byte_view, fresh_bytes

@@ -12,12 +12,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from atoll.control.wire.protocol import upload_name
 from atoll.links import LinkBrokenError
 from atoll.links.bulk_connection import Answer, Request
 from atoll.links.conversation import Conversation
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Transport
+from atoll.protocol.constants import upload_name
 from atoll.store import DiskFailed, StoreError
 from atoll.store.interface import Blobs, Body
 from atoll.store.log.chain import Chain

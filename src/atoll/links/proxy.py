@@ -13,7 +13,7 @@ import socket
 import sys
 from urllib.parse import unquote, urlsplit
 
-from atoll.control.access.addresses import Address, is_loopback
+from atoll.protocol.addresses import Address, is_loopback
 
 MAX_ANSWER_BYTES = 1 << 14
 SSH_CONNECT_S = 5.0

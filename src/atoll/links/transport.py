@@ -17,12 +17,12 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 import msgspec
 
-from atoll.control.wire.protocol import COMMIT, CONTRIBUTION, INITIAL, Commit, Committed
 from atoll.core.ids import Cut
 from atoll.links import BadCopyError, GivenUpError, LinkBrokenError
 from atoll.links.bulk_connection import RateLimit, Request
 from atoll.links.endpoint import Endpoint
 from atoll.links.transfer_threads import Connection, TransferThreads
+from atoll.protocol.constants import COMMIT, CONTRIBUTION, INITIAL, Commit, Committed
 from atoll.store.interface import Body
 from atoll.store.log import TileDamaged
 from atoll.store.log.chain import Chain, tile_digest

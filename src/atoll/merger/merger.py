@@ -21,7 +21,6 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from atoll.control.wire.protocol import KEPT_INCREMENTS
 from atoll.merger import MergerFailed
 from atoll.merger.orders import (
     FULL,
@@ -35,6 +34,7 @@ from atoll.merger.orders import (
     UploadId,
 )
 from atoll.merger.owed import OwedTiles
+from atoll.protocol.constants import KEPT_INCREMENTS
 from atoll.store import DiskFull, StoreError
 from atoll.store.interface import Blobs, Body
 from atoll.store.log import TileDamaged

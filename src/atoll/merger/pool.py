@@ -21,7 +21,6 @@ from math import fsum
 from pathlib import Path
 from typing import Any
 
-from atoll.control.access.tls import ServerContext
 from atoll.merger import MergerFailed, MergerLost, machine
 from atoll.merger.orders import (
     Assignment,
@@ -35,6 +34,7 @@ from atoll.merger.orders import (
 )
 from atoll.merger.pipe import StartCall
 from atoll.merger.process import MergerProcess, import_merger
+from atoll.protocol.tls import ServerContext
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log.chain import Chain, Saved, Stored, files_of, place_of

@@ -122,9 +122,9 @@ def main(calls: socket.socket, connections: socket.socket) -> None:
     # systemd and Slurm send this to all processes at once, but the syncer still needs us to stop.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     import_merger()
-    from atoll.control.access.tls import server_context
     from atoll.merger.merger import Merger
     from atoll.merger.server import TileServer
+    from atoll.protocol.tls import server_context
     from atoll.store.places import store_at
 
     if not (body := read_first(calls)):

@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 
-from atoll.control.wire.protocol import LEARNER_HEADER
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.merger import Merger
 from atoll.merger.orders import (
@@ -31,6 +30,7 @@ from atoll.merger.orders import (
     SendFolded,
     TileRequest,
 )
+from atoll.protocol.constants import LEARNER_HEADER
 from atoll.store import DiskFailed, StoreError
 from atoll.store.interface import Body
 from atoll.tensors.raw_bytes import byte_view

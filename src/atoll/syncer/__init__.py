@@ -4,7 +4,7 @@ This package does the I/O and the merges. All protocol decisions are made in `co
 Learners only hear of a version or a decision after it is on disk.
 
 Start with `driver.py`, which connects the core to everything else, and `threads.py`, which explains
-what runs where. `service.py` starts and stops it all.
+what runs where. Requests come in through `api/`. `service.py` starts and stops it all.
 """
 
 from __future__ import annotations

@@ -26,17 +26,17 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from atoll.control.access import site
-from atoll.control.access.addresses import refuse_plain_listener
-from atoll.control.access.passes import run_id
 from atoll.errors import is_temporary
 from atoll.merger import MergerLost
+from atoll.protocol import site
+from atoll.protocol.addresses import refuse_plain_listener
+from atoll.protocol.passes import run_id
 from atoll.store import BucketFailed, DiskFailed, DiskFull, StoreError
 from atoll.store.log import Fenced
 from atoll.store.log.identity import check_run
 from atoll.store.log.reader import blobs_of
 from atoll.syncer import SyncerError
-from atoll.syncer.accept import listen
+from atoll.syncer.api.accept import listen
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import LOOK_S, OVER, TRY, WAIT, OwnerWatch, Turn

@@ -1,4 +1,4 @@
-"""Stores the model's files (`control/wire/model_files.py`) next to the run's log."""
+"""Stores the model's files (`protocol/model_files.py`) next to the run's log."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import threading
 
 import msgspec
 
-from atoll.control.wire import WireError
-from atoll.control.wire.model_files import ModelFiles, model_files_in
+from atoll.protocol import WireError
+from atoll.protocol.model_files import ModelFiles, model_files_in
 from atoll.store.interface import Blobs
 from atoll.store.log import documents
 from atoll.syncer import Refusal

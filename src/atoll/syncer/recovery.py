@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 
-from atoll.control.wire.records import unpack
 from atoll.core import events as ev
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
 from atoll.merger import machine
+from atoll.protocol.records import unpack
 from atoll.store.log.entries import Chosen, Decided, NewVersion
 from atoll.store.log.reader import Recovered
 from atoll.store.log.versions import stored_model

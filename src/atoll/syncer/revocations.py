@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
-from atoll.control.access.passes import Pass
+from atoll.protocol.passes import Pass
 from atoll.store.interface import Blobs
 from atoll.store.log.entries import Revoked, Stopped
 from atoll.store.log.moving import moved_to

@@ -21,16 +21,16 @@ from typing import Any
 
 from aiohttp import web
 
-from atoll.control.access.addresses import Address, refuse_plain_listener
-from atoll.control.access.passes import Secret, run_id
-from atoll.control.access.tls import ServerContext
-from atoll.control.wire.protocol import ROOT
 from atoll.core.syncer.state import INITIAL, TRAINING
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.pool import MergerPool, PoolOptions
 from atoll.observe.health import DEGRADED, STOPPED
 from atoll.observe.page.history import History
 from atoll.observe.status import HealthStatus, load_status
+from atoll.protocol.addresses import Address, refuse_plain_listener
+from atoll.protocol.constants import ROOT
+from atoll.protocol.passes import Secret, run_id
+from atoll.protocol.tls import ServerContext
 from atoll.store.disk import Disk
 from atoll.store.folder import FolderBlobs
 from atoll.store.interface import Blobs
@@ -42,20 +42,20 @@ from atoll.store.log.reader import Recovered, blobs_of, read_run_in
 from atoll.store.log.writer import Writer, begin_run, take_over
 from atoll.store.places import check_store, is_bucket
 from atoll.syncer import Refusal, SyncerError
-from atoll.syncer.accept import IDLE_S, Connections, MeteredHandler, RequestLog, listen
-from atoll.syncer.authorize import guard, route
+from atoll.syncer.api.accept import IDLE_S, Connections, MeteredHandler, RequestLog, listen
+from atoll.syncer.api.authorize import guard, route
+from atoll.syncer.api.control_socket import ControlSocket
+from atoll.syncer.api.handlers import Handlers
+from atoll.syncer.api.mailbox import SyncerMailbox
+from atoll.syncer.api.transfers import TransferDesk
 from atoll.syncer.context import Context, Counts
-from atoll.syncer.control_socket import ControlSocket
 from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.mailbox import SyncerMailbox
 from atoll.syncer.open_run import check_initial_file
-from atoll.syncer.pages import Pages
 from atoll.syncer.recovery import recover
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.status import status_of
 from atoll.syncer.threads import ControlThread, LogThread, Workers
-from atoll.syncer.transfers import TransferDesk
 from atoll.tensors import Layout
 from atoll.threads import log_crash, start_task
 
@@ -291,9 +291,9 @@ class SyncerService:
         checks: Any = guard(self.options.secret, context, self._connections, is_local=tls is None)
         app = web.Application(middlewares=[checks])
         app.add_routes(ControlSocket(self.driver).routes(root))
-        pages = Pages(self.driver, self._history)
-        commands = [*pages.commands(root), *self._transfers.commands(root)]
-        app.add_routes([*pages.routes(), *map(route, commands)])
+        handlers = Handlers(self.driver, self._history)
+        commands = [*handlers.commands(root), *self._transfers.commands(root)]
+        app.add_routes([*handlers.routes(), *map(route, commands)])
         app.router.add_route("*", "/{anything:.*}", _nothing_here)
         self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=GOODBYE_S)
         await self._runner.setup()

@@ -1,6 +1,6 @@
 """The syncer's settings and their validation.
 
-Users write them in a run file, which `run/run_file.py` reads. The model's layout isn't a
+Users write them in a run file, which `runs/run_file.py` reads. The model's layout isn't a
 setting, because the first learner sends it.
 """
 
@@ -13,8 +13,6 @@ from typing import Any, TypeVar, cast, get_args, get_type_hints
 
 import msgspec
 
-from atoll.control.access import AccessError
-from atoll.control.access.addresses import parse_address
 from atoll.core.scaling import NOT_NEW
 from atoll.core.settings import (
     INTERNAL,
@@ -26,6 +24,8 @@ from atoll.core.settings import (
     refuse_unknown,
     usual_H,
 )
+from atoll.protocol import AccessError
+from atoll.protocol.addresses import parse_address
 from atoll.store.log.entries import checked_name
 from atoll.store.log.retention import Retention
 from atoll.tensors import Layout, Strategy

@@ -26,11 +26,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 from rich.filesize import decimal
 
-from atoll.control.wire.protocol import KEPT_INCREMENTS, UPLOADS
-from atoll.control.wire.records import pack
 from atoll.merger import MergerFailed
 from atoll.merger.orders import FULL
 from atoll.merger.pool import MergerPool
+from atoll.protocol.constants import KEPT_INCREMENTS, UPLOADS
+from atoll.protocol.records import pack
 from atoll.store import DiskFull, StoreError
 from atoll.store.folder import FolderBlobs
 from atoll.store.listing import by_folder

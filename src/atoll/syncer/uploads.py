@@ -17,9 +17,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
-from atoll.control.wire.protocol import Committed
 from atoll.core.ids import CutId
 from atoll.merger.orders import UploadId
+from atoll.protocol.constants import Committed
 from atoll.syncer import Refusal
 
 FATES_KEPT = 4096

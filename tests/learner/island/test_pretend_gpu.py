@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from atoll.run.parameters import from_store
+from atoll.runs.parameters import from_store
 from atoll.store.folder import FolderBlobs
 from learner.island.gpu_process import WAITS, loss_of, new_model
 from learner.island.test_together import Islands, islands

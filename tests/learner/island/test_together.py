@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from atoll.run.run_folder import free_port
+from atoll.runs.run_folder import free_port
 from learner.test_end_to_end import SETTINGS, World
 
 LIMIT_S = 240.0

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from atoll.run.parameters import from_store
+from atoll.runs.parameters import from_store
 from atoll.store.folder import FolderBlobs
 from learner.island.test_together import Islands, islands
 

@@ -13,7 +13,7 @@ import pytest
 
 import words
 from atoll.observe.page import saved
-from atoll.run.run_folder import free_port
+from atoll.runs.run_folder import free_port
 from observe.page.made_up import history_of
 from syncer.client import Client, Merger, begun, settings_of, until
 from syncer.processes import running, syncer

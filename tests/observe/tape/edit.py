@@ -9,11 +9,11 @@ from typing import Any
 
 import msgspec
 
-from atoll.control.wire.records import kind_of, pack
 from atoll.core.effects import Send
 from atoll.core.messages import FragmentNews, News
 from atoll.observe.tape.format import END, ENTRY, HEADER, STATE, frame, tape_files
 from atoll.observe.tape.read import TapedEvent, read_tape
+from atoll.protocol.records import kind_of, pack
 
 Change = Callable[[TapedEvent], TapedEvent | None]
 encode = msgspec.msgpack.encode

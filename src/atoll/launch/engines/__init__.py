@@ -24,12 +24,12 @@ from typing import ClassVar
 
 import msgspec
 
-from atoll.control.access.addresses import Address
 from atoll.core.settings import SettingsError
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.engines.part_files import PartFiles
-from atoll.launch.part import Part, PartState, SshTunnel
-from atoll.run.run_folder import RunFolder
+from atoll.node.part import Part, PartState, SshTunnel
+from atoll.protocol.addresses import Address
+from atoll.runs.run_folder import RunFolder
 
 ENGINES = {
     "here": "Here",

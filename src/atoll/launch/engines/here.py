@@ -18,15 +18,15 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
-from atoll.control.access.addresses import Address
-from atoll.control.access.private import replace_private
-from atoll.control.access.site import CLAIMS
 from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
 from atoll.launch.engines.calls import EngineError, call, last_line
-from atoll.launch.node_state import STATE, node_state_in
-from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, part_in, script_of
-from atoll.run.run_folder import LOOPBACK, RunFolder
-from atoll.run.sites import SYNCER
+from atoll.node.part import PART, SCRIPT, STOP_S, Part, PartState, part_in, script_of
+from atoll.node.state import STATE, node_state_in
+from atoll.protocol.addresses import Address
+from atoll.protocol.private import replace_private
+from atoll.protocol.site import CLAIMS
+from atoll.runs.run_folder import LOOPBACK, RunFolder
+from atoll.runs.sites import SYNCER
 from atoll.threads import log_crash, new_thread
 
 TAIL_BYTES = 1000

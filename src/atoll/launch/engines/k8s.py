@@ -14,14 +14,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from atoll.control.access.addresses import Address
 from atoll.launch.engines import USE_BUCKET, Engine, label_of
 from atoll.launch.engines.calls import EngineError, call, last_line
-from atoll.launch.node_state import STATE, NodeState, node_state_in
-from atoll.launch.part import PART, SCRIPT, STOP_S, Part, PartState, SshTunnel, part_in
-from atoll.launch.tunnel import Forward
-from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
-from atoll.run.sites import SYNCER
+from atoll.node.part import PART, SCRIPT, STOP_S, Part, PartState, SshTunnel, part_in
+from atoll.node.state import STATE, NodeState, node_state_in
+from atoll.node.tunnel import Forward
+from atoll.protocol.addresses import Address
+from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.runs.sites import SYNCER
 
 Manifest = dict[str, Any]
 GPU, GPU_KIND = "nvidia.com/gpu", "nvidia.com/gpu.product"

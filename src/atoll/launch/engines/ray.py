@@ -17,14 +17,14 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import Any
 
 from atoll import threads
-from atoll.control.access.addresses import Address
 from atoll.launch.engines import Engine, ray_actors
 from atoll.launch.engines.calls import CALL_S, EngineError, last_line
-from atoll.launch.node_state import node_state_in
-from atoll.launch.part import PART, STOP_S, Part, PartState, part_in, script_of
-from atoll.launch.tunnel import CONNECT_S
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import SYNCER
+from atoll.node.part import PART, STOP_S, Part, PartState, part_in, script_of
+from atoll.node.state import node_state_in
+from atoll.node.tunnel import CONNECT_S
+from atoll.protocol.addresses import Address
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import SYNCER
 
 HEAD = "node:__internal_head__"
 CLIENT_PORT = 10001

@@ -16,11 +16,11 @@ from typing import IO
 
 from atoll.core.settings import SettingsError
 from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
-from atoll.launch.node_state import STATE, node_state_in
-from atoll.launch.part import PART, WORK, Part, PartState, part_in
-from atoll.launch.tunnel import SSH
 from atoll.launch.work import digests_in, pack_private
-from atoll.run.sites import SYNCER
+from atoll.node.part import PART, WORK, Part, PartState, part_in
+from atoll.node.state import STATE, node_state_in
+from atoll.node.tunnel import SSH
+from atoll.runs.sites import SYNCER
 
 READ_CODE = 'IFS= read -rd "" code; eval "$code"'
 BEGIN = "--- atoll ---"

@@ -15,11 +15,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from atoll.control.access.private import replace_private
 from atoll.launch.engines import Engine, label_of
 from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
-from atoll.launch.part import Part, PartState, script_of
-from atoll.run.run_folder import RunFolder
+from atoll.node.part import Part, PartState, script_of
+from atoll.protocol.private import replace_private
+from atoll.runs.run_folder import RunFolder
 
 OWN_ENGINES = {"slurm": "slurm", "ssh": "ssh", "k8s": "k8s", "kubernetes": "k8s"}
 """SkyPilot also runs on these. But other users share those machines, and could read our files."""

@@ -13,10 +13,10 @@ from atoll.launch.engines import Engine
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.shell import Shell
-from atoll.launch.node_state import STATE
-from atoll.launch.part import STOP_S, Part, PartState, script_of
-from atoll.run.run_folder import RunFolder
-from atoll.run.sites import HERE
+from atoll.node.part import STOP_S, Part, PartState, script_of
+from atoll.node.state import STATE
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import HERE
 
 JOB = """\
 #!/bin/bash

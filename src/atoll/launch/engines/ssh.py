@@ -11,17 +11,17 @@ from contextlib import contextmanager
 from functools import cached_property
 from shlex import quote
 
-from atoll.control.access.addresses import Address, is_loopback
 from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
 from atoll.launch.engines.calls import EngineError, call
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.reboot import REMOVE_AT_BOOT, add_at_boot
 from atoll.launch.engines.shell import Shell
-from atoll.launch.node_state import STATE
-from atoll.launch.part import STOP_S, Part, PartState, SshTunnel, script_of
-from atoll.launch.tunnel import SSH, WAIT_FOR_STDIN, Forward, authorized_line, forwarding
-from atoll.run.run_folder import LOOPBACK, RunFolder, free_port
-from atoll.run.sites import SYNCER
+from atoll.node.part import STOP_S, Part, PartState, SshTunnel, script_of
+from atoll.node.state import STATE
+from atoll.node.tunnel import SSH, WAIT_FOR_STDIN, Forward, authorized_line, forwarding
+from atoll.protocol.addresses import Address, is_loopback
+from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.runs.sites import SYNCER
 
 MAIN = 'grep -lsz -e "^$part/start.sh$" -e "^$part/part.json$" /proc/[0-9]*/cmdline | cut -d/ -f3'
 ALL = 'grep -lsz "^ATOLL_PART=$part$" /proc/[0-9]*/environ | cut -d/ -f3'

@@ -7,7 +7,7 @@ from another run, or from a model that was sharded differently.
 
 The rate limit means that the files may be a few versions old. Those are downloaded as increments.
 
-With the folders of all processes, the model can be read without the syncer (`run/site_copy.py`).
+With the folders of all processes, the model can be read without the syncer (`runs/site_copy.py`).
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ import msgspec
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from atoll.control.wire.model_files import ModelFiles
 from atoll.learner.island.division import Box, Division
+from atoll.protocol.model_files import ModelFiles
 from atoll.store.disk import write_whole
 from atoll.tensors.published import Version
 from atoll.tensors.raw_bytes import byte_view

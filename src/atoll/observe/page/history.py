@@ -139,7 +139,7 @@ class Past(msgspec.Struct):
 
 
 class History:
-    """Call `look` with every status. Pages get their data from `since`.
+    """Call `look` with every status. Handlers get their data from `since`.
 
     The wall clock is read once, at the start. After that, times follow the monotonic clock, so they
     never jump, even if somebody sets the machine's clock.

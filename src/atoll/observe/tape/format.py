@@ -21,8 +21,8 @@ from typing import Literal
 
 import msgspec
 
-from atoll.control.wire.protocol import FORMAT
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.protocol.constants import FORMAT
 
 HEADER, STATE, ENTRY, END = range(1, 5)
 FRAME = struct.Struct("<IIB")

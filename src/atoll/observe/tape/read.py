@@ -14,8 +14,6 @@ from typing import Any
 
 import msgspec
 
-from atoll.control.wire.protocol import Formatted, other_format
-from atoll.control.wire.records import RecordError, unpack
 from atoll.observe.tape.format import (
     END,
     ENTRY,
@@ -27,6 +25,8 @@ from atoll.observe.tape.format import (
     frame,
     tape_files,
 )
+from atoll.protocol.constants import Formatted, other_format
+from atoll.protocol.records import RecordError, unpack
 
 _Pair = tuple[str, msgspec.Raw]
 _entry = msgspec.msgpack.Decoder(tuple[float, str, msgspec.Raw, list[_Pair]])

@@ -18,9 +18,9 @@ from typing import BinaryIO
 import msgspec
 
 from atoll import __version__
-from atoll.control.wire.records import RecordError, kind_of, pack
 from atoll.core.effects import Effect
 from atoll.observe.tape.format import END, ENTRY, HEADER, STATE, Header, frame, tape_files
+from atoll.protocol.records import RecordError, kind_of, pack
 
 BUFFER_BYTES = 64 << 10
 FLUSH_S = 1.0

@@ -18,7 +18,7 @@ from math import fsum
 import msgspec
 from msgspec.structs import replace
 
-from atoll.control.wire.protocol import KEPT_INCREMENTS
+from atoll.protocol.constants import KEPT_INCREMENTS
 
 VERSIONS = "f"
 STEP, ALL = "step", "all"

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from atoll.control.wire.protocol import FORMAT, Formatted, other_format
 from atoll.core.effects import Merge
+from atoll.protocol.constants import FORMAT, Formatted, other_format
 from atoll.store.log import LogDamaged, OtherVersion
 from atoll.store.log.chain import Stored
 from atoll.tensors.settings import Merging

@@ -13,10 +13,10 @@ from functools import partial
 
 from torch import Tensor
 
-from atoll.control.wire.records import unpack
 from atoll.core.effects import Merge
 from atoll.core.reasons import Reason
 from atoll.core.syncer.state import SyncerState
+from atoll.protocol.records import unpack
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log import RunNotFound

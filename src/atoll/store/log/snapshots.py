@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from atoll.control.wire.protocol import FORMAT
+from atoll.protocol.constants import FORMAT
 from atoll.store.interface import Blobs
 from atoll.store.log.chain import Chain
 from atoll.store.log.entries import Usage, seal, unseal

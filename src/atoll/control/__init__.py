@@ -1,1 +1,0 @@
-"""What may be said (`wire/`), and who may say it (`access/`). `atoll.links` carries it."""

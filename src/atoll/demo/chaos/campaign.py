@@ -1,0 +1,207 @@
+"""A run with injected faults, from start to finish.
+
+The faults begin once all learners are training, and stop when the plan ends. Then the processes
+that were hit last get time to recover, and the run is stopped. Whatever happens, all processes are
+stopped and all faults are lifted.
+"""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Callable, Generator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import msgspec
+
+from atoll.core.settings import SettingsError
+from atoll.demo import report
+from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.faults import Targets
+from atoll.demo.chaos.injector import Injector, versions_in
+from atoll.demo.chaos.kinds import KINDS
+from atoll.demo.chaos.network import Links
+from atoll.demo.chaos.orders import obeying
+from atoll.demo.file import DemoFile
+from atoll.demo.session import Session
+from atoll.launch.engines.calls import EngineError
+from atoll.launch.up import Launch
+from atoll.node.part import Part
+from atoll.observe.status import Status
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import read_invite, text_of
+from atoll.protocol.passes import Role
+from atoll.runs.progress import Progress
+from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port, refuse_taken
+
+TOGETHER_S = 600.0
+"""The time allowed for all learners to start training."""
+HEAL_S = 120.0
+"""The time allowed for recovery after the plan ends."""
+WARM_ROUNDS = 2.0
+"""How long to wait before the first fault, in units of H steps (one merge of every fragment)."""
+SETTLE_ROUNDS = 1.5
+"""How long to wait after the last recovery, in the same units, so that pending work is merged."""
+START_S = 120.0
+"""Extra budget, in seconds of training, for learners that start before the others."""
+
+
+def run_for(file: DemoFile, minutes: float) -> DemoFile:
+    """The same run, but with a port, and enough budget for the whole plan."""
+    train, local = file.train, file.local
+    if local.min_step_s <= 0:
+        raise SettingsError(
+            "local.min_step_s is 0: set it, for example to 0.5. Without it, the other learners "
+            "train faster when one is killed, and the figures are wrong"
+        )
+    steps = (START_S + 60 * minutes + HEAL_S) / local.min_step_s
+    steps += WARM_ROUNDS * file.syncer.protocol.H
+    budget = int(steps * local.learners * train.batch_size * train.model.context)
+    syncer = file.syncer.with_table("run", budget_tokens=budget, budget_steps=0)
+    return replace(file, syncer=syncer.with_table("service", port=free_port()))
+
+
+@dataclass(slots=True)
+class Campaign:
+    """A run with faults. Times are in seconds since its processes were started (-1: not yet)."""
+
+    root: Path
+    file: DemoFile
+    faults: list[PlannedFault]
+    minutes: float
+    on_look: Callable[[Campaign], None] = lambda _: None
+    """Called several times a second. Benchmarks use it to take their own measurements."""
+    begun_s: float = -1.0
+    """When the plan began, `WARM_ROUNDS` after all learners were training."""
+    ended_s: float = -1.0
+    session: Session = field(init=False)
+    links: Links = field(init=False)
+    injector: Injector = field(init=False)
+    _together_s: float = float("inf")
+    _link_of: dict[str, int] = field(default_factory=dict)
+    _status: Status = field(default_factory=Status)
+
+    def run(self) -> Generator[Progress, None, None]:
+        """Run the campaign, yielding its progress for display. Call `report` afterwards."""
+        refuse_taken(self.root, "--dir")
+        folder = RunFolder(self.root)
+        self.file = run_for(self.file, self.minutes)
+        self._link_of = {name: number for number, name in enumerate(self.file.names)}
+        sites = self.file.sites(folder)
+        self.links = Links(self.file.syncer.service.port, len(sites.sites))
+        try:
+            self.links.open()
+            launch = Launch(sites, folder, adapt=self._exposed)
+            self.session = Session(self.file, launch, self._on_progress)
+            run_dir = folder.state / sites.name
+            targets = Targets(self.links, self._link_of, run_dir, self.orders)
+            self.injector = Injector(self.faults, targets, launch.say, lambda: self.now_s)
+            yield from self._run_session()
+        finally:
+            self.links.close()
+
+    def report(self) -> report.Report:
+        """How the run went. Faults that couldn't be injected are listed and count as not healed."""
+        self.session.faults = [
+            report.Fault(each.who, each.fault.kind, round(each.done_s, 2), round(each.lifted_s, 2))
+            for each in self.injector.struck
+        ] + [report.Fault(each.who, each.kind) for each in self.injector.left_out]
+        return self.session.report()
+
+    @property
+    def orders(self) -> Path:
+        """The folder through which the processes get their orders."""
+        return self.root / "links"
+
+    @property
+    def now_s(self) -> float:
+        """Seconds since the run's processes were started."""
+        return time.monotonic() - self.session.launch.began_s
+
+    @property
+    def storm_s(self) -> float:
+        """Seconds since the plan began (-1: not yet)."""
+        return self.now_s - self.begun_s if self.begun_s >= 0 else -1.0
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the plan is over, and all processes have recovered or run out of time."""
+        late_s = self.storm_s - 60 * self.minutes
+        if self.begun_s < 0 or late_s < 0:
+            return False
+        back = [each.back_s for each in self.injector.struck if each.is_back]
+        all_back = self.injector.is_over and len(back) == len(self.injector.struck)
+        last_s = max(back, default=self.begun_s + 60 * self.minutes)
+        settled = self.now_s >= last_s + SETTLE_ROUNDS * self._round_s + 2.0
+        return (all_back and settled) or late_s > HEAL_S
+
+    # ------------------------------------------------------------ helpers
+
+    def _run_session(self) -> Generator[Progress, None, None]:
+        looks = self.session.run()
+        try:
+            for progress in looks:
+                yield progress
+                if self.injector.error is not None:
+                    raise self.injector.error
+                if self.is_over:
+                    self.session.look(progress)
+                    break
+        finally:
+            self.injector.stop()
+            self.ended_s = self.now_s
+            looks.close()
+
+    @property
+    def _round_s(self) -> float:
+        """How long it takes to merge every fragment once."""
+        return self.file.syncer.protocol.H * self.file.local.min_step_s
+
+    def _exposed(self, part: Part) -> Part:
+        """The part as a process that obeys orders. A learner gets its own link, and a liar joins as
+        a guest.
+        """
+        self.orders.mkdir(exist_ok=True)
+        victim = obeying(self.orders, part.name)
+        command = shlex.join([*victim, *shlex.split(part.table.command)[len(part.atoll) :]])
+        table = replace(part.table, command=command)
+        part = msgspec.structs.replace(part, table=table, healthy_s=0.0)
+        if part.is_syncer:
+            return part
+        folder = self.session.folder
+        invite = read_invite(folder.own_invite(part.name))
+        if any(each.who == part.name and KINDS[each.kind].group == "lie" for each in self.faults):
+            invite = invite.with_pass(folder.own_secret(), part.name, Role.LEARNER)
+        address = Address(LOOPBACK, self.links.ports[self._link_of[part.name]])
+        text = text_of(replace(invite, addresses=(address,))).decode()
+        return msgspec.structs.replace(part, invite=text)
+
+    def _on_progress(self, session: Session) -> None:
+        """Called regularly in the main thread: check what has recovered, and start the faults once
+        all learners are training.
+        """
+        progress = session.launch.progress
+        answers = progress.status is not self._status  # each answer is a new object
+        self._status = progress.status
+        self.injector.look(self._status if answers else {})
+        if self.begun_s < 0:
+            self._begin_when_all_train(progress)
+        self.on_look(self)
+
+    def _begin_when_all_train(self, progress: Progress) -> None:
+        members = progress.status.get("learners", {}).values()
+        training = [each for each in members if each["step"] > 0 and each["state"] == "live"]
+        if len(training) == self.file.local.learners and max(versions_in(progress.status)) > 0:
+            self._together_s = min(self._together_s, self.now_s)
+        if self.now_s >= self._together_s + WARM_ROUNDS * self._round_s:
+            self.begun_s = self.now_s
+            self.session.launch.say(
+                "run", f"all {len(training)} learners are training: starting the faults"
+            )
+            self.injector.begin()
+        elif self.now_s > TOGETHER_S:
+            raise EngineError(
+                f"only {len(training)} of {self.file.local.learners} learners are training "
+                f"after {TOGETHER_S:.0f} s: see {self.root / 'logs'}, or start fewer"
+            )

@@ -1,0 +1,192 @@
+"""A fault plan: which faults happen and when, either listed in a TOML file or drawn at random.
+
+    run = "../../configs/laptop.toml"   the run file, relative to the plan
+    minutes = 10                        how long the plan lasts
+    seed = 0                            decides the times, kinds and targets of a storm
+
+    [[fault]]                           a fault at a fixed time
+    at_s = 20                           counted from the start of the plan, after a warm-up
+    kind = "kill"
+    who = "island-1"                    omit it for kinds that hit the syncer
+
+    [storm]                             random faults, with or without fixed ones
+    faults_per_hour = 125
+    spares = ["island-0"]               never killed, but other faults may hit them
+    [storm.mix]                         how often each kind occurs. Omit it for the default mix
+    kill = 3
+    cut = 1
+
+The same file always gives the same faults, whatever happens in the run.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from atoll.core.settings import SettingsError
+from atoll.demo.chaos.kinds import KINDS, SYNCER, Kind, kind_named
+from atoll.runs.run_file import read_toml
+from atoll.syncer.settings import from_table
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedFault:
+    """A planned fault. `at_s` counts from the start of the plan. `for_s` is 0 if it's instant."""
+
+    at_s: float
+    kind: str
+    who: str = SYNCER
+    for_s: float = 0.0
+
+    def __post_init__(self) -> None:
+        kind = kind_named(self.kind)
+        if not (0 <= self.at_s < float("inf") and 0 <= self.for_s < float("inf")):
+            raise SettingsError(f"fault '{self.kind}': at_s and for_s have to be 0 or more")
+        if kind.aim == SYNCER and self.who != SYNCER:
+            raise SettingsError(
+                f"fault '{self.kind}' always hits the syncer: remove who = '{self.who}'"
+            )
+        if kind.aim == "learner" and self.who == SYNCER:
+            raise SettingsError(f"fault '{self.kind}' needs a target, such as who = 'island-0'")
+        if self.for_s and not kind.lasts:
+            raise SettingsError(f"fault '{self.kind}' has no duration: remove for_s")
+        if kind.lasts and not self.for_s:
+            raise SettingsError(f"fault '{self.kind}' needs for_s, its duration in seconds")
+
+
+@dataclass(frozen=True, slots=True)
+class StormSettings:
+    """Random faults: how many, of which kinds, and how long a process rests between faults."""
+
+    faults_per_hour: float = 125.0
+    mix: dict[str, float] = field(default_factory=dict)
+    """How often each kind occurs, relative to the others. Empty: the default mix."""
+    rest_s: float = 20.0
+    """How long a process is left alone after a fault ends."""
+    for_scale: float = 1.0
+    """Scales the usual duration of each fault."""
+    spares: tuple[str, ...] = ()
+    """Learners that are never killed."""
+
+    def __post_init__(self) -> None:
+        if not 0 < self.faults_per_hour < float("inf"):
+            raise SettingsError("storm.faults_per_hour: set it to a number above 0")
+        if not 0 <= self.rest_s < float("inf"):
+            raise SettingsError("storm.rest_s: set it to 0 or more")
+        if not 0 < self.for_scale < float("inf"):
+            raise SettingsError("storm.for_scale: set it to a number above 0")
+        for name, share in self.mix.items():
+            kind_named(name)
+            if not 0 <= share < float("inf"):
+                raise SettingsError(f"storm.mix.{name} = {share}: set it to 0 or more")
+        if self.mix and not any(self.mix.values()):
+            raise SettingsError("storm.mix: at least one share has to be above 0")
+
+    @property
+    def shares(self) -> dict[str, float]:
+        """How often each kind occurs, omitting those that never do."""
+        usual = {name: kind.share for name, kind in KINDS.items()}
+        chosen = self.mix or usual
+        return {name: chosen[name] for name in KINDS if chosen.get(name, 0) > 0}
+
+
+@dataclass(frozen=True, slots=True)
+class FaultPlan:
+    """Faults at fixed times, a storm, or both, all within `minutes`."""
+
+    run: str
+    minutes: float = 10.0
+    seed: int = 0
+    storm: StormSettings | None = None
+    fault: tuple[PlannedFault, ...] = ()
+
+    def __post_init__(self) -> None:
+        if not 0 < self.minutes < float("inf"):
+            raise SettingsError(f"minutes = {self.minutes}: set it to a number above 0")
+        late = [each for each in self.fault if each.at_s + each.for_s > 60 * self.minutes]
+        if late:
+            raise SettingsError(
+                f"fault '{late[0].kind}' at {late[0].at_s:g} s would outlast the plan: increase "
+                f"minutes (currently {self.minutes:g}), or schedule the fault earlier"
+            )
+        if self.storm is None and not self.fault:
+            raise SettingsError("the plan contains no faults: add a [storm] or a [[fault]]")
+
+
+def read_plan(path: Path) -> FaultPlan:
+    """Read a plan. Given a run file instead, return a plan with the default storm on that run."""
+    plain = read_toml(path)
+    if isinstance(plain.get("run"), Mapping):
+        return FaultPlan(path.name, storm=StormSettings())
+    try:
+        return parse_plan(plain)
+    except SettingsError as error:
+        raise SettingsError(f"{path}: {error}") from error
+
+
+def parse_plan(plain: Mapping[str, Any]) -> FaultPlan:
+    """Build a plan from the contents of its file."""
+    if "run" not in plain:
+        raise SettingsError('run is missing: name the run file, as in run = "laptop.toml"')
+    return from_table(FaultPlan, plain)
+
+
+# ---------------------------------------------------------------- the faults of a storm
+
+
+def faults_of(plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
+    """All faults in a plan, in chronological order."""
+    for fault in plan.fault:
+        if fault.who != SYNCER:
+            _check_learner(f"fault '{fault.kind}'", fault.who, learners)
+    drawn = [] if plan.storm is None else _draw_storm(plan.storm, plan, learners)
+    return sorted([*plan.fault, *drawn], key=lambda each: (each.at_s, each.kind, each.who))
+
+
+def _check_learner(where: str, name: str, learners: Sequence[str]) -> None:
+    if name not in learners:
+        raise SettingsError(
+            f"{where}: there is no learner '{name}'. Name one from {learners[0]} to {learners[-1]}"
+        )
+
+
+def _draw_storm(
+    storm: StormSettings, plan: FaultPlan, learners: Sequence[str]
+) -> list[PlannedFault]:
+    """Draw a storm's random faults. All of them end before the plan does."""
+    for name in storm.spares:
+        _check_learner("storm.spares", name, learners)
+    if storm.shares.get("kill") and set(learners) <= set(storm.spares):
+        raise SettingsError(
+            "storm.spares lists every learner, so none can be killed: remove one, or set kill = 0 "
+            "in [storm.mix]"
+        )
+    dice, length_s = random.Random(plan.seed), 60 * plan.minutes
+    num_faults = max(1, round(storm.faults_per_hour * plan.minutes / 60))
+    times = sorted(dice.uniform(0, length_s) for _ in range(num_faults))
+    shares = storm.shares
+    free_s = dict.fromkeys([SYNCER, *learners], 0.0)  # when each process may be hit again
+    faults = []
+    for at_s in times:
+        kind = KINDS[dice.choices(list(shares), list(shares.values()))[0]]
+        lasts_s = storm.for_scale * dice.uniform(*kind.for_s)
+        for_s = min(round(lasts_s, 1), length_s)
+        spares = storm.spares if kind.group == "kill" else ()
+        who = _target(kind, {n: s for n, s in free_s.items() if n not in spares}, at_s, dice)
+        at_s = min(max(at_s, free_s[who]), length_s - for_s)
+        free_s[who] = at_s + for_s + storm.rest_s
+        faults.append(PlannedFault(round(at_s, 1), kind.name, who, for_s))
+    return faults
+
+
+def _target(kind: Kind, free_s: dict[str, float], at_s: float, dice: random.Random) -> str:
+    """Pick a random target whose rest period is over, or else the one that is ready first."""
+    if kind.aim == SYNCER:
+        return SYNCER
+    learners = [name for name in free_s if name != SYNCER]
+    rested = [name for name in learners if free_s[name] <= at_s]
+    return dice.choice(rested) if rested else min(learners, key=lambda name: free_s[name])

@@ -1,0 +1,176 @@
+"""Injects faults and lifts them.
+
+Only the injector's thread does this. `lift_all` ends all faults that are still active, so that none
+outlives the run.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.kinds import KINDS, SYNCER
+from atoll.demo.chaos.network import WHOLE, Links
+from atoll.demo.chaos.orders import DISK_FULL, clock_order, lie_order, pid_of
+from atoll.demo.chaos.proxy import Shape
+from atoll.store.folder import TEMPORARY, FolderBlobs
+from atoll.store.log import LogDamaged
+from atoll.store.log.reader import LOG
+from atoll.store.log.snapshots import SNAPSHOTS, read_snapshot
+
+CUT = Shape(cut=True)
+SLOW = Shape(mbit_s=1.0, delay_s=0.1)
+LOSSY = Shape(loss=0.02)
+SHAPES: dict[str, tuple[Shape, Shape]] = {
+    "cut": (CUT, CUT),
+    "cut_up": (CUT, WHOLE),
+    "cut_down": (WHOLE, CUT),
+    "slow": (SLOW, SLOW),
+    "lossy": (LOSSY, LOSSY),
+}
+"""How the link behaves during each kind of fault: towards the syncer, and back."""
+DEATH_S = 10.0
+CLOCK_JUMP_S = 3600.0
+NEVER_S = -1.0
+
+
+@dataclass(slots=True)
+class Struck:
+    """An injected fault. Times are in seconds since the run's processes were started."""
+
+    fault: PlannedFault
+    done_s: float
+    incarnation: int = 0
+    """The learner's incarnation when it was hit."""
+    lifted_s: float = NEVER_S
+    """When the fault ended."""
+    back_s: float = NEVER_S
+    """When the syncer's status showed that the target had recovered."""
+    merges: int | None = None
+    """The run's merge count when recovery could begin. See `Injector._has_recovered`."""
+
+    @property
+    def who(self) -> str:
+        """The process that was hit."""
+        return self.fault.who
+
+    @property
+    def is_lifted(self) -> bool:
+        """Whether the fault has ended."""
+        return self.lifted_s >= 0
+
+    @property
+    def is_back(self) -> bool:
+        """Whether the target has recovered, so that it may be hit again."""
+        return self.back_s >= 0
+
+
+@dataclass(slots=True)
+class Targets:
+    """Everything that faults can hit: the processes that obey `orders`, and the learners' links.
+
+    `link_of` maps a learner's name to the number of its link.
+    """
+
+    links: Links
+    link_of: Mapping[str, int]
+    run_dir: Path
+    """The run's folder in the store."""
+    orders: Path
+    """The folder for files that tell a process to simulate a fault (`demo/chaos/orders.py`)."""
+    _frozen: dict[str, int] = field(default_factory=dict)
+
+    def begin(self, fault: PlannedFault) -> str | None:
+        """Inject a fault. Returns a note to show (often empty), or None if the target is down."""
+        if not (pid := pid_of(self.orders, fault.who)):
+            return None
+        if fault.kind in SHAPES:
+            self.links.shape([self.link_of[fault.who]], *SHAPES[fault.kind])
+        elif fault.kind in ("reset", "half_open"):
+            self.links.act([self.link_of[fault.who]], fault.kind)
+        elif fault.kind == "disk_full":
+            (self.orders / DISK_FULL).touch()
+        elif KINDS[fault.kind].group == "clock":
+            clock_order(self.orders, fault.who).write_text(str(CLOCK_JUMP_S))
+        elif KINDS[fault.kind].group == "lie":
+            lie_order(self.orders, fault.who).write_text(fault.kind)
+        elif KINDS[fault.kind].group == "freeze":
+            self._frozen[fault.who] = pid
+            self._tell_frozen()
+            _send(pid, signal.SIGSTOP)
+        else:
+            _send(pid, signal.SIGKILL)
+            until_s = time.monotonic() + DEATH_S
+            while pid_of(self.orders, fault.who) == pid and time.monotonic() < until_s:
+                time.sleep(0.01)
+            if fault.kind == "torn_log":
+                return tear_log(self.run_dir)
+            if fault.kind == "torn_snapshot":
+                return tear_snapshot(self.run_dir)
+        return ""
+
+    def lift(self, fault: PlannedFault) -> None:
+        """End a fault."""
+        if fault.kind in SHAPES:
+            self.links.shape([self.link_of[fault.who]])
+        elif fault.kind == "disk_full":
+            (self.orders / DISK_FULL).unlink(missing_ok=True)
+        elif KINDS[fault.kind].group == "clock":
+            clock_order(self.orders, fault.who).unlink(missing_ok=True)
+        elif KINDS[fault.kind].group == "lie":
+            lie_order(self.orders, fault.who).unlink(missing_ok=True)
+        elif fault.who in self._frozen:
+            _send(self._frozen.pop(fault.who), signal.SIGCONT)
+            self._tell_frozen()
+
+    def lift_all(self) -> None:
+        """End all faults, so that the processes can be stopped normally."""
+        for name in list(self._frozen):
+            _send(self._frozen.pop(name), signal.SIGCONT)
+        (self.orders / DISK_FULL).unlink(missing_ok=True)
+        for name in (SYNCER, *self.link_of):
+            clock_order(self.orders, name).unlink(missing_ok=True)
+            lie_order(self.orders, name).unlink(missing_ok=True)
+        self.links.shape(list(self.link_of.values()))
+
+    def _tell_frozen(self) -> None:
+        self.links.frozen(list(self._frozen.values()))
+
+
+def _send(pid: int, number: signal.Signals) -> None:
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
+def tear_log(run_dir: Path) -> str:
+    """Write half of a log entry under a temporary name, as a power loss would leave it."""
+    newest = max((run_dir / LOG).iterdir(), default=None)
+    if newest is None:
+        return "the log is empty, so there is nothing to damage"
+    half = newest.read_bytes()[: newest.stat().st_size // 2]
+    (run_dir / TEMPORARY / "torn-by-chaos").write_bytes(half)
+    return f"{len(half)} bytes of an entry after {newest.name}"
+
+
+def tear_snapshot(run_dir: Path) -> str:
+    """Truncate the newest snapshot to half its size, if it and the previous one are intact."""
+    blobs = FolderBlobs(run_dir)
+    last_two = blobs.names(SNAPSHOTS)[-2:]
+    if len(last_two) < 2 or not all(_is_whole(blobs, name) for name in last_two):
+        return "no damage: there weren't two intact snapshots"
+    newest = run_dir / last_two[-1]
+    os.truncate(newest, newest.stat().st_size // 2)
+    return f"the second half of {newest.name} is gone"
+
+
+def _is_whole(blobs: FolderBlobs, name: str) -> bool:
+    try:
+        return read_snapshot(blobs, name) is not None
+    except LogDamaged:
+        return False

@@ -1,0 +1,142 @@
+"""The injector: a thread that starts and ends each fault on schedule.
+
+A fault is delayed until its target is running. It is also delayed, by up to `PATIENCE_S`, until the
+target has recovered from its last fault. The main thread watches the syncer's status to see which
+targets have recovered. `stop` ends all faults.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.faults import Struck, Targets
+from atoll.demo.chaos.kinds import SYNCER
+from atoll.demo.report import KILL
+from atoll.observe.status import Status
+from atoll.threads import new_thread
+
+PATIENCE_S = 90.0
+"""The longest that a fault waits for its target to recover from the previous one."""
+TICK_S = 0.05
+STOP_S = 60.0
+
+
+def versions_in(status: Status) -> list[int]:
+    """The version of each fragment, from the syncer's status. Empty if none are listed."""
+    return [each["version"] for each in status.get("fragments", [])]
+
+
+@dataclass(slots=True)
+class Injector:
+    """Call `begin` once all learners are training, `look` with each new status, then `stop`."""
+
+    faults: list[PlannedFault]
+    targets: Targets
+    say: Callable[[str, str], None]
+    """Reports who was hit, and what happened."""
+    clock: Callable[[], float]
+    struck: list[Struck] = field(default_factory=list)
+    """All faults injected so far."""
+    left_out: list[PlannedFault] = field(default_factory=list)
+    """Faults that were still waiting when the run was stopped."""
+    error: BaseException | None = None
+    begun_s: float = 0.0
+    _incarnations: dict[str, int] = field(default_factory=dict)
+    """Each learner's newest incarnation seen in any status."""
+    _stop: threading.Event = field(default_factory=threading.Event)
+    _thread: threading.Thread | None = None
+
+    def begin(self) -> None:
+        """Start the thread. Fault times are measured from now."""
+        self.begun_s = self.clock()
+        self._thread = new_thread("faults", self._run, on_crash=self._crashed)
+        self._thread.start()
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all faults have been injected and have ended."""
+        return self._thread is not None and not self._thread.is_alive()
+
+    def look(self, status: Status) -> None:
+        """Note which targets have recovered. `status` is empty if the syncer didn't answer."""
+        now_s, learners = self.clock(), status.get("learners", {})
+        for name, member in learners.items():
+            self._incarnations[name] = max(
+                int(member["incarnation"]), self._incarnations.get(name, 0)
+            )
+        for each in [each for each in self.struck if each.is_lifted and not each.is_back]:
+            if self._has_recovered(each, status):
+                each.back_s = now_s
+                self.say(each.who, f"is back, {now_s - each.done_s:.1f} s after {each.fault.kind}")
+
+    def _has_recovered(self, struck: Struck, status: Status) -> bool:
+        """The syncer has recovered once it merges again. A learner has recovered once P merges
+        (P = number of fragments) have followed the fault, and recent ones include its work.
+
+        After a kill, counting starts at the restarted learner's first step, because work from
+        before the kill may still be merged.
+        """
+        versions = versions_in(status)
+        if not versions:
+            return False
+        if struck.fault.kind == KILL:
+            member = status["learners"].get(struck.who, {"incarnation": 0})
+            if member["incarnation"] <= struck.incarnation or not member["step"]:
+                return False
+        if struck.merges is None:
+            struck.merges = sum(versions)
+        merges = sum(versions) - struck.merges
+        if struck.who == SYNCER:
+            return merges > 0
+        return merges >= len(versions) and struck.who in status["merged_in"]
+
+    def stop(self) -> None:
+        """Stop injecting faults, and end all active ones."""
+        self._stop.set()
+        if self._thread is not None:
+            self._thread.join(STOP_S)
+        self.targets.lift_all()
+        for each in self._active():
+            each.lifted_s = self.clock()
+
+    def _active(self) -> list[Struck]:
+        return [each for each in self.struck if not each.is_lifted]
+
+    def _run(self) -> None:
+        waiting = list(self.faults)
+        while (waiting or self._active()) and not self._stop.is_set():
+            now_s = self.clock() - self.begun_s
+            for fault in [each for each in waiting if each.at_s <= now_s]:
+                if self._inject_if_ready(fault, now_s - fault.at_s):
+                    waiting.remove(fault)
+            for each in self._active():
+                if self.clock() >= each.done_s + each.fault.for_s:
+                    self.targets.lift(each.fault)
+                    each.lifted_s = self.clock()
+            time.sleep(TICK_S)
+        self.left_out = waiting
+
+    def _crashed(self, error: Exception) -> None:
+        self.error = error  # `Campaign` raises it in the main thread
+
+    def _inject_if_ready(self, fault: PlannedFault, late_s: float) -> bool:
+        """Inject a fault if its target is ready. Returns whether it was injected."""
+        last = next((each for each in reversed(self.struck) if each.who == fault.who), None)
+        if last is not None and not last.is_lifted:
+            return False
+        if last is not None and not last.is_back and late_s < PATIENCE_S:
+            return False
+        struck = Struck(fault, self.clock(), self._incarnations.get(fault.who, 0))
+        note = self.targets.begin(fault)
+        if note is None:
+            return False
+        self.struck.append(struck)
+        lasts = f" for {fault.for_s:g} s" if fault.for_s else ""
+        self.say(fault.who, f"was hit by a fault: {fault.kind}{lasts}{note and f' ({note})'}")
+        if not fault.for_s:
+            struck.lifted_s = self.clock()
+        return True

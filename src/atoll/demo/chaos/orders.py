@@ -1,0 +1,90 @@
+"""Simulates a full disk and a wrong clock in a real process, for `atoll chaos`.
+
+The injector gives an *order* by creating a file in a folder, and cancels it by deleting the file:
+
+    disk-full     each write stores half of its data and then fails with ENOSPC
+    clock-NAME    the wall clock of process NAME is off by the number of seconds in the file
+    lie-NAME      learner NAME tells the kind of lie that the file names (`victim.py`)
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from atoll.store.disk import Buffer, Disk
+
+DISK_FULL = "disk-full"
+_true_time_s = time.time
+
+
+class DiskOnOrders(Disk):
+    """A disk that is full while the file `disk-full` exists."""
+
+    def __init__(self, orders: Path) -> None:
+        self._full = orders / DISK_FULL
+
+    def write(self, fd: int, data: Buffer) -> None:
+        """Append `data`. If the disk is full, write half of it and fail."""
+        if not self._full.exists():
+            super().write(fd, data)
+            return
+        view = memoryview(data).cast("B")
+        super().write(fd, view[: len(view) // 2])
+        raise OSError(errno.ENOSPC, "no space left on device (injected fault)")
+
+    def free_bytes(self, path: Path) -> int:
+        """The free space, or 0 while the disk is full."""
+        return 0 if self._full.exists() else super().free_bytes(path)
+
+
+def obeying(orders: Path, name: str) -> tuple[str, ...]:
+    """The command that runs Atoll in a process that obeys orders (`victim.py`)."""
+    return (sys.executable, "-m", "atoll.demo.chaos.victim", str(orders.absolute()), name)
+
+
+def announce(orders: Path, name: str) -> None:
+    """Let `pid_of` find this process, for as long as it lives."""
+    fd = os.open(orders / f"pid-{name}", os.O_WRONLY | os.O_CREAT, 0o600)
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    os.write(fd, f"{os.getpid():<20}".encode())
+
+
+def pid_of(orders: Path, name: str) -> int:
+    """The ID of the process that obeys the orders for `name`; 0 if none is running."""
+    with suppress(FileNotFoundError), (orders / f"pid-{name}").open("r+") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            file.truncate(0)  # so that it isn't taken for the next process's
+        except BlockingIOError:
+            return int(file.read() or 0)
+    return 0
+
+
+def clock_order(orders: Path, name: str) -> Path:
+    """The file that says how far off a process's wall clock is."""
+    return orders / f"clock-{name}"
+
+
+def lie_order(orders: Path, name: str) -> Path:
+    """The file that says how a learner lies."""
+    return orders / f"lie-{name}"
+
+
+def jump_on_orders(orders: Path, name: str) -> None:
+    """Patch this process's wall clock to add the offset in its clock order, if there is one."""
+    order = clock_order(orders, name)
+
+    def time_s() -> float:
+        try:
+            return _true_time_s() + float(order.read_text())
+        except (OSError, ValueError):  # there is no order, or it is being written
+            return _true_time_s()
+
+    time.time = time_s
+    time.time_ns = lambda: int(time_s() * 1e9)

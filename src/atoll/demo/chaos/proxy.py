@@ -1,0 +1,196 @@
+"""A TCP proxy between learners and the syncer that can be slow, lossy, or broken in one direction.
+
+    python -m atoll.demo.chaos.proxy TARGET_PORT NUM_LINKS
+
+It doesn't need root. It is a separate process, so that it doesn't compete with the run for the GIL.
+First it prints a JSON list with the port of each link on 127.0.0.1. Then it reads orders from
+standard input, one JSON object per line, and answers each one with `ok`:
+
+    {"links": [0], "up": {"mbit_s": 8}, "down": {}}   change both directions of a link (`Shape`).
+                                                      `up` is towards the syncer
+    {"links": [0], "act": "reset"}                    break its connections: `reset` or `half_open`
+    {"frozen": [1234]}                                which processes are frozen now
+
+When standard input closes, the proxy resumes the frozen processes and exits. That way, none of them
+stays frozen if `atoll chaos` is killed.
+
+The proxy never loses bytes. Like real packet loss under TCP, `loss` only delays them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import signal
+import socket
+import struct
+import sys
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+CHUNK_BYTES = 128 << 10
+PACKET_BYTES = 1460
+TURN_S = 0.02
+RESEND_S = 0.2
+"""How long a lost packet delays its connection."""
+CREDIT_S = 0.005
+"""When a sleep overshoots, the speed limit makes up for at most this much lost time."""
+LINGER_S = 10.0
+"""How long a learner may go on sending after the syncer has closed its side. It only notices the
+end of an idle connection when it uses that again, and until then we would hold two descriptors."""
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """How one direction of a link behaves."""
+
+    mbit_s: float = 0.0
+    """The speed limit, shared by all connections. 0: no limit."""
+    delay_s: float = 0.0
+    """Added latency."""
+    loss: float = 0.0
+    """The share of packets that are lost and retransmitted: at least 0, and less than 1."""
+    cut: bool = False
+    """Nothing gets through, but connections aren't closed."""
+
+
+class Direction:
+    """One direction of a link. Its shape is shared by all connections."""
+
+    def __init__(self, shape: Shape, seed: int = 0) -> None:
+        self.passes = asyncio.Event()
+        self._dice = random.Random(seed)
+        self._free_at_s = 0.0
+        self.put(shape)
+
+    def put(self, shape: Shape) -> None:
+        """Change the shape."""
+        self.shape = shape
+        if shape.cut:
+            self.passes.clear()
+        else:
+            self.passes.set()
+
+    def chunk_bytes(self) -> int:
+        """How much a connection may send in one turn. On a thin link, long turns would delay the
+        other connections by seconds, which a real link doesn't.
+        """
+        turn_bytes = round(self.shape.mbit_s * 1e6 / 8 * TURN_S) or CHUNK_BYTES
+        return max(PACKET_BYTES, min(CHUNK_BYTES, turn_bytes))
+
+    def wait_s(self, num_bytes: int, now_s: float) -> float:
+        """How long to delay these bytes, because of the speed limit, the delay and lost packets."""
+        shape, wait_s = self.shape, self.shape.delay_s
+        if shape.mbit_s > 0:
+            took_s = num_bytes / (shape.mbit_s * 1e6 / 8)
+            self._free_at_s = max(self._free_at_s, now_s - CREDIT_S) + took_s
+            wait_s += max(0.0, self._free_at_s - now_s)
+        if shape.loss > 0:
+            packets = -(-num_bytes // PACKET_BYTES)
+            lost = sum(self._dice.random() < shape.loss for _ in range(packets))
+            wait_s += lost * RESEND_S
+        return wait_s
+
+
+class ProxiedLink:
+    """A learner's link to the syncer at `port`."""
+
+    def __init__(self, port: int, number: int) -> None:
+        self.up, self.down = Direction(Shape(), 2 * number), Direction(Shape(), 2 * number + 1)
+        self._port = port
+        self._connections: list[list[asyncio.StreamWriter]] = []
+        """The learner's end of each connection, and the syncer's unless it is half-open."""
+
+    def reset(self) -> None:
+        """Break all current connections. Both ends notice."""
+        for ends in self._connections:
+            for end in ends:
+                _break(end)
+
+    def half_open(self) -> None:
+        """Break only the syncer's end of each connection. The learner doesn't notice."""
+        for ends in self._connections:
+            for end in ends[1:]:
+                _break(end)
+            del ends[1:]
+
+    async def connect(self, reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
+        """Forward a new connection. If the link is cut, the attempt hangs, as a real one would."""
+        for direction in (self.up, self.down):
+            await direction.passes.wait()
+        try:
+            answers, far = await asyncio.open_connection("127.0.0.1", self._port)
+        except OSError:
+            _break(near)
+            return
+        ends = [near, far]
+        self._connections.append(ends)
+
+        async def pump_answers() -> None:
+            await _pump(answers, near, self.down, ends)
+            if len(ends) == 2:  # otherwise it is half-open, and the learner mustn't notice
+                asyncio.get_running_loop().call_later(LINGER_S, near.close)
+
+        await asyncio.gather(_pump(reader, far, self.up, ends), pump_answers())
+        self._connections.remove(ends)
+        near.close()
+        far.close()
+
+
+async def _pump(
+    source: asyncio.StreamReader,
+    target: asyncio.StreamWriter,
+    direction: Direction,
+    ends: list[asyncio.StreamWriter],
+) -> None:
+    """Forward bytes in one direction until the source ends, then forward the end of stream."""
+    with suppress(OSError):
+        while data := await source.read(direction.chunk_bytes()):
+            await direction.passes.wait()
+            await asyncio.sleep(direction.wait_s(len(data), time.monotonic()))
+            if len(ends) == 2:
+                target.write(data)
+                await target.drain()
+    await direction.passes.wait()
+    if len(ends) == 2:
+        with suppress(OSError):
+            target.write_eof()
+
+
+def _break(end: asyncio.StreamWriter) -> None:
+    """Reset a connection."""
+    with suppress(OSError):
+        linger = struct.pack("ii", 1, 0)
+        end.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+    end.transport.abort()
+
+
+async def main() -> None:
+    """Run the proxy until standard input closes."""
+    port, num_links = int(sys.argv[1]), int(sys.argv[2])
+    links = [ProxiedLink(port, number) for number in range(num_links)]
+    servers = [await asyncio.start_server(each.connect, "127.0.0.1", 0) for each in links]
+    print(json.dumps([each.sockets[0].getsockname()[1] for each in servers]), flush=True)
+    frozen: list[int] = []
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        order = json.loads(line)
+        frozen = order.get("frozen", frozen)
+        for link in [links[number] for number in order.get("links", ())]:
+            if "act" in order:
+                {"reset": link.reset, "half_open": link.half_open}[order["act"]]()
+            else:
+                link.up.put(Shape(**order["up"]))
+                link.down.put(Shape(**order["down"]))
+        print("ok", flush=True)
+    for pid in frozen:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+    # Returning would cancel the open connections, and asyncio would print a traceback for each.
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

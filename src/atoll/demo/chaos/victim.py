@@ -1,0 +1,75 @@
+"""Runs an `atoll` command in a process that obeys the orders of `atoll chaos`.
+
+    python -m atoll.demo.chaos.victim ORDERS NAME learner --invite ...
+
+It patches the clock, the disk and what a learner sends. The commands themselves know nothing about
+chaos, and a lie passes through encoding and the syncer's checks like any other contribution.
+"""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import Tensor
+
+from atoll.demo.chaos.orders import DiskOnOrders, announce, jump_on_orders, lie_order
+from atoll.learner.island.jobs import CutJob
+from atoll.learner.learner import Learner
+from atoll.learner.transfers import Transfers
+from atoll.tensors.tile_files import TileFile
+
+CLAIMS = 60
+"""With `boast`, a learner multiplies its token count by this. Just below the syncer's limit."""
+
+
+def _noise(work: Tensor) -> Tensor:
+    """Always the same noise, because fresh noise would average out."""
+    return 9 * work.std() * torch.randn(work.shape, generator=torch.Generator().manual_seed(1))
+
+
+LIES: dict[str, Callable[[Tensor], Tensor]] = {
+    "opposite": lambda work: -9 * work,
+    "noise": _noise,
+    "boast": torch.zeros_like,
+}
+"""For each kind of lie, what the learner sends instead of its work."""
+
+
+def lie_on_orders(orders: Path, name: str) -> None:
+    """Patch this process's learner to lie whenever there is an order for `name`."""
+    order = lie_order(orders, name)
+    honest, step = Transfers.encoded, Learner.step
+
+    def lie() -> str:
+        try:
+            return order.read_text()
+        except OSError:
+            return ""  # no order
+
+    def encoded(self: Transfers, job: CutJob) -> list[TileFile]:
+        payload, kind = honest(self, job), lie()
+        if kind not in LIES or job.id is None:
+            return payload
+        return [TileFile.of(each.codec, LIES[kind](each.values())) for each in payload]
+
+    def boasting_step(self: Learner, *, tokens: Any, **more: Any) -> bool:
+        return step(self, tokens=CLAIMS * tokens if lie() == "boast" else tokens, **more)
+
+    Transfers.encoded = encoded  # type: ignore[method-assign]
+    Learner.step = boasting_step  # type: ignore[method-assign]
+
+
+if __name__ == "__main__":
+    folder, who = Path(sys.argv.pop(1)), sys.argv.pop(1)
+    announce(folder, who)
+    jump_on_orders(folder, who)
+    lie_on_orders(folder, who)
+    with mock.patch("atoll.store.folder.Disk", partial(DiskOnOrders, folder)):
+        runpy.run_module("atoll", run_name="__main__")

@@ -1,0 +1,229 @@
+"""The built-in trainer's data: text that is cut into windows and stacked into batches.
+
+Each byte is a token, and each document ends with a zero byte. Windows don't overlap, so different
+ranges of indices never share a token, and can be leased to different learners.
+
+Some documents are held out for evaluation. The split depends only on the documents themselves (or,
+for plain text files, on the position in the text), so it is the same on every machine.
+
+The optional `datasets` library reads JSON, CSV and Parquet from a folder or from the Hub. To use
+another tokenizer, write your own training loop.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import sysconfig
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from atoll.core.settings import SettingsError
+from atoll.demo.trainer.settings import DataSettings
+
+Ids = npt.NDArray[np.int64]
+_DOCUMENT_END = b"\x00"
+_SKIPPED_FOLDERS = frozenset(
+    {"__pycache__", "dist-packages", "idle_test", "site-packages", "test", "tests"}
+    # Generated tables and texts. They make up a sixth of all bytes but don't resemble the rest,
+    # and a single one could dominate the held-out data.
+    | {"encodings", "pydoc_data"}
+)
+_BUILD_RECORDS = ("_sysconfigdata", "config-")  # differ between builds of the same version
+
+
+class TokenSource(Protocol):
+    """A map-style data set for the trainer."""
+
+    @property
+    def description(self) -> str:
+        """What the data is. Shown next to each loss, because losses depend on the data."""
+
+    def __len__(self) -> int:
+        """The number of windows."""
+
+    def __getitem__(self, index: int) -> tuple[Ids, Ids]:
+        """Inputs and targets, `context` tokens each. The targets are the inputs, shifted by one."""
+
+
+@dataclass(frozen=True, eq=False)
+class Windows:
+    """The windows of a text in memory."""
+
+    tokens: npt.NDArray[np.uint8]
+    context: int
+    description: str
+
+    def __post_init__(self) -> None:
+        if len(self) < 1:
+            raise SettingsError(
+                f"{self.description} has {len(self.tokens)} tokens, but one window needs "
+                f"{self.context + 1}: use more data, lower model.context, or change "
+                "data.held_out_share"
+            )
+
+    def __len__(self) -> int:
+        return len(self.tokens) // (self.context + 1)
+
+    def __getitem__(self, index: int) -> tuple[Ids, Ids]:
+        """The inputs and targets of a window, as copies."""
+        if not 0 <= index < len(self):
+            raise IndexError(f"{self.description}: no window {index}, there are {len(self)}")
+        start = index * (self.context + 1)
+        ids = self.tokens[start : start + self.context + 1].astype(np.int64)
+        return ids[:-1], ids[1:]
+
+
+@dataclass(frozen=True)
+class Sources:
+    """The training data and the evaluation data."""
+
+    train: TokenSource
+    held_out: TokenSource
+
+
+class Batch(NamedTuple):
+    """Token ids, each [batch_size, context]."""
+
+    inputs: torch.Tensor
+    targets: torch.Tensor
+
+    def to(self, device: torch.device) -> Batch:
+        """Copy the batch to a device."""
+        return Batch(
+            self.inputs.to(device, non_blocking=True), self.targets.to(device, non_blocking=True)
+        )
+
+
+def load_batch(source: TokenSource, indices: Iterable[int]) -> Batch:
+    """The windows at `indices` as a batch, on the CPU."""
+    return stack([source[index] for index in indices])
+
+
+def stack(windows: Sequence[tuple[Ids, Ids]]) -> Batch:
+    """Make a batch of windows, on the CPU."""
+    inputs, targets = zip(*windows, strict=True)
+    return Batch(torch.from_numpy(np.stack(inputs)), torch.from_numpy(np.stack(targets)))
+
+
+# ---------------------------------------------------------------- reading
+
+
+def load_sources(settings: DataSettings, context: int) -> Sources:
+    """Read the data, and cut it into windows of `context` + 1 tokens."""
+    match settings.kind:
+        case "stdlib":
+            parts = _split(_stdlib(), settings)
+            name = f"standard library of Python {platform.python_version()}"
+        case "text":
+            parts, name = _read_text(settings), settings.path
+        case "huggingface":
+            parts = _split(_rows(settings), settings)
+            name = f"field {settings.field!r} of {settings.path}"
+    size, digest = sum(map(len, parts)) / 1e6, hashlib.sha256(b"".join(parts)).hexdigest()[:8]
+    name += f" ({size:.2f} MB, sha256 {digest})"
+    train, held_out = (np.frombuffer(each, np.uint8) for each in parts)
+    return Sources(
+        Windows(train, context, name), Windows(held_out, context, f"held-out part of {name}")
+    )
+
+
+def _stdlib() -> Iterator[tuple[bytes, bytes]]:
+    """The standard library's source files, each with its path.
+
+    Files are held out by path, because their content may differ between Python versions. Otherwise
+    learners with different versions could train on each other's held-out files.
+    The files are sorted by the hash of their paths, so that `max_megabytes` takes a fair sample.
+    """
+    root = Path(sysconfig.get_path("stdlib"))
+    names = sorted(stdlib_files(root), key=lambda name: (_fraction(name.encode()), name))
+    if not names:
+        raise SettingsError(
+            f"no source files in {root}, because this Python's standard library is elsewhere or "
+            "has no source: set data.kind to text, and data.path to a folder with text files"
+        )
+    return ((name.encode(), (root / name).read_bytes()) for name in names)
+
+
+def stdlib_files(root: Path) -> Iterator[str]:
+    """The library's source files under `root`, without tests and generated files. The paths are
+    relative to `root`.
+    """
+    for folder, subfolders, files in os.walk(root):
+        subfolders[:] = [
+            name
+            for name in subfolders
+            if name not in _SKIPPED_FOLDERS and not name.startswith(_BUILD_RECORDS)
+        ]
+        for file in files:
+            if file.endswith(".py") and not file.startswith(_BUILD_RECORDS):
+                yield (Path(folder) / file).relative_to(root).as_posix()
+
+
+def _read_text(settings: DataSettings) -> tuple[bytes, bytes]:
+    """Read a file, or all *.txt in a folder. The end of the text is held out."""
+    root, limit = Path(settings.path), int(settings.max_megabytes * 1e6)
+    files = sorted(root.rglob("*.txt")) if root.is_dir() else [root]
+    if not files or not files[0].exists():
+        raise SettingsError(
+            f"there is no text in {root} on this machine: set data.path to a file, or to a "
+            "folder with *.txt"
+        )
+    text = bytearray()
+    for file in files:
+        with file.open("rb") as stream:
+            text += stream.read(max(0, limit - len(text))) + _DOCUMENT_END
+    text = text[:limit]
+    boundary = int(len(text) * (1.0 - settings.held_out_share))
+    return bytes(text[:boundary]), bytes(text[boundary:])
+
+
+def _rows(settings: DataSettings) -> Iterator[tuple[bytes, bytes]]:
+    """The texts in a data set. Identical texts always land on the same side of the split."""
+    try:
+        from datasets import load_dataset
+    except ImportError as error:
+        raise SettingsError(
+            f"data.kind = 'huggingface' needs the datasets package ({error}): pip install datasets"
+        ) from error
+    rows: Iterable[dict[str, Any]] = load_dataset(
+        settings.path, settings.subset or None, split=settings.split, streaming=True
+    )
+    for row in rows:
+        text = row.get(settings.field)
+        if not isinstance(text, str):
+            fields = sorted(name for name, value in row.items() if isinstance(value, str))
+            raise SettingsError(
+                f"{settings.path} has no text in {settings.field!r}: set data.field to a field "
+                f"with text ({', '.join(fields) or 'there is none'})"
+            )
+        yield text.encode(), text.encode()
+
+
+def _split(documents: Iterable[tuple[bytes, bytes]], settings: DataSettings) -> tuple[bytes, bytes]:
+    """Split documents, given as (key, content), into training and held-out text. Each is limited to
+    its share of `max_megabytes`.
+    """
+    limit = int(settings.max_megabytes * 1e6)
+    held_out_limit = int(limit * settings.held_out_share)
+    limits = (limit - held_out_limit, held_out_limit)
+    parts = (bytearray(), bytearray())
+    for key, content in documents:
+        side = int(_fraction(key) < settings.held_out_share)  # 0: training, 1: held out
+        if len(parts[side]) < limits[side]:
+            parts[side].extend(content + _DOCUMENT_END)
+        elif len(parts[1 - side]) >= limits[1 - side]:
+            break
+    return bytes(parts[0][: limits[0]]), bytes(parts[1][: limits[1]])
+
+
+def _fraction(key: bytes) -> float:
+    """A number from 0 to 1 that only depends on `key`."""
+    return int.from_bytes(hashlib.sha256(key).digest()[:6], "big") / 2**48

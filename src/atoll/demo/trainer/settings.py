@@ -1,0 +1,207 @@
+"""The settings of the built-in trainer, from `KEY=VALUE` words or a table.
+
+This module doesn't import torch or numpy, so that reading them only takes milliseconds. The
+type annotations specify the limits.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+
+from atoll.core.settings import INTERNAL, SettingsError
+from atoll.runs.run_file import table_of
+from atoll.syncer.settings import from_table
+
+HIDDEN_MULTIPLE = 8 / 3
+"""Width of the feed-forward layer, relative to `dim`. SwiGLU's three matrices then have as many
+parameters as the usual two of width 4 * `dim`."""
+
+
+Count = Annotated[int, Meta(ge=1)]
+Positive = Annotated[float, Meta(gt=0)]
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSettings:
+    """The shape of the decoder. The defaults are the preset `tiny`."""
+
+    vocab_size: int = dataclasses.field(default=256, metadata=INTERNAL)
+    """One for each byte: the built-in trainer has no tokenizer."""
+    dim: Count = 64
+    """Width of the residual stream: values per token."""
+    num_layers: Count = 2
+    num_heads: Count = 2
+    context: Count = 128
+    """Longest input, in tokens."""
+    tied_embedding: bool = True
+    """Whether the output head shares its weights with the embedding."""
+    num_experts: Annotated[int, Meta(ge=0)] = 0
+    """Experts per layer. Each token uses two of them. 0: no experts."""
+
+    def __post_init__(self) -> None:
+        if self.num_experts == 1:
+            raise SettingsError("model.num_experts is 1: set it to 2 or more, or to 0 for none")
+        if self.dim % (2 * self.num_heads):
+            raise SettingsError(
+                f"model.dim is {self.dim} with {self.num_heads} heads: each head needs an even "
+                f"width, so make dim a multiple of {2 * self.num_heads} or change num_heads"
+            )
+
+    @property
+    def head_dim(self) -> int:
+        """Width of one attention head."""
+        return self.dim // self.num_heads
+
+    @property
+    def hidden_dim(self) -> int:
+        """Width of the feed-forward part, a multiple of 8."""
+        return max(8, round(self.dim * HIDDEN_MULTIPLE / 8) * 8)
+
+    @classmethod
+    def preset(cls, name: str, **changes: Any) -> ModelSettings:
+        """The preset `name`, with individual fields changed."""
+        if name not in PRESETS:
+            raise SettingsError(f"there is no preset {name!r}: use one of {', '.join(PRESETS)}")
+        return replace(PRESETS[name], **changes)
+
+
+PRESETS: dict[str, ModelSettings] = {
+    "tiny": ModelSettings(),
+    "micro": ModelSettings(dim=96, num_layers=3, num_heads=3),
+    "small": ModelSettings(dim=128, num_layers=5, num_heads=4, context=256),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class DataSettings:
+    """The training data. The default is Python's own source, which needs no download."""
+
+    kind: Literal["stdlib", "text", "huggingface"] = "stdlib"
+    path: str = ""
+    """A file or folder. For `huggingface`, it can also be the name of a data set on the Hub."""
+    field: str = "text"
+    """Name of the field or column with the text (`huggingface`)."""
+    subset: str = ""
+    """Configuration of a `huggingface` data set. Empty: its default."""
+    split: str = "train"
+    """Split of a `huggingface` data set. A part of it is held out."""
+    max_megabytes: Positive = 8.0
+    """Maximum size of the text, including the held-out part."""
+    held_out_share: float = dataclasses.field(default=0.05, metadata=INTERNAL)
+    """Share of the data held out for evaluation, between 0 and 1."""
+
+    def __post_init__(self) -> None:
+        if self.kind != "stdlib" and not self.path:
+            raise SettingsError(
+                "data.path is empty: set it to a file or folder (or to a data set, if kind = "
+                "'huggingface')"
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class OptimizerSettings:
+    """The learners' optimizer, and its learning rate."""
+
+    kind: Literal["adamw", "muon"] = "adamw"
+    """`muon`: Muon for the matrices between embedding and head, and AdamW for the rest."""
+    learning_rate: Positive = 3e-3
+    """The peak learning rate, reached at the end of the warm-up."""
+    weight_decay: Annotated[float, Meta(ge=0)] = 0.1
+    """Multiplied by the learning rate. Only for tensors with two or more dimensions."""
+    warmup_share: Annotated[float, Meta(ge=0, lt=1)] = 0.02
+    """Share of the run during which the learning rate rises from 0. 0: no warm-up."""
+    beta1: float = dataclasses.field(default=0.8, metadata=INTERNAL)
+    """AdamW's decay rate for the first moment."""
+    beta2: Annotated[float, Meta(gt=0, lt=1)] = 0.95
+    """AdamW's decay rate for the second moment, with a single learner. See `shared_by`."""
+
+    def shared_by(self, num_learners: int) -> OptimizerSettings:
+        """The settings for one of `num_learners` learners. Each sees only part of the tokens, so it
+        averages the second moment over more steps, to cover as many tokens as a single learner.
+        """
+        return replace(self, beta2=self.beta2 ** (1 / num_learners))
+
+
+@dataclass(frozen=True, slots=True)
+class StepSettings:
+    """How a training step is computed."""
+
+    clip_norm: Positive = 1.0
+    """Larger gradients are scaled down to this norm. `Infinity`: never."""
+    bf16: bool = False
+    """Whether to use bfloat16 for matrix products (autocast). The parameters stay in float32."""
+    matmul: Literal["highest", "high", "medium"] = "highest"
+    """The precision of float32 matrix products (`torch.set_float32_matmul_precision`)."""
+    compile: bool = False
+    """Whether to compile the forward pass. Needs a C++ compiler, and adds a minute at startup."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrainSettings:
+    """All settings of the built-in trainer."""
+
+    model: ModelSettings = ModelSettings()
+    data: DataSettings = DataSettings()
+    optimizer: OptimizerSettings = OptimizerSettings()
+    step: StepSettings = StepSettings()
+    batch_size: Count = 16
+    """Windows of `model.context` tokens per optimizer step."""
+    budget_tokens: Count = dataclasses.field(default=1_000_000, metadata=INTERNAL)
+    """The budget, for training without a run. A learner follows its run's progress."""
+    seed: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+    """Seed for the initial weights, and for the order of the data."""
+    device: str = "cpu"
+    """`cpu`, `cuda`, `cuda:1` or `mps`."""
+    num_evaluation_batches: Count = 8
+    """How many batches of held-out data to use for an evaluation."""
+
+    @property
+    def step_tokens(self) -> int:
+        """Tokens per step."""
+        return self.batch_size * self.model.context
+
+    @property
+    def num_steps(self) -> int:
+        """How many steps the budget takes."""
+        return -(-self.budget_tokens // self.step_tokens)
+
+
+def train_settings_from(table: Mapping[str, Any]) -> TrainSettings:
+    """Check a table of settings, in which `model` may name a preset. Raises SettingsError."""
+    model = table.get("model", {})
+    if not isinstance(model, Mapping):
+        raise SettingsError(f"model = {model!r}: set its keys instead, such as model.preset")
+    model = dict(model)
+    preset = ModelSettings.preset(str(model.pop("preset", "tiny")))
+    return from_table(TrainSettings, {**table, "model": table_of(preset) | model})
+
+
+def table_in(words: Iterable[str]) -> dict[str, Any]:
+    """The table for words such as `model.dim=96`. A value that isn't JSON is text."""
+    table: dict[str, Any] = {}
+    for word in words:
+        key, equals, text = word.partition("=")
+        outer, _, name = key.rpartition(".")
+        inner = table.setdefault(outer, {}) if outer else table
+        if not equals or not isinstance(inner, dict):
+            raise SettingsError(f"{word!r}: write settings as KEY=VALUE, such as model.dim=96")
+        inner[name] = text
+        with suppress(ValueError):
+            inner[name] = json.loads(text)
+    return table
+
+
+def words_of(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """The opposite of `table_in`."""
+    for key, value in table.items():
+        if isinstance(value, Mapping):
+            yield from words_of(value, f"{key}.")
+        else:
+            yield f"{prefix}{key}={json.dumps(value)}"

@@ -1,0 +1,129 @@
+"""A training step, its learning rate, and an evaluation.
+
+A step doesn't wait for the device: it returns the loss as a tensor. Evaluations always use the same
+windows.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+import torch
+from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+from atoll.demo.trainer.data import Batch, TokenSource, load_batch
+from atoll.demo.trainer.muon import MuonWithAdamW, build_adamw, split
+from atoll.demo.trainer.settings import OptimizerSettings, StepSettings
+
+
+def build_optimizer(model: nn.Module, settings: OptimizerSettings) -> torch.optim.Optimizer:
+    """Make the optimizer for a model. Vectors, such as norm weights, get no weight decay."""
+    if settings.kind == "muon":
+        return MuonWithAdamW(*split(model), settings)
+    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    fused = all(parameter.device.type in ("cpu", "cuda") for parameter in parameters)
+    return build_adamw(parameters, settings, fused)
+
+
+def set_learning_rate(optimizer: torch.optim.Optimizer, learning_rate: float) -> None:
+    """Set the learning rate of all parameters."""
+    for group in optimizer.param_groups:
+        group["lr"] = learning_rate
+
+
+def train_step(
+    model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch, settings: StepSettings
+) -> Tensor:
+    """Train on a batch. Returns the mean loss in nats per token, as a tensor on the device."""
+    optimizer.zero_grad(set_to_none=True)
+    with _matmul_precision(batch.inputs.device, settings):
+        loss = _loss(model, batch, settings)
+        torch.autograd.backward(loss)
+    if math.isfinite(settings.clip_norm):
+        torch.nn.utils.clip_grad_norm_(model.parameters(), settings.clip_norm)
+    optimizer.step()
+    return loss.detach()
+
+
+@torch.no_grad()
+def evaluate(
+    model: nn.Module,
+    source: TokenSource,
+    num_batches: int,
+    batch_size: int,
+    settings: StepSettings,
+) -> float:
+    """The mean loss in nats per token, over windows that are spread evenly over `source`."""
+    num_windows = min(len(source), num_batches * batch_size)
+    indices = [place * len(source) // num_windows for place in range(num_windows)]
+    device = next(model.parameters()).device
+    was_training = model.training
+    model.eval()
+    total = 0.0
+    try:
+        for start in range(0, num_windows, batch_size):
+            batch = load_batch(source, indices[start : start + batch_size]).to(device)
+            with _matmul_precision(device, settings):
+                loss = _loss(model, batch, settings)
+            total += float(loss) * len(batch.inputs)
+    finally:
+        model.train(was_training)
+    return total / num_windows
+
+
+def _loss(model: nn.Module, batch: Batch, settings: StepSettings) -> Tensor:
+    forward = _compiled() if settings.compile else _forward
+    with torch.autocast(batch.inputs.device.type, dtype=torch.bfloat16, enabled=settings.bf16):
+        return forward(model, batch.inputs, batch.targets)
+
+
+def _forward(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+    loss: Tensor = model(inputs, targets)[1]
+    return loss
+
+
+@functools.cache
+def _compiled() -> Callable[[nn.Module, Tensor, Tensor], Tensor]:
+    """The compiled forward pass. torch recompiles it for each new model or batch shape."""
+    from torch._dynamo import config  # deferred: the import takes a second
+
+    config.recompile_limit = 64  # beyond the limit, torch warns and runs uncompiled
+    return torch.compile(_forward, dynamic=False)
+
+
+@contextmanager
+def _matmul_precision(device: torch.device, settings: StepSettings) -> Iterator[None]:
+    """Set the precision of float32 matrix products, for the forward and the backward pass."""
+    before = torch.get_float32_matmul_precision()
+    with ExitStack() as stack:
+        if settings.matmul != before:
+            stack.callback(torch.set_float32_matmul_precision, before)
+            torch.set_float32_matmul_precision(settings.matmul)
+        if settings.matmul != "highest" and device.type == "cpu":
+            # With a lower precision, torch's fused attention takes twice as long on CPUs.
+            stack.enter_context(sdpa_kernel(SDPBackend.MATH))
+        yield
+
+
+FINAL_SHARE = 0.1
+"""The learning rate at the end of the run, as a fraction of the peak rate."""
+
+
+def learning_rate_factor(progress: float, settings: OptimizerSettings) -> float:
+    """The learning rate at `progress`, as a fraction of the peak: warm-up, then cosine decay."""
+    if not 0.0 <= progress <= 1.0:
+        raise ValueError(f"progress = {progress}: it has to be between 0 and 1")
+    if progress < settings.warmup_share:
+        return progress / settings.warmup_share
+    elapsed = (progress - settings.warmup_share) / (1.0 - settings.warmup_share)
+    remaining = 0.5 * (1.0 + math.cos(math.pi * elapsed))
+    return FINAL_SHARE + (1.0 - FINAL_SHARE) * remaining
+
+
+def learning_rate_at(progress: float, settings: OptimizerSettings) -> float:
+    """The learning rate at this point in the run."""
+    return settings.learning_rate * learning_rate_factor(progress, settings)

@@ -1,0 +1,12 @@
+"""Makes a training command one site of a run, without changing it: `atoll run -- COMMAND`.
+
+    atoll run             starts the command, restarts it, and stops it          `atoll.node`
+     └ trl sft            every Python process loads a hook at its start         `boot/`
+        └ torchrun
+           └ python       imports a trainer, which gets Atoll's callback         `hooks.py`
+                          or steps an optimizer, which is found with its model   `any_loop.py`
+                          and with its loop, whose end gets the final model      `last_lines.py`
+
+The learner and the supervisor talk past the launchers between them (`protocol/site.py`). A command
+either joins the run or is stopped: it never goes on training alone.
+"""

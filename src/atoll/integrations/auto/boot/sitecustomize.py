@@ -1,0 +1,89 @@
+"""Python imports this at the start of every process under `atoll run`.
+
+It calls a function of `../hooks.py` when a training library has been imported, and does nothing
+in other processes. Then it runs the `sitecustomize` that it hides, if there is one.
+
+The command may use another Python, older or without Atoll. So this file needs nothing but the
+standard library of Python 3.8.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import sys
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import module_from_spec
+from pathlib import Path
+from typing import Any
+
+HOOKS = {
+    "torch": "watch_optimizers",
+    "transformers.training_args": "separate_arguments",
+    "transformers.utils.hub": "separate_pushes",
+    "transformers.trainer": "join_transformers",
+    "lightning.pytorch.trainer.trainer": "join_lightning",
+    "pytorch_lightning.trainer.trainer": "join_lightning",
+    "deepspeed.runtime.engine": "watch_engines",
+    "torchtitan.trainer": "join_torchtitan",
+}
+
+
+class AfterImport:
+    """An import finder that lets the other finders do the work, and adds a hook."""
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name not in HOOKS:
+            return None
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = next(filter(None, (each.find_spec(name, path, target) for each in later)), None)
+        if spec is None or spec.loader is None:
+            return spec
+        run = spec.loader.exec_module
+
+        def exec_module(module: Any) -> None:
+            run(module)
+            if module.__name__ == name:  # a loader may serve other modules too
+                _hook(name, module)
+
+        spec.loader.exec_module = exec_module  # type: ignore[method-assign]
+        return spec
+
+
+def _hook(name: str, module: Any) -> None:
+    try:
+        hooks = importlib.import_module("atoll.integrations.auto.hooks")
+    except (ImportError, SyntaxError):
+        if name == "torch":  # only a process that trains needs Atoll
+            optimizers = importlib.import_module("torch.optim.optimizer")
+            optimizers.register_optimizer_step_pre_hook(_refuse)
+        return
+    getattr(hooks, HOOKS[name])(module)
+
+
+def _refuse(*_: object) -> None:
+    why = f"the command trains with {sys.executable}, which can't import Atoll: install it there"
+    _tell("mistake", why)
+    raise SystemExit(why)
+
+
+def _tell(kind: str, text: str) -> None:
+    """See `atoll.protocol.site.tell`."""
+    with suppress(OSError, KeyError), Path(os.environ["ATOLL_EVENTS"]).open("a") as file:
+        file.write(json.dumps([kind, os.getpid(), text]) + "\n")
+
+
+def _run_the_hidden_one() -> None:
+    others = [each for each in sys.path if Path(each) != Path(__file__).parent]
+    spec = PathFinder.find_spec(__name__, others)
+    if spec is not None and spec.loader is not None:
+        module = sys.modules[__name__] = module_from_spec(spec)
+        spec.loader.exec_module(module)
+
+
+if __name__ == "sitecustomize":
+    _tell("python", sys.executable)
+    sys.meta_path.insert(0, AfterImport())
+    _run_the_hidden_one()

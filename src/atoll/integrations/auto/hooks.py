@@ -1,0 +1,183 @@
+"""What `atoll run` does inside a process that has imported a training library.
+
+A known trainer gets Atoll's integration when it starts to train. Until one does, `AnyLoop` watches
+for an optimizer's step. A script that calls Atoll itself is left alone.
+
+These functions run in the middle of the library's import, so they import nothing until later.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from atoll.integrations.auto import own_files
+from atoll.protocol import site
+
+SECOND_TRAINING = (
+    "the command started a second training after the run was over. A run trains one model once: "
+    "give each training its own run, and its own `atoll run`"
+)
+_has_trainer = False
+"""Whether a known trainer has started in this process."""
+_loop: Any = None
+
+
+def watch_optimizers(torch: ModuleType) -> None:
+    """Prepare for a training loop that Atoll doesn't know."""
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    def before_step(optimizer: Any, *_: object) -> None:
+        if not _has_trainer:
+            _any_loop().before_step(optimizer)
+
+    def before_reading(loader: Any) -> None:
+        if not _has_trainer and (_loop.is_ours if _loop else not _has_learner()):
+            from atoll.integrations.auto.any_loop import shuffle_per_site
+
+            shuffle_per_site(loader)
+
+    _pass_on_warnings()
+    own_files.note_written_files()
+    register_optimizer_step_pre_hook(before_step)
+    _before(torch.utils.data.DataLoader, "__iter__", before_reading)
+
+
+def _pass_on_warnings() -> None:
+    """Tell the supervisor of each kind of warning once, so that `atoll up` can show it."""
+    told = set[str]()
+
+    def pass_on(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.WARNING and record.msg not in told:
+            told.add(record.msg)
+            site.tell("warning", record.getMessage())
+        return True
+
+    # A handler would keep Python and `join` from printing the log when nobody has set that up.
+    for name in ("atoll.learner", "atoll.kernels"):
+        logging.getLogger(name).addFilter(pass_on)
+
+
+def watch_engines(module: ModuleType) -> None:
+    """Prepare for an unknown loop with DeepSpeed, whose optimizer only steps flat copies."""
+
+    def before_forward(engine: Any) -> None:
+        if not _has_trainer and engine.optimizer is not None:
+            _any_loop().before_forward(engine)
+
+    _before(module.DeepSpeedEngine, "forward", before_forward)
+
+
+def _any_loop() -> Any:
+    global _loop
+    if _loop is None:
+        from atoll.integrations.auto.any_loop import AnyLoop
+
+        if not _has_learner():
+            _refuse_second_training()
+        _loop = AnyLoop()
+    return _loop
+
+
+def separate_arguments(module: ModuleType) -> None:
+    """Give every `Trainer` an output folder of its own."""
+    _before(module.TrainingArguments, "__post_init__", own_files.separate_arguments)
+
+
+def separate_pushes(module: ModuleType) -> None:
+    """Let only one site push models and tokenizers."""
+    own_files.keep_off_hub(module.PushToHubMixin)
+
+
+def join_transformers(module: ModuleType) -> None:
+    """Give every `Trainer` the callback."""
+
+    def add_callback(trainer: Any) -> None:
+        from atoll.integrations.transformers import AtollCallback, continue_curves
+
+        continue_curves(trainer, os.environ[site.CURVE])
+        if _takes_over(trainer.callback_handler.callbacks, AtollCallback):
+            trainer.add_callback(AtollCallback())
+
+    _before(module.Trainer, "train", add_callback)
+    own_files.keep_off_hub(module.Trainer)
+
+
+def join_lightning(module: ModuleType) -> None:
+    """Give Lightning's `Trainer` the callback."""
+
+    def add_callback(trainer: Any) -> None:
+        from atoll.integrations.lightning import AtollCallback, continue_curves
+
+        continue_curves(trainer, os.environ[site.CURVE])
+        for saver in trainer.checkpoint_callbacks:
+            if getattr(saver, "dirpath", None):  # otherwise each site gets a new version's folder
+                saver.dirpath = own_files.own_folder(str(saver.dirpath))
+        if _takes_over(trainer.callbacks, AtollCallback):
+            trainer.callbacks.insert(0, AtollCallback())
+
+    _before(module.Trainer, "fit", add_callback)
+
+
+def join_torchtitan(module: ModuleType) -> None:
+    """Make torchtitan's `Trainer` a learner. Versions before 0.4 count as unknown loops."""
+    if not hasattr(module.Trainer, "engine_cls"):
+        return
+
+    def prepare(_: Any, config: Any) -> None:
+        from atoll.integrations.torchtitan import continue_curve, shuffle_per_site
+
+        global _has_trainer
+        _has_trainer = True  # it may step its optimizer to create the state for a checkpoint
+        shuffle_per_site(config, os.environ[site.NAME])
+        metrics = sys.modules[module.MetricsProcessor.__module__]
+        continue_curve(metrics.TensorBoardLogger, os.environ[site.CURVE])
+
+    def take_part(trainer: Any) -> None:
+        from atoll.integrations.torchtitan import TitanLearner
+
+        if _takes_over([], TitanLearner):
+            TitanLearner(trainer).connect()
+
+    _before(module.Trainer, "__init__", prepare, with_arguments=True)
+    _before(module.Trainer, "train", take_part)
+
+
+def _takes_over(callbacks: list[object], ours: type) -> bool:
+    """A trainer is starting. Returns whether it needs Atoll's integration."""
+    global _has_trainer
+    _has_trainer = True
+    _refuse_second_training()
+    return not _has_learner() and not any(isinstance(each, ours) for each in callbacks)
+
+
+def _has_learner() -> bool:
+    from atoll.learner.learning_rate import current_learner
+
+    learner = current_learner()
+    return learner is not None and not learner.is_closed
+
+
+def _refuse_second_training() -> None:
+    if any(each.kind == "over" for each in site.events_in(Path(os.environ[site.EVENTS]))):
+        site.refuse(SECOND_TRAINING)
+
+
+def _before(
+    owner: type, name: str, hook: Callable[..., None], with_arguments: bool = False
+) -> None:
+    """Call `hook` with the object before each call of a method."""
+    own = getattr(owner, name)
+
+    @wraps(own)
+    def method(self: object, *args: Any, **options: Any) -> Any:
+        hook(self, *args, **options) if with_arguments else hook(self)
+        return own(self, *args, **options)
+
+    setattr(owner, name, method)

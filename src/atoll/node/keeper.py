@@ -1,0 +1,127 @@
+"""What runs on each node of a site: `atoll run`, with a way to the syncer.
+
+The invite is only completed here, because a tunnel's port isn't known earlier. The command starts
+once the syncer answers. A site whose syncer stays silent ends after `max_alone_s`: nobody may be
+left to end it, and it costs money. So does one that is still loading when the run ends.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import signal
+import socket
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+from atoll.core.reasons import ENDED
+from atoll.core.syncer.state import FINISHING
+from atoll.node.part import CAN_MOVE, PART, Part
+from atoll.node.restarts import Restarts
+from atoll.node.site_job import SiteJob
+from atoll.node.state import StateFile
+from atoll.node.supervisor import ExitReason, Supervisor
+from atoll.node.tunnel import CONNECT_S, Forward, tunnel_commands
+from atoll.protocol import site
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import invite_in, text_of
+from atoll.protocol.private import replace_private
+from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.runs.sites import HERE
+from atoll.runs.watcher import Look, RefusedHereError, Watcher
+from atoll.store.log import OtherRun
+from atoll.threads import exit_on_crash, new_thread
+
+PROBE_S = 5.0
+"""How long a site tries before it says so. A tunnel gets the time to try each route as well."""
+LOOK_S, LOADING_LOOK_S = 10.0, 2.0
+"""A site that is still loading asks more often, because the syncer exits soon after the end."""
+
+log = logging.getLogger("atoll.run")
+
+
+def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
+    """Run a site on this node, in its folder `home`."""
+    invite = invite_in(part.invite.encode(), home / PART)
+    own = home / f"node-{socket.gethostname()}"  # nodes may share the folder
+    own.mkdir(exist_ok=True)
+    with ExitStack() as stack:
+        forward, probe_s = None, PROBE_S
+        if part.tunnel is not None:
+            port = free_port()
+            commands = tunnel_commands(part.tunnel, (port, part.port), own)
+            forward = stack.enter_context(Forward(commands))
+            invite = replace(invite, addresses=(Address(LOOPBACK, port),))
+            probe_s += 2 * CONNECT_S * len(commands)
+
+        watcher, report = Watcher(invite), StateFile(home)
+        while not (look := watcher.look()).answers and look.status.get("phase") != ENDED:
+            tunnel_why = forward.why_not if forward else ""
+            if look.silent_s > (PROBE_S if tunnel_why else probe_s):
+                why = f"can't reach the syncer ({tunnel_why or look.why}): {_fix(part)}"
+                if only_probe or _is_alone(part, look):
+                    return ExitReason(site.MISTAKE, why)
+                if report.state.stage != "unreachable":
+                    log.warning("%s", why)
+                report.update(stage="unreachable", why=why)
+            time.sleep(0.5)
+        if only_probe:
+            return ExitReason(0, "the syncer answers")
+        if look.status["phase"] == ENDED and not (part.continues and look.answers):
+            return ExitReason(0, "the run is over")
+        log.info("the syncer answers")
+        if part.continues and look.status["phase"] in (FINISHING, ENDED):
+            os.environ[site.MUST_TRAIN] = "1"
+
+        file = own / "run.invite"
+        replace_private(file, text_of(invite))
+        folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
+        checkpoint = folder.of_learner(part.name)
+        checkpoint.mkdir(parents=True, exist_ok=True)
+        # It may take any time to start, because downloading a large model takes hours.
+        words = shlex.split(part.table.command)
+        job = SiteJob(words, invite, str(file), part.name, checkpoint, may_finish=True)
+        restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
+        stopped_by_us: list[ExitReason] = []
+
+        def stop_if_needless() -> None:
+            if reason := _await_reason_to_stop(part, watcher, report):
+                stopped_by_us.append(reason)
+                os.kill(os.getpid(), signal.SIGTERM)
+
+        new_thread("alone", stop_if_needless, on_crash=exit_on_crash).start()
+        reason = Supervisor(job, restarts, report).run()
+        return stopped_by_us[0] if stopped_by_us else reason
+
+
+def _is_alone(part: Part, look: Look) -> bool:
+    return 0 < part.max_alone_s < look.silent_s
+
+
+def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> ExitReason | None:
+    """Wait until the site only costs money, and say why. None if it will end by itself."""
+    usual_pause_s = min(LOOK_S, part.max_alone_s / 4 or LOOK_S)
+    try:
+        while not _is_alone(part, look := watcher.look()):
+            # After `atoll up --continue`, the site's new config may make the run longer.
+            may_reopen = part.continues and not report.state.has_stepped
+            is_loading = report.state.stage != "running"
+            if look.status.get("phase") == ENDED and is_loading and not may_reopen:
+                return ExitReason(0, "the run has ended before this site could join")
+            time.sleep(LOADING_LOOK_S if is_loading else usual_pause_s)
+    except (RefusedHereError, OtherRun) as error:
+        return ExitReason(site.MISTAKE, str(error))
+    if look.status.get("phase") == ENDED:
+        return None  # the command is saving its model
+    why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
+    return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
+
+
+def _fix(part: Part) -> str:
+    if part.has_store:
+        return "mount the run's folder here, or name the bucket's keys in [launch] secrets"
+    way = "allow SSH from here to its machine" if part.tunnel else "open its port"
+    return f"{way}, or keep the run in a bucket with [launch] at"

@@ -1,0 +1,256 @@
+"""A part of a run is the syncer or one site. Every engine starts it the same way.
+
+The engine puts these files into a private folder on each node, and runs `bash start.sh`:
+
+    start.sh      runs the setup, and then `atoll part`, which is the node's supervisor
+    part.json     the `Part`, with its invite and keys
+    secrets.sh    the secret environment variables, which the setup may need
+    work.tgz      the working folder
+
+Secrets only travel in these files, so they appear in no command line and in no job description.
+The script exits with the codes of `atoll run`, and leaves the last one in the file `ended`.
+While it runs, `state.json` says how it is doing (`state.py`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+import zlib
+from pathlib import PurePosixPath
+from typing import Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from atoll import __version__
+from atoll.node.restarts import HEALTHY_S
+from atoll.node.state import NodeState
+from atoll.protocol.site import MISTAKE, UNDER_UP
+from atoll.runs.sites import SYNCER, SiteTable
+
+SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"
+CAN_MOVE = "ATOLL_CAN_MOVE"
+"""An engine sets this to 1 if it restarts a part that has exited with 1, perhaps elsewhere."""
+STOP_S = 45
+"""How long a part gets after SIGTERM. A learner takes up to 25 s to send its remaining work."""
+MAX_DEATHS, REPLACE_S = 10, 3
+"""How often in a row a supervisor may die, as when memory or the disk is full. The pause is
+`REPLACE_S` times the square of the count, which makes a quarter of an hour in all."""
+
+
+class SshTunnel(msgspec.Struct, frozen=True):
+    """How a site logs in to the syncer's machine, with a key that can only reach the syncer."""
+
+    user: str
+    routes: tuple[tuple[str, int], ...]
+    """Hosts and ports at which that machine's SSH server may be found."""
+    host_keys: str
+    key: str = ""
+
+
+class Part(msgspec.Struct, frozen=True):
+    """Everything that a part's machine has to know. Never print it: it contains secrets."""
+
+    run: str
+    table: SiteTable
+    max_alone_s: float = 0.0
+    has_store: bool = False
+    """Whether the run is in a bucket or a shared folder."""
+    port: int = 0
+    """The syncer's port, unless the run has a store."""
+    run_id: str = ""
+    secrets: dict[str, str] = {}
+    invite: str = ""
+    tunnel: SshTunnel | None = None
+    atoll: tuple[str, ...] = ("atoll",)
+    """The command that runs Atoll."""
+    healthy_s: float = HEALTHY_S
+    """See `restarts.py`. With 0, as in `atoll chaos`, the command may die any number of times."""
+    experiment: str = ""
+    """The digest of the code and the configs, so that the site is restarted if they change."""
+    continues: bool = False
+    """Start the command even if the run has ended: its new config may make the run longer."""
+
+    # The rest is only for the syncer.
+    settings: str = ""
+    """All settings of the run, as TOML."""
+    files: dict[str, str] = {}
+    """The invite and the keys, by their path in its run folder."""
+    public_key: str = ""
+    """The key of the sites' tunnels."""
+    places: tuple[str, ...] = ()
+    """Where the sites are, so that `atoll down` finds them from any machine."""
+    keeps_serving: bool = False
+    """Stay after the run has ended, for `atoll down` to fetch the model."""
+
+    def __repr__(self) -> str:
+        return f"Part({self.name})"
+
+    @property
+    def name(self) -> str:
+        """The site's name, or "syncer"."""
+        return self.table.name
+
+    @property
+    def is_syncer(self) -> bool:
+        """Whether this is the syncer."""
+        return self.name == SYNCER
+
+    @property
+    def stamp(self) -> str:
+        """The run's ID and a hash. If the hash changes, the part has to be restarted."""
+        text = msgspec.json.encode(replace(self, places=(), continues=False), order="sorted")
+        return f"{self.run_id}-{hashlib.sha256(text).hexdigest()[:10]}"
+
+    @property
+    def master_port(self) -> int:
+        """Where its nodes meet. Two sites on one machine need different ports."""
+        return 10_002 + zlib.crc32(f"{self.run} {self.name}".encode()) % 9998
+
+    def to_files(self, work: bytes | None) -> dict[str, bytes]:
+        """The files for its folder."""
+        lines = (f"export {name}={shlex.quote(value)}\n" for name, value in self.secrets.items())
+        return {
+            SCRIPT: script_of(self).encode(),
+            PART: msgspec.json.encode(self),
+            SECRETS: "".join(lines).encode(),
+            **({} if work is None else {WORK: work}),
+        }
+
+
+def syncers_folder(run_id: str) -> PurePosixPath:
+    """Where a syncer on another machine has its run folder, within the folder of its part."""
+    return PurePosixPath(f"run-{run_id}")
+
+
+def syncers_store(run: str, run_id: str) -> PurePosixPath:
+    """Where it has the run's log and versions."""
+    return syncers_folder(run_id) / "state" / run
+
+
+def part_in(raw: bytes | str) -> Part:
+    """Read `part.json`. Raises msgspec.DecodeError."""
+    return msgspec.json.decode(raw, type=Part)
+
+
+class PartState(NamedTuple):
+    """What an engine knows about a part. `stopped` ones can be started again."""
+
+    phase: Literal["waiting", "running", "over", "failed", "stopped"]
+    stamp: str = ""
+    why: str = ""
+    node: NodeState = NodeState()
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it runs, or will run without our help."""
+        return self.phase in ("waiting", "running")
+
+    @staticmethod
+    def after(code: str, stamp: str) -> PartState:
+        """The state of a part whose script has exited with this code, which may be unknown."""
+        if code == "0":
+            return PartState("over", stamp)
+        return PartState("failed" if code == str(MISTAKE) else "stopped", stamp)
+
+
+def script_of(part: Part) -> str:
+    """The text of `start.sh`."""
+    table, atoll = part.table, shlex.join(part.atoll)
+    env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **table.env}
+    exports = [f"export {name}={shlex.quote(value)}" for name, value in env.items()]
+    if table.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
+        exports += [
+            f"export NNODES={table.nodes} MASTER_PORT={part.master_port}",
+            "export PET_NNODES=$NNODES PET_NODE_RANK=$NODE_RANK",
+            "export PET_MASTER_ADDR=$MASTER_ADDR PET_MASTER_PORT=$MASTER_PORT",
+        ]
+    elif not part.is_syncer:  # the default port may be taken by another site on this machine
+        exports.append(f"export PET_MASTER_PORT={part.master_port}")
+    if table.num_gpus and not part.is_syncer:
+        exports.append(f"export PET_NPROC_PER_NODE={table.num_gpus}")
+    checks = [_VERSION.format(version=__version__)] if atoll == "atoll" else []
+    if table.command and not part.is_syncer:
+        checks.append(_COMMAND.format(program=shlex.quote(shlex.split(table.command)[0])))
+    return _SCRIPT.format(
+        part=part,
+        exports="\n".join(exports),
+        setup=table.setup.strip() or ": no setup",
+        checks="".join(checks),
+        atoll=atoll,
+        max_deaths=MAX_DEATHS,
+        replace_s=REPLACE_S,
+        can_move=CAN_MOVE,
+    )
+
+
+_VERSION = """\
+found=$(atoll --version 2>&1) ||
+    refuse "Atoll isn't installed: let the setup command install it, or activate its environment"
+[[ $found == *"atoll {version}" ]] ||
+    refuse "this machine has $found, but the run needs {version}: let the setup install that"
+"""
+_COMMAND = """\
+command -v {program} >/dev/null ||
+    refuse "there is no command" {program} "here: let the setup command install it, or correct it"
+"""
+_SCRIPT = """\
+#!/bin/bash
+# Starts "{part.name}" of the run "{part.run}" on this node, and keeps it running.
+#   start.sh check    only set up      start.sh probe    also try to reach the syncer
+#   start.sh tied     stop when standard input closes
+atoll_home=$(cd "$(dirname "$0")" && pwd) atoll_mode=$1
+shift $#
+chmod -R go= "$atoll_home"/{{part.json,secrets.sh}}
+finish() {{
+    trap - EXIT
+    if [ "$atoll_mode" != check ] && [ "$atoll_mode" != probe ]; then
+        echo "{part.name} has ended on $HOSTNAME with code $1"
+        echo "$1" >"$atoll_home/ended"
+    fi
+    [ -z "$atoll_watcher" ] || kill "$atoll_watcher" 2>/dev/null
+    exit "$1"
+}}
+refuse() {{ echo "atoll: $*" >&2; finish 2; }}
+trap 'finish 75' TERM
+if [ "$atoll_mode" = tied ]; then
+    # Without the part's lock, or the part would seem to run on after this script was killed.
+    {{ eval "exec $ATOLL_LOCK>&-"; read -r _; kill $$; }} <&0 &
+    atoll_watcher=$!
+fi
+exec </dev/null
+[ "$atoll_mode" = check ] || [ "$atoll_mode" = probe ] || rm -f "$atoll_home/state.json"
+
+if [ -z "$ATOLL_IN_PLACE" ]; then
+    mkdir -p "$atoll_home/work" && cd "$atoll_home/work" || finish 2
+    if [ -s ../work.tgz ]; then tar -xzf ../work.tgz && rm ../work.tgz || finish 2; fi
+fi
+. "$atoll_home/secrets.sh"
+{exports}
+
+trap 'refuse "the setup command failed: see its output above"' EXIT
+set -e
+{setup}
+set +eu
+trap - EXIT
+{checks}\
+[ "$atoll_mode" = check ] && exit 0
+[ "$atoll_mode" = probe ] && exec {atoll} part --probe "$atoll_home/part.json"
+
+# The supervisor decides about restarts. This loop only replaces a supervisor that has died itself.
+deaths=0
+while :; do
+    began=$SECONDS
+    {atoll} part "$atoll_home/part.json" &
+    trap 'kill $! 2>/dev/null; wait $! && finish 0; finish 75' TERM
+    wait $!
+    code=$?
+    case $code,${can_move} in 0,* | 2,* | 1,1) finish $code ;; esac
+    deaths=$((SECONDS - began > 60 ? 1 : deaths + 1))
+    ((deaths < {max_deaths})) || refuse "its supervisor keeps dying: repeat 'atoll up'"
+    echo "atoll: the supervisor of {part.name} has died with code $code" >&2
+    sleep $(({replace_s} * deaths * deaths)) &
+    wait $!
+done
+"""

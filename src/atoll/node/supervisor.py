@@ -1,0 +1,268 @@
+"""A node's supervisor: runs a command until the run is over, restarts it, and says why it ended.
+
+The command is a site's (`site_job.py`) or the syncer (`syncer_job.py`). `restarts.py` has the rule.
+
+    exit code   meaning                                    what a scheduler should do
+    0           the run or this site's work is over        nothing
+    2           a mistake that a restart won't cure        tell somebody
+    75          it was told to stop, and has left          start it again later
+    1           it keeps failing, but may work later       start it again, perhaps elsewhere
+
+The command's own exit code says little: torchrun turns every code into 1, and a script that never
+joined exits with 0. So the decision rests on what its processes report (`protocol/site.py`).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from atoll.node.restarts import FailedStart, Restarts
+from atoll.node.state import StateFile
+from atoll.protocol import site
+
+REMIND_S = 45.0
+"""When to say that the command hasn't joined yet. The interval then doubles."""
+EXIT_S = 3.0
+"""How long the command's processes get to exit, once no learner is left among them."""
+LOOK_S = 0.1
+WARNINGS_S, MOST_WARNINGS = 2.0, 20
+"""How often to look for new warnings while the command trains, and how many to pass on."""
+STARTING_AGAIN = "starting it again"
+MAY_BE_OVER = "If the run has ended meanwhile, there is nothing left to do for this site"
+
+log = logging.getLogger("atoll.run")
+
+
+class ExitReason(NamedTuple):
+    """The supervisor's exit code, and its reason."""
+
+    code: int
+    why: str
+
+
+STOPPED = ExitReason(site.TOLD_TO_STOP, "it was told to stop")
+
+
+@dataclass(frozen=True, slots=True)
+class CommandLine:
+    """What to start."""
+
+    words: Sequence[str]
+    env: dict[str, str]
+    leave_s: float
+    """How long it gets to stop in order."""
+    start_s: float = 0.0
+    """How long it may take to begin joining the run; 0 means no limit."""
+    keeps_stdout: bool = False
+    """Whether its output goes to standard error instead."""
+
+
+@dataclass(slots=True)
+class Attempt:
+    """What is known about one start of the command."""
+
+    status: int | None = None
+    """Its exit code, or minus the signal that killed it. None if we had to stop it."""
+    events: list[site.SiteEvent] = field(default_factory=list)
+    worked_s: float = 0.0
+    """How long ago it has joined."""
+    is_stopped: bool = False
+    """Whether the supervisor was told to stop meanwhile."""
+
+    def has(self, kind: site.Kind) -> bool:
+        """Whether any process has reported this."""
+        return any(event.kind == kind for event in self.events)
+
+    def last(self, kind: site.Kind) -> str:
+        """The text of such an event, unless a learner has joined after it."""
+        found = [event for event in self.events if event.kind in (kind, "joined")]
+        return found[-1].text if found else ""
+
+    @property
+    def has_learner(self) -> bool:
+        """Whether a process has joined, and not left yet."""
+        changes = (event for event in self.events if event.kind in ("joined", *site.LEAVING))
+        latest = {event.pid: event.kind for event in changes}
+        return "joined" in latest.values()
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether it has failed by itself: not by a signal, or for lack of a syncer."""
+        is_error = self.status is not None and self.status > 0 and self.status != site.TOLD_TO_STOP
+        return is_error and not self.last("unreachable")
+
+    @property
+    def ending(self) -> str:
+        """How it has ended, as in "the command ..."."""
+        if self.status is not None and self.status < 0:
+            return f"was killed by signal {-self.status}"
+        return f"exited with code {self.status}"
+
+
+class Job(Protocol):
+    """What differs between a site and the syncer."""
+
+    def command(self) -> CommandLine | ExitReason:
+        """What to start next, or why there is nothing left to do."""
+
+    def why_not_joining(self, attempt: Attempt) -> str:
+        """Why none of its processes has tried to join the run."""
+
+    def joined(self) -> None:
+        """It has joined the run."""
+
+    def ended(self, attempt: Attempt) -> ExitReason | None:
+        """Its processes are gone. Returns None if that was a failure."""
+
+    def is_outage(self, attempt: Attempt) -> bool:
+        """See `FailedStart.is_outage`."""
+
+
+class Supervisor:
+    """Call `run` in the main thread."""
+
+    def __init__(self, job: Job, restarts: Restarts, report: StateFile) -> None:
+        self._job, self._restarts, self._report = job, restarts, report
+        self._told_at_s: float | None = None
+        """When it was told to stop."""
+        self._is_hurried = False
+
+    def run(self) -> ExitReason:
+        """Run the job until it is over, is stopped, or is given up."""
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+                signal.signal(number, self._on_signal)
+        while not self._is_stopping:
+            command = self._job.command()
+            if isinstance(command, ExitReason):
+                return command
+            attempt = self._attempt(command)
+            if reason := self._job.ended(attempt) or self._after_failure(attempt):
+                return reason
+        return STOPPED
+
+    @property
+    def _is_stopping(self) -> bool:
+        return self._told_at_s is not None
+
+    def _on_signal(self, number: int, _: object) -> None:
+        """Schedulers repeat SIGTERM, so only a second Ctrl-C cuts leaving short."""
+        if self._told_at_s is None:
+            self._told_at_s = time.monotonic()
+        elif number == signal.SIGINT:
+            self._is_hurried = True
+
+    def _after_failure(self, attempt: Attempt) -> ExitReason | None:
+        """Give up, or wait until the next start is due."""
+        restarts = self._restarts
+        failure = FailedStart(
+            worked_s=attempt.worked_s,
+            is_outage=self._job.is_outage(attempt),
+            was_killed=attempt.status is not None and attempt.status < 0,
+        )
+        restarts.failed(time.monotonic(), failure)
+        why = attempt.last("unreachable") or f"the command {attempt.ending}"
+        if restarts.exit_code is not None:
+            why += f", and has failed {restarts.num_failures} times in a row: see its output above"
+            if attempt.last("unreachable"):
+                why += f". {MAY_BE_OVER}"
+            return ExitReason(restarts.exit_code, why)
+        log.warning("%s; %s in %g s", why, STARTING_AGAIN, restarts.pause_s)
+        num_crashes = self._report.state.num_crashes + int(attempt.has_crashed)
+        self._report.update(stage="restarting", why=why, num_crashes=num_crashes)
+        until_s = time.monotonic() + restarts.pause_s
+        while not self._is_stopping and time.monotonic() < until_s:
+            time.sleep(LOOK_S)
+        return None
+
+    def _attempt(self, command: CommandLine) -> Attempt:
+        """Run the command once. None of its processes outlives this call for long."""
+        attempt = Attempt()
+        self._report.update(stage="starting")
+        with tempfile.NamedTemporaryFile(prefix="atoll-run-") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            events = Path(file.name)
+            # In a session of its own, so that Ctrl-C doesn't end a launcher before its learner.
+            process = subprocess.Popen(
+                command.words,
+                env=command.env | {site.EVENTS: str(events), site.LEAVE_S: str(command.leave_s)},
+                stdout=sys.stderr if command.keeps_stdout else None,
+                start_new_session=True,
+            )
+            try:
+                self._watch(process, events, attempt, command.start_s)
+                fcntl.flock(file, fcntl.LOCK_UN)  # tells the learners to leave
+                while self._may_still_leave(command.leave_s):
+                    attempt.events, attempt.status = site.events_in(events), process.poll()
+                    is_saving = attempt.has("over") and attempt.status is None
+                    if not attempt.has_learner and not is_saving:
+                        break
+                    time.sleep(LOOK_S)
+            finally:
+                _end(process)
+            self._read(events, attempt)
+        attempt.is_stopped = self._is_stopping
+        return attempt
+
+    def _may_still_leave(self, leave_s: float) -> bool:
+        if self._told_at_s is None or self._is_hurried:
+            return False
+        return time.monotonic() < self._told_at_s + leave_s
+
+    def _read(self, events: Path, attempt: Attempt) -> None:
+        attempt.events = site.events_in(events)
+        new = [event.text for event in attempt.events if event.kind == "warning"]
+        warnings = tuple(dict.fromkeys([*self._report.state.warnings, *new]))
+        self._report.update(warnings=warnings[:MOST_WARNINGS])
+        if attempt.has("stepped"):
+            self._report.update(has_stepped=True)
+
+    def _watch(
+        self, process: subprocess.Popen[bytes], events: Path, attempt: Attempt, start_s: float
+    ) -> None:
+        """Wait until the command exits, has to be stopped, or takes too long to begin."""
+        began_s, remind_s = time.monotonic(), REMIND_S
+        joined_s, read_s = None, 0.0
+        while not self._is_stopping and process.poll() is None:
+            time.sleep(LOOK_S)
+            took_s = time.monotonic() - began_s
+            if joined_s is None or took_s > read_s + WARNINGS_S:
+                self._read(events, attempt)
+                read_s = took_s
+            if joined_s is not None:
+                attempt.worked_s = time.monotonic() - joined_s
+            elif attempt.has("joined"):
+                joined_s = time.monotonic()
+                self._report.update(stage="running")
+                self._job.joined()
+            elif attempt.has("joining"):
+                continue  # the learner says what it is waiting for, and has its own limit
+            elif 0 < start_s < took_s:
+                return
+            elif took_s > remind_s:
+                remind_s *= 2
+                text = "the command hasn't joined the run after %.0f s: %s"
+                log.warning(text, took_s, self._job.why_not_joining(attempt))
+        attempt.status = process.poll()
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    """End what is left of the command's processes."""
+    with suppress(ProcessLookupError, PermissionError, subprocess.TimeoutExpired):
+        os.killpg(process.pid, signal.SIGTERM)  # launchers pass this on to their own groups
+        process.wait(EXIT_S)
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()

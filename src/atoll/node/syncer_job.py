@@ -1,0 +1,99 @@
+"""What runs on the syncer's node: `atoll syncer`, as a job for the supervisor."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import time
+import tomllib
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from atoll.core.reasons import ENDED
+from atoll.node.part import STOP_S, Part, syncers_folder
+from atoll.node.restarts import Restarts
+from atoll.node.state import StateFile
+from atoll.node.supervisor import EXIT_S, STOPPED, Attempt, CommandLine, ExitReason, Supervisor
+from atoll.observe.status import load_status
+from atoll.protocol import site
+from atoll.protocol.private import replace_private
+from atoll.runs.run_file import parse
+from atoll.runs.run_folder import RunFolder
+from atoll.runs.sites import HERE
+from atoll.store import StoreError
+from atoll.threads import exit_on_crash, new_thread
+
+FENCED = 3
+"""The syncer's exit code if another one has taken over the run."""
+POLL_S = 60.0
+
+
+def keep_syncer(part: Part, home: Path) -> ExitReason:
+    """Run the syncer on this node, in its folder `home`."""
+    if part.table.on == HERE:  # it uses the user's own run folder
+        folder = RunFolder(Path(part.table.folder))
+    else:
+        folder = RunFolder(home / syncers_folder(part.run_id))
+        for name, text in part.files.items():
+            (folder.root / name).parent.mkdir(parents=True, exist_ok=True)
+            replace_private(folder.root / name, text.encode())
+    folder.begin(parse(tomllib.loads(part.settings)))
+    job = SyncerJob(part, folder)
+    if part.max_alone_s and not part.keeps_serving:
+        new_thread("after-end", job.stop_after_end, on_crash=exit_on_crash).start()
+    # Another node would rarely help: it needs no GPU, and mostly fails because its store is away.
+    restarts = Restarts(may_move=False, healthy_s=part.healthy_s)
+    return Supervisor(job, restarts, StateFile(home)).run()
+
+
+@dataclass(frozen=True, slots=True)
+class SyncerJob:
+    """A `Job`. Unlike a trainer's, the syncer's exit code can be trusted."""
+
+    part: Part
+    folder: RunFolder
+
+    def command(self) -> CommandLine:
+        """See `Job`."""
+        words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
+        return CommandLine(words, dict(os.environ), leave_s=STOP_S - 2 * EXIT_S)
+
+    def why_not_joining(self, attempt: Attempt) -> str:
+        """See `Job`."""
+        return "Atoll is still loading"
+
+    def joined(self) -> None:
+        """See `Job`. The syncer logs that itself."""
+
+    def is_outage(self, attempt: Attempt) -> bool:
+        """See `Job`. Its errors are temporary unless they say otherwise."""
+        return True
+
+    def ended(self, attempt: Attempt) -> ExitReason | None:
+        """See `Job`."""
+        if attempt.status == FENCED:
+            return ExitReason(site.MISTAKE, "another syncer has taken over the run")
+        if attempt.status == site.MISTAKE:
+            return ExitReason(
+                site.MISTAKE, attempt.last("mistake") or "see the syncer's error above"
+            )
+        has_not_failed = attempt.status == 0 or attempt.is_stopped
+        if has_not_failed and not self.part.keeps_serving and self._has_run_ended():
+            return ExitReason(0, "the run is over")
+        return STOPPED if attempt.is_stopped else None
+
+    def stop_after_end(self) -> None:
+        """A syncer that is restarted after the run's end would serve the model forever."""
+        going_s = time.monotonic()
+        while time.monotonic() - going_s < self.part.max_alone_s:
+            time.sleep(POLL_S)
+            if not self._has_run_ended():
+                going_s = time.monotonic()
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    def _has_run_ended(self) -> bool:
+        with suppress(StoreError):
+            return load_status(self.folder.blobs()).get("phase") == ENDED
+        return False

@@ -1,0 +1,115 @@
+"""What a training process learns from its environment, and what it tells `atoll run`.
+
+`ATOLL_INVITE` and `ATOLL_NAME` say which run to join and as whom, so that a script needs neither.
+
+`atoll run` also names a file of events. Launchers such as torchrun stand between it and the
+learner, and lose both exit codes and signals, so the two use this file instead:
+
+* A process appends a line when it joins, leaves, or meets a mistake that a restart won't cure.
+* `atoll run` holds a lock on the file. When the lock is free, because `atoll run` was told to stop
+  or has died, every learner leaves.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import signal
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal, NamedTuple, NoReturn
+
+from atoll.threads import exit_on_crash, new_thread
+
+INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
+EVENTS, LEAVE_S, CURVE = "ATOLL_EVENTS", "ATOLL_LEAVE_S", "ATOLL_CURVE"
+"""Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
+UNDER_UP = "ATOLL_UNDER_UP"
+NUM_LOOPS = "ATOLL_NUM_LOOPS"
+"""Set under `atoll up` if the run has no length of its own: how many loops fit into it."""
+CLAIMS, KEEPS_OFF_HUB = "ATOLL_CLAIMS", "ATOLL_KEEPS_OFF_HUB"
+"""Set under `atoll up` for some sites, see `integrations/auto/own_files.py`."""
+MUST_TRAIN = "ATOLL_MUST_TRAIN"
+"""Set by `atoll up --continue` on a run that has ended, in case the new config isn't longer."""
+MISTAKE, TOLD_TO_STOP = 2, 75
+"""Exit codes. Schedulers know 75 as "try again later"."""
+
+Kind = Literal[
+    "python",  # a Python process has started
+    "joining",
+    "joined",
+    "stepped",  # it has taken its first step
+    "unreachable",
+    "mistake",
+    "warning",
+    "over",  # it has left because the run is over
+    "done",  # it has left because its loop has ended
+    "left",  # for any other reason
+    "shown",  # a metric of the final model, as `name=value`, which came too late for the learner
+]
+LEAVING = ("over", "done", "left")
+
+_has_left = threading.Event()
+
+
+class SiteEvent(NamedTuple):
+    """A line in the file of events."""
+
+    kind: Kind
+    pid: int
+    text: str
+
+
+def is_supervised() -> bool:
+    """Whether `atoll run` started this process."""
+    return EVENTS in os.environ
+
+
+def is_under_up() -> bool:
+    """Whether `atoll up` started this site. Then the run ends when all commands have finished."""
+    return UNDER_UP in os.environ
+
+
+def tell(kind: Kind, text: str = "") -> None:
+    """Tell `atoll run` what has happened, if it started this process."""
+    if not is_supervised():
+        return
+    if kind in LEAVING:
+        _has_left.set()
+    elif kind == "joining":
+        _has_left.clear()
+        new_thread("run", _leave_when_told, on_crash=exit_on_crash).start()
+    with suppress(OSError), Path(os.environ[EVENTS]).open("a", encoding="utf-8") as file:
+        file.write(json.dumps(SiteEvent(kind, os.getpid(), text)) + "\n")
+
+
+def refuse(why: str) -> NoReturn:
+    """End this process because of a mistake that a restart won't cure."""
+    tell("mistake", why)
+    print(f"atoll: {why}", file=sys.stderr, flush=True)
+    raise SystemExit(MISTAKE)  # `except Exception` must not let the script train on alone
+
+
+def events_in(path: Path) -> list[SiteEvent]:
+    """The events so far. A line that is still being written is left out."""
+    try:
+        lines = path.read_text(encoding="utf-8").split("\n")[:-1]
+    except OSError:
+        return []
+    return [SiteEvent(*json.loads(line)) for line in lines]
+
+
+def _leave_when_told() -> None:
+    try:
+        with Path(os.environ[EVENTS]).open(encoding="utf-8") as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
+    except OSError:  # the command started this process on another machine
+        return
+    if not _has_left.is_set():
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(float(os.environ[LEAVE_S]))
+        os._exit(TOLD_TO_STOP)  # it hangs, perhaps waiting for a process that is gone

@@ -1,1 +1,0 @@
-"""Manages runs on this machine: the run file, run folder, processes and final report."""

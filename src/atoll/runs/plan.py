@@ -1,0 +1,623 @@
+"""`atoll plan`: predicts the rounds, the traffic and the cost of a run with default settings.
+
+In this module, a round means one merge of every fragment, so each learner sends and receives all
+parameters once per round. The size of the encoded model and the length of a round determine the
+load on each link, how much the syncer has to merge and write, and what the traffic costs. For
+example, 12 billion parameters take 6.4 GB. In 24 steps of 3 s, that is 710 Mbit/s.
+
+`predict` gets the length of a round from the function that a real run uses (`core/pace.py`). Where
+the run passes in what it has measured, the plan passes in what the user has described. What each
+part costs was measured, and is in `costs.py`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import Meta
+
+from atoll.core.pace import Pace, SiteLink, Timing, pace_of
+from atoll.core.settings import ProtocolSettings, SettingsError
+from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
+from atoll.merger.pool import num_processes
+from atoll.observe.tape.record import KEPT_BYTES
+from atoll.protocol.constants import KEPT_INCREMENTS
+from atoll.runs import costs
+from atoll.store.log.retention import FOLD_AT
+from atoll.syncer.settings import ServiceSettings, from_table, settings_from
+from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.settings import BITS, FINE_TUNING, Codec, Rule, codec_of, rule_for_new
+from atoll.tensors.sizes import coding_sizes, encoded_bytes
+from atoll.tensors.tiles import TILE_NUMEL
+
+TOKENS_PER_PARAM = 20
+"""Sets the run's length if there is no budget. This is roughly the compute-optimal ratio."""
+MEGABIT_BYTES = 1e6 / 8
+HOUR_S = 3600.0
+
+# ---------------------------------------------------------------- the input
+
+Amount = Annotated[float, Meta(ge=0, le=1e15)]
+"""0 means free, unlimited or never."""
+Positive = Annotated[float, Meta(gt=0, le=1e15)]
+Count = Annotated[int, Meta(ge=1)]
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """A site with one learner, and its link."""
+
+    name: str
+    step_s: Positive
+    """Seconds per optimizer step."""
+    step_tokens: Count = 1_000_000
+    up_mbit_s: Amount = 1000.0
+    down_mbit_s: Amount = 1000.0
+    latency_ms: Amount = 40.0
+    """One way."""
+    interruptions_per_hour: Amount = 0.0
+    """How often the whole site is interrupted, for example because it uses spot instances."""
+    return_s: Amount = 600.0
+    """How long an interruption lasts."""
+    price_per_hour: Amount = 0.0
+    egress_per_gb: Amount = 0.0
+    gpus: Annotated[int, Meta(ge=0)] | Annotated[str, Meta(pattern=r"^(.*:)?\d+$")] = 8
+    """On each node: a number, or a text such as "A100:8". The model is sharded over them."""
+    nodes: Count = 1
+
+    @property
+    def num_processes(self) -> int:
+        """How many processes share Atoll's work."""
+        return self.nodes * max(1, int(str(self.gpus).rpartition(":")[2]))
+
+    @property
+    def tokens_s(self) -> float:
+        """Tokens per second while it trains."""
+        return self.step_tokens / self.step_s
+
+
+@dataclass(frozen=True, slots=True)
+class SyncerPlace:
+    """The syncer's machine. It needs no GPU."""
+
+    up_mbit_s: Amount = 0.0
+    down_mbit_s: Amount = 0.0
+    cores: Count = 32
+    memory_gb: Positive = 128.0
+    disk_mb_s: Positive = 2000.0
+    price_per_hour: Amount = 0.0
+    egress_per_gb: Amount = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Bucket:
+    """A bucket, for a run without a server. The default request prices are Amazon's; other
+    providers charge the same or less.
+    """
+
+    egress_per_gb: Amount = 0.0
+    """The price per GB downloaded from the bucket, by the learners or by the syncer."""
+    per_million_writes: Amount = 5.0
+    per_million_reads: Amount = 0.4
+    latency_ms: Amount = 700.0
+    """How long a message takes to reach the other side. Measured with 40 ms per request."""
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The run to plan. Without `tokens`, `steps` or `budget_money`: 20 tokens per parameter."""
+
+    params: Count
+    sites: tuple[Site, ...]
+    syncer: SyncerPlace = field(default_factory=SyncerPlace)
+    bucket: Bucket | None = None
+    tokens: Annotated[int, Meta(ge=0)] = 0
+    steps: Annotated[int, Meta(ge=0)] = 0
+    """Of all sites together, like a run file's `budget_steps`."""
+    budget_money: Amount = 0.0
+    pretrained: bool = False
+    """Whether all sites load the same pretrained model. Otherwise the model is new."""
+    dtype: Literal["bf16", "fp32"] = "bf16"
+    """Of the model's weights."""
+
+    def __post_init__(self) -> None:
+        if not self.sites:
+            raise SettingsError("there are no sites: add a [[site]] table for each")
+        names = [each.name for each in self.sites]
+        if len({*names}) < len(names):
+            raise SettingsError(f"two sites have the same name ({', '.join(names)}): rename one")
+        lengths = [name for name in ("tokens", "steps", "budget_money") if getattr(self, name)]
+        if len(lengths) > 1:
+            raise SettingsError(f"{' and '.join(lengths[:2])} are both set: use only one of them")
+        if self.budget_money and not any(each.price_per_hour for each in self.sites):
+            raise SettingsError("budget_money needs prices: set price_per_hour for each site")
+
+
+def setup_from(plain: Mapping[str, Any]) -> Setup:
+    """Build a `Setup` from the parsed TOML tables. Raises SettingsError for unknown keys."""
+    tables = {"sites" if key == "site" else key: value for key, value in plain.items()}
+    if isinstance(tables.get("sites"), list):
+        tables["sites"] = [_with_download_speed(site) for site in tables["sites"]]
+    return from_table(Setup, tables, strict=False)
+
+
+def _with_download_speed(site: Any) -> Any:
+    """A link is as fast in both directions, unless the site's table says otherwise."""
+    if isinstance(site, Mapping) and "up_mbit_s" in site:
+        return {"down_mbit_s": site["up_mbit_s"], **site}
+    return site
+
+
+# ---------------------------------------------------------------- the estimates
+
+BUSY: Final = 0.7
+"""The maximum utilization of cores. The rest is headroom for catching up and for new learners."""
+STATE_BYTES = 2
+"""Bytes per parameter of the mergers' state."""
+FULL_BYTES = 4
+"""Bytes per parameter in a full copy, for a snapshot or a late learner."""
+FULL_COPIES = 3
+"""On disk at once: two are kept, and one is being written."""
+LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
+"""In a bucket: the minimum time between a learner's messages, and between polls for new ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """A run's rounds, and everything that follows from them. `H` and `first_H` are the steps that
+    rounds will really take, later and at first.
+    """
+
+    setup: Setup
+    P: int
+    H: int
+    first_H: int  # noqa: N815  # the method's own letter
+    uplink: Codec
+    """The most bits that any site sends. The syncer's needs are estimated with these."""
+    downlink: Codec
+    pace: Pace = field(default_factory=Pace)
+    """Why rounds take that long. The sites that are too slow aren't in `setup`."""
+
+    @property
+    def rule(self) -> Rule:
+        """The merge rule that `auto` will take."""
+        return FINE_TUNING[0] if self.setup.pretrained else rule_for_new(self.setup.params)
+
+    @property
+    def at_first(self) -> Plan:
+        """The same run during its first rounds, when it is busiest."""
+        return replace(self, H=self.first_H)
+
+    # ------------------------------------------------------------ rounds and links
+
+    @property
+    def step_s(self) -> float:
+        """The step time of the fastest site, which sets the pace of the rounds."""
+        return min(each.step_s for each in self.setup.sites)
+
+    @property
+    def round_s(self) -> float:
+        """How long it takes to merge every fragment once."""
+        return self.H * self.step_s
+
+    @property
+    def fragment_params(self) -> int:
+        """The number of parameters in a fragment."""
+        return math.ceil(self.setup.params / self.P)
+
+    @property
+    def fragment_tiles(self) -> int:
+        """The number of tiles in a fragment."""
+        return math.ceil(self.fragment_params / TILE_NUMEL)
+
+    @property
+    def up_bytes_s(self) -> float:
+        """Bytes that a learner sends per second."""
+        return encoded_bytes(self.uplink, self.setup.params) / self.round_s
+
+    @property
+    def down_bytes_s(self) -> float:
+        """Bytes that a learner receives per second."""
+        return encoded_bytes(self.downlink, self.setup.params) / self.round_s
+
+    def fullness(self, site: Site) -> float:
+        """A site's link utilization in the busier direction. Above 1, the link can't keep up."""
+        up_bytes_s = encoded_bytes(self.uplink_of(site), self.setup.params) / self.round_s
+        return max(_share(up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s))
+
+    def uplink_of(self, site: Site) -> Codec:
+        """How this site will encode its work."""
+        return codec_of(self.pace.up_coding(site.name), self.uplink)
+
+    def link_of(self, site: Site) -> SiteLink:
+        """A site's link as a run would measure it. All sites share the syncer's own link."""
+        sent, received = self.syncer_bytes_s
+        syncer = self.setup.syncer
+        up = max(_share(self.up_bytes_s, site.up_mbit_s), _share(received, syncer.down_mbit_s))
+        down = max(_share(self.down_bytes_s, site.down_mbit_s), _share(sent, syncer.up_mbit_s))
+        return SiteLink(
+            site.name,
+            up_s=up * self.round_s,
+            down_s=down * self.round_s,
+            up_mbit_s=self.up_bytes_s / MEGABIT_BYTES / up if up else 0.0,
+            down_mbit_s=self.down_bytes_s / MEGABIT_BYTES / down if down else 0.0,
+            tokens_per_s=site.tokens_s,
+        )
+
+    def round_trip_s(self, site: Site) -> float:
+        """A message's round-trip time to the syncer."""
+        bucket_ms = 0.0 if self.setup.bucket is None else self.setup.bucket.latency_ms
+        return 2 * (site.latency_ms + bucket_ms) / 1000
+
+    def turnaround_s(self, site: Site) -> float:
+        """The time from a fragment's call to the arrival of its new version."""
+        numel = self.fragment_params
+        passing_s = costs.FIRST_PROCESS_S * numel / 2
+        up_s = max(passing_s, _share(encoded_bytes(self.uplink_of(site), numel), site.up_mbit_s))
+        down_s = max(passing_s, _share(encoded_bytes(self.downlink, numel), site.down_mbit_s))
+        coding_s = self._coding_s(site) / self.P
+        return coding_s + up_s + self.merge_s + down_s + self.round_trip_s(site)
+
+    @property
+    def start_s(self) -> float:
+        """How long version 0 takes. Sites with the same pretrained model share the upload, and
+        train meanwhile. Otherwise the slowest site may upload it, and the others then download it.
+        """
+        sites, num_bytes = self.setup.sites, encoded_bytes(self.setup.dtype, self.setup.params)
+        syncer, speeds = self.setup.syncer, [site.up_mbit_s for site in sites]
+        storing_s = costs.START_S * num_bytes / 2 / self._carrying_cores
+        if self.setup.pretrained or len(sites) == 1:
+            together = sum(speeds[: 1 + self.P]) if all(speeds) else 0.0
+            return max(
+                storing_s, _share(num_bytes, together), _share(num_bytes, syncer.down_mbit_s)
+            )
+        up_s = max(storing_s, *(_share(num_bytes, mbit_s) for mbit_s in speeds))
+        shared_s = _share((len(sites) - 1) * num_bytes, syncer.up_mbit_s)
+        down_s = max(_share(num_bytes, each.down_mbit_s) for each in sites)
+        return up_s + (down_s if self.setup.bucket else max(shared_s, down_s))
+
+    def join_s(self, site: Site) -> float:
+        """How long a late learner needs to download the model in fp32. That is the last snapshot
+        and the increments since, which a merger adds up. In a bucket, nobody does.
+        """
+        params, num_steps = self.setup.params, self.snapshot_rounds / 2
+        num_bytes, serving_s = float(FULL_BYTES * params), 0.0
+        if self.setup.bucket is None:
+            serving_s = self.join_cpu_s(num_steps) / self._carrying_cores
+            serving_s = max(serving_s, _share(num_bytes, self.setup.syncer.up_mbit_s))
+        else:
+            num_bytes += num_steps * encoded_bytes(self.downlink, params)
+        return max(serving_s, _share(num_bytes, site.down_mbit_s)) + self.round_trip_s(site)
+
+    @property
+    def tau(self) -> int:
+        """The value that `tau = "auto"` will pick: the longest turnaround in steps, plus one."""
+        slowest_s = max(map(self.turnaround_s, self.setup.sites))
+        return max(1, math.ceil(slowest_s / self.step_s)) + 1
+
+    # ------------------------------------------------------------ the syncer
+
+    @property
+    def num_mergers(self) -> int:
+        """How many merger processes the syncer will start; 0 if it merges by itself."""
+        model = Layout.from_specs([TensorSpec("all", (self.setup.params,), "vector")], 1)
+        return num_processes(model, len(self.setup.sites), self.setup.syncer.cores)
+
+    @property
+    def syncer_bytes_s(self) -> tuple[float, float]:
+        """Bytes that the syncer sends and receives per second. It writes to a bucket only once, but
+        reads that again for the next snapshot.
+        """
+        num, stored = len(self.setup.sites), self._stored_bytes / self.round_s
+        if self.setup.bucket is None:
+            return num * self.down_bytes_s, num * self.up_bytes_s
+        return stored, num * self.up_bytes_s + stored
+
+    @property
+    def _carrying_cores(self) -> float:
+        """A process can't use more than one core for its connections."""
+        return BUSY * max(1, self.num_mergers)
+
+    @property
+    def cpu_s(self) -> dict[str, float]:
+        """The processor time of a round on the syncer's machine, by part."""
+        params, num = self.setup.params, len(self.setup.sites)
+        received = num * encoded_bytes(self.uplink, params)
+        served = (1 if self.setup.bucket else num) * encoded_bytes(self.downlink, params)
+        return {
+            "decide": costs.DECIDE_S * (received + served),
+            "receive": costs.RECEIVE_S * received,
+            "merge": costs.merge_s(params, num, self.rule),
+            "serve": costs.SERVE_S * served,
+            "snapshots": (costs.REPLAY_S + 2 * costs.FOLD_S / self.snapshot_rounds) * params,
+        }
+
+    def join_cpu_s(self, num_steps: float) -> float:
+        """The mergers' time for a learner that joins this many rounds after a snapshot."""
+        each_s = costs.FOLD_S + num_steps * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
+        return each_s * self.setup.params
+
+    def rebuild_cpu_s(self, num_steps: int = KEPT_INCREMENTS) -> float:
+        """The mergers' extra time in the first round after a restart, to rebuild their state."""
+        return (costs.COLD_S + num_steps * costs.REPLAY_S) * self.setup.params
+
+    @property
+    def restart_s(self) -> float:
+        """How much later the merges come because the syncer is restarted."""
+        return costs.RESTART_S + self.rebuild_cpu_s() / self._merging_cores
+
+    @property
+    def _merging_cores(self) -> float:
+        return max(1.0, min(BUSY * self.setup.syncer.cores, self.fragment_tiles))
+
+    @property
+    def merge_s(self) -> float:
+        """How long it takes to merge a fragment."""
+        disk_s = self._merge_disk_bytes / (1e6 * self.setup.syncer.disk_mb_s)
+        return max(disk_s, self.cpu_s["merge"] / self._merging_cores) / self.P
+
+    @property
+    def merging_s(self) -> float:
+        """The least time that the syncer's machine needs for a round."""
+        cpu_s, cores = self.cpu_s, self.setup.syncer.cores
+        carrying_s = (cpu_s["receive"] + cpu_s["serve"]) / max(1, self.num_mergers)
+        disk_s = self.disk_bytes_s * self.round_s / (1e6 * self.setup.syncer.disk_mb_s)
+        return max(self.P * self.merge_s, sum(cpu_s.values()) / cores, carrying_s, disk_s)
+
+    @property
+    def cores(self) -> int:
+        """How many cores the syncer uses, in the first rounds too."""
+        first = self.at_first
+        wanted = math.ceil(sum(first.cpu_s.values()) / (BUSY * first.round_s))
+        return min(wanted, self.setup.syncer.cores)  # with fewer, the rounds are longer
+
+    @property
+    def waiting_bytes(self) -> int:
+        """The syncer's memory for contributions, if all learners send at once."""
+        at_once = 1 + math.ceil(self.tau * self.P / self.first_H)
+        return len(self.setup.sites) * at_once * encoded_bytes(self.uplink, self.fragment_params)
+
+    @property
+    def state_on_disk_bytes(self) -> float:
+        """The part of the mergers' state that doesn't fit its share of the memory."""
+        room_bytes = STATE_SHARE * 1e9 * self.setup.syncer.memory_gb
+        return max(0.0, STATE_BYTES * self.setup.params - room_bytes)
+
+    @property
+    def memory_bytes(self) -> float:
+        """The syncer's memory: its processes, the state, and contributions."""
+        state = STATE_BYTES * self.setup.params - self.state_on_disk_bytes
+        return (1 + self.num_mergers) * costs.PROCESS_BYTES + state + self.waiting_bytes
+
+    @property
+    def _rounds_between_snapshots(self) -> float:
+        service = ServiceSettings()
+        due = min(
+            service.snapshot_every_s / self.round_s,
+            service.snapshot_every_merges / ProtocolSettings().P,
+        )
+        return max(1.0, min(due, KEPT_INCREMENTS) if self.setup.bucket else due)
+
+    @property
+    def snapshot_rounds(self) -> float:
+        """The rounds between two full copies of the model."""
+        params, between = self.setup.params, self._rounds_between_snapshots
+        worth_bytes = (1 if self.setup.bucket else FOLD_AT) * FULL_BYTES * params
+        return between * math.ceil(worth_bytes / encoded_bytes(self.downlink, params) / between)
+
+    @property
+    def _stored_bytes(self) -> float:
+        """What a round adds to the store: the increments, and its share of a snapshot."""
+        params = self.setup.params
+        return encoded_bytes(self.downlink, params) + FULL_BYTES * params / self.snapshot_rounds
+
+    @property
+    def _merge_disk_bytes(self) -> float:
+        """What the merges of a round read from the disk and write to it."""
+        increments = 0 if self.setup.bucket else encoded_bytes(self.downlink, self.setup.params)
+        return increments + 2 * self.state_on_disk_bytes
+
+    @property
+    def disk_bytes_s(self) -> float:
+        """Bytes per second to and from the syncer's disk. Whatever is stored is read again for the
+        next snapshot.
+        """
+        stored = 0.0 if self.setup.bucket else self._stored_bytes
+        return 2 * (stored + self.state_on_disk_bytes) / self.round_s
+
+    @property
+    def disk_bytes(self) -> float:
+        """The space that the run needs, on the syncer's disk or in the bucket."""
+        params = self.setup.params
+        # Increments are kept from some rounds before the second newest snapshot's full copy.
+        num_rounds = KEPT_INCREMENTS + self.snapshot_rounds + self._rounds_between_snapshots
+        increments = num_rounds * encoded_bytes(self.downlink, params)
+        copies = FULL_COPIES * FULL_BYTES * params
+        return copies + increments + self.state_on_disk_bytes + KEPT_BYTES
+
+    @property
+    def rollback_bytes(self) -> int:
+        """The space for the snapshots for `atoll rollback`, if four times as much is free. Each has
+        a full copy, and on average half of the increments until the next.
+        """
+        params = self.setup.params
+        increments = self.snapshot_rounds / 2 * encoded_bytes(self.downlink, params)
+        return ServiceSettings().keep_snapshots * round(FULL_BYTES * params + increments)
+
+    # ------------------------------------------------------------ a learner
+
+    @property
+    def smallest_site(self) -> Site:
+        """The site with the fewest GPUs, where each has the most to do."""
+        return min(self.setup.sites, key=lambda each: each.num_processes)
+
+    @property
+    def learner_bytes(self) -> dict[str, int]:
+        """What Atoll adds to that site, and to each of its devices. Sharded weights are mostly
+        trained in fp32, even if the model is stored in bf16.
+        """
+        num = self.smallest_site.num_processes
+        needs = costs.needs_per_gpu(self.setup.params, self.P, num, FULL_BYTES, self.uplink)
+        of_site = {what: num * size for what, size in needs._asdict().items()}
+        return of_site | {"device": needs.device}
+
+    def _coding_s(self, site: Site) -> float:
+        return (costs.LEARNER_S - costs.FIRST_PROCESS_S) * self.setup.params / site.num_processes
+
+    @property
+    def learner_s(self) -> float:
+        """How long each process of that site needs to encode and decode its share in a round."""
+        return self._coding_s(self.smallest_site)
+
+    @property
+    def learner_cores(self) -> float:
+        """How many of a learner's cores Atoll keeps busy in the first rounds."""
+        return costs.LEARNER_S * self.setup.params / self.at_first.round_s
+
+    # ------------------------------------------------------------ the whole run
+
+    def goodput_of(self, site: Site) -> float:
+        """The share of a site's time in steps that are merged. An interruption costs the downtime,
+        the time to download the model, and half a round of lost work.
+        """
+        gone_s = site.return_s + self.join_s(site) + self.H * site.step_s / 2
+        return 1 / (1 + site.interruptions_per_hour / HOUR_S * gone_s)
+
+    @property
+    def tokens_s(self) -> float:
+        """The tokens of all sites that are merged per second."""
+        return sum(each.tokens_s * self.goodput_of(each) for each in self.setup.sites)
+
+    @property
+    def goodput(self) -> float:
+        """The merged tokens, as a share of what the sites could train without interruptions."""
+        return self.tokens_s / sum(each.tokens_s for each in self.setup.sites)
+
+    @property
+    def hours(self) -> float:
+        """How long the run takes."""
+        if self.setup.budget_money:
+            hour = self.hourly()
+            most = self.setup.budget_money / sum(hour.values())
+            traffic = self._traffic_factor(most) * hour.pop("egress")
+            return self.setup.budget_money / (sum(hour.values()) + traffic)
+        if self.setup.steps:
+            steps_s = sum(self.goodput_of(site) / site.step_s for site in self.setup.sites)
+            return self.setup.steps / steps_s / HOUR_S
+        tokens = self.setup.tokens or TOKENS_PER_PARAM * self.setup.params
+        return tokens / self.tokens_s / HOUR_S
+
+    def _traffic_factor(self, hours: float) -> float:
+        """How many times as many rounds a run of this length has, because the first are shorter."""
+        num_steps = math.ceil(hours * HOUR_S / self.step_s)
+        protocol = ProtocolSettings(P=self.P, H=self.H, first_H=self.first_H)
+        return protocol.rounds_within(num_steps) / math.ceil(num_steps / self.H)
+
+    def hourly(self) -> dict[str, float]:
+        """The hourly cost once H has grown, by category."""
+        setup, sites = self.setup, self.setup.sites
+        up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
+        sent_gb, received_gb = (HOUR_S * rate / 1e9 for rate in self.syncer_bytes_s)
+        egress = sum(up_gb * each.egress_per_gb for each in sites)
+        egress += sent_gb * setup.syncer.egress_per_gb
+        requests = 0.0
+        if setup.bucket is not None:
+            egress += (len(sites) * down_gb + received_gb) * setup.bucket.egress_per_gb
+            requests = self._requests(setup.bucket)
+        return {
+            "computing": sum(each.price_per_hour for each in sites),
+            "syncer": setup.syncer.price_per_hour,
+            "egress": egress,
+            "requests": requests,
+        }
+
+    @property
+    def cost(self) -> dict[str, float]:
+        """The cost of the whole run, by category."""
+        found = {name: self.hours * price for name, price in self.hourly().items()}
+        return found | {"egress": self._traffic_factor(self.hours) * found["egress"]}
+
+    def _requests(self, bucket: Bucket) -> float:
+        """The hourly cost of requests. List requests cost as much as writes."""
+        num, merges = len(self.setup.sites), HOUR_S * self.P / self.round_s
+        letters = sum(HOUR_S / max(LETTER_S, each.step_s) for each in self.setup.sites)
+        looks = HOUR_S / BUCKET_LOOK_S
+        # For each merge, a learner gets a call and a version, and commits its cut. Each tile is a
+        # file of its own, from every learner and from the syncer.
+        tiles = merges * self.fragment_tiles
+        writes = letters + 3 * merges * num + max(HOUR_S, merges) + looks + (num + 1) * tiles
+        reads = (looks + merges) * num + letters + (2 * num + 1) * tiles
+        return (writes * bucket.per_million_writes + reads * bucket.per_million_reads) / 1e6
+
+    @property
+    def data_parallel_step_s(self) -> float:
+        """The step time of the same sites with data-parallel training: they would average bf16
+        gradients in a ring after every step. That communication overlaps with the backward pass,
+        which takes two thirds of a step.
+        """
+        sites, num = self.setup.sites, len(self.setup.sites)
+        step_s = max(each.step_s for each in sites)
+        ring_bytes = 2 * (num - 1) / num * 2 * self.setup.params
+        slowest_s = max(
+            _share(ring_bytes, rate) for s in sites for rate in (s.up_mbit_s, s.down_mbit_s)
+        )
+        slowest_s += 2 * (num - 1) * max(each.latency_ms for each in sites) / 1000
+        return step_s + max(0.0, slowest_s - 2 / 3 * step_s)
+
+    @property
+    def times_data_parallel(self) -> float:
+        """How many times faster this run is than data-parallel training."""
+        tokens = sum(each.step_tokens for each in self.setup.sites)
+        return self.tokens_s * self.data_parallel_step_s / tokens
+
+    # ------------------------------------------------------------ feasibility
+
+    @property
+    def trouble(self) -> str:
+        """Why the run won't work; empty if it will. Longer rounds cure everything but this."""
+        memory_gb = self.setup.syncer.memory_gb
+        if self.waiting_bytes / 1e9 <= UPLOAD_SHARE * memory_gb:
+            return ""
+        needed_gb = math.ceil(self.waiting_bytes / 1e9 / UPLOAD_SHARE)
+        return (
+            f"the syncer has {memory_gb:g} GB of memory, but needs {needed_gb} GB for the uploads"
+        )
+
+
+def _share(num_bytes: float, mbit_s: float) -> float:
+    """How many seconds a link needs for these bytes. Given bytes per second, the result is the
+    share of the link they use. 0 if the link has no limit.
+    """
+    return num_bytes / (mbit_s * MEGABIT_BYTES) if mbit_s else 0.0
+
+
+def predict(setup: Setup) -> Plan:
+    """What a run with default settings will do on these links."""
+    settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
+    protocol = settings.protocol.for_model(setup.params)
+    codecs = (settings.uplink, settings.merge.downlink_codec)
+    shortest = Plan(setup, protocol.P, protocol.H, protocol.period_steps(0), *codecs)
+    timing = Timing(
+        step_s=shortest.step_s,
+        shortest_steps=protocol.H,
+        run_steps=max(1.0, shortest.hours * HOUR_S / shortest.step_s),
+        merging_s=shortest.merging_s,
+        coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, setup.params)),
+        num_fragments=protocol.P,
+        is_new_model=not setup.pretrained,
+    )
+    pace = pace_of([shortest.link_of(site) for site in setup.sites], timing, Pace())
+    counting = tuple(site for site in setup.sites if site.name not in pace.too_slow)
+    uplinks = [codec_of(pace.up_coding(site.name), settings.uplink) for site in counting]
+    return replace(
+        shortest,
+        uplink=max(uplinks, key=lambda codec: BITS[codec]),
+        downlink=codec_of(pace.down_coding, shortest.downlink),
+        setup=replace(setup, sites=counting),
+        H=max(shortest.H, pace.steps),
+        first_H=max(shortest.first_H, pace.steps),
+        pace=pace,
+    )

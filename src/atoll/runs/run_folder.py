@@ -1,0 +1,476 @@
+"""The run folder, with everything that belongs to a run.
+
+NAME.toml       the run file, as the user wrote it, or as `atoll init` or `atoll up` did for them
+run.toml        Atoll's record of all settings in force, including the defaults
+run.invite      lets learners join under any name (mode 0600)
+keys/           the run's secret, and the syncer's certificate if the run uses TLS
+state/          the run's log, unless that is in a bucket or a shared folder
+tapes/          recordings of everything that the syncer and the learners decided
+learners/NAME/  a learner's metrics.jsonl, its copy of the model, and perhaps its own invite
+logs/           what the processes printed
+report.json     how the run went
+up/             what `atoll up` keeps: where the parts are, and those on this machine
+
+`atoll up` puts it in `.atoll/runs/NAME`, where no trainer writes.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import shutil
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from atoll.core.settings import BUDGET_KEYS, SettingsError
+from atoll.links import LinkError
+from atoll.links.endpoint import find_invite
+from atoll.protocol import AccessError
+from atoll.protocol.addresses import Address
+from atoll.protocol.invite import (
+    INVITE,
+    Invite,
+    invite_to,
+    read_invite,
+    read_secret,
+    text_of,
+    write_invite,
+)
+from atoll.protocol.passes import ANYBODY, Role, Secret, new_secret, presented
+from atoll.protocol.private import replace_private, write_private
+from atoll.protocol.tls import make_certificate, server_context, write_credentials
+from atoll.runs.run_file import (
+    SYNCER_KEYS,
+    differences,
+    read_run_file,
+    write_resolved,
+)
+from atoll.store.disk import Disk
+from atoll.store.interface import Blobs
+from atoll.store.log.identity import check_run, delete_run, reserve
+from atoll.store.log.reader import blobs_of, has_begun
+from atoll.store.places import address_of, remove_empty_folders, store_at
+from atoll.syncer.settings import SyncerSettings
+
+if TYPE_CHECKING:
+    from atoll.syncer.service import SyncerOptions
+
+MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
+"""The keys of [protocol] that may change when a run is resumed."""
+RUN_MAY_CHANGE = ("data", "shares", "max_held_s")
+"""The same for [run]."""
+LOOPBACK = "127.0.0.1"
+RUNS = Path(".atoll", "runs")
+OWN_FILES = (
+    *("keys", "state", "tapes", "learners", "up", "logs/*.log"),
+    *("run.toml", "report.json", "page.html", "published.jsonl", "*.invite"),
+)
+"""What Atoll writes in a run's folder. The invite is last, so that deleting can be repeated."""
+
+
+class FolderBusyError(ValueError):
+    """Another command is changing the run."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunFolder:
+    """The paths in a run folder. `admit` and `begin` create a run, and `resume` continues it."""
+
+    root: Path
+
+    @property
+    def run_file(self) -> Path:
+        """The run file. The runs of `atoll demo` and `atoll chaos` have none."""
+        return self.root / run_file_name(read_invite(self.invite).run)
+
+    @property
+    def resolved(self) -> Path:
+        """The record of all settings in force. Only Atoll writes it."""
+        return self.root / "run.toml"
+
+    @property
+    def invite(self) -> Path:
+        """The invite for learners."""
+        return self.root / INVITE
+
+    @property
+    def secret(self) -> Path:
+        """The file with the run's secret."""
+        return self.root / "keys" / "secret"
+
+    @property
+    def certificate(self) -> Path:
+        """The syncer's certificate. Exists only if the run uses TLS."""
+        return self.root / "keys" / "server.pem"
+
+    @property
+    def certificate_key(self) -> Path:
+        """The certificate's key."""
+        return self.root / "keys" / "server.key"
+
+    @property
+    def tunnel_key(self) -> Path:
+        """The SSH key with which sites reach the syncer."""
+        return self.root / "keys" / "tunnel"
+
+    @property
+    def places(self) -> Path:
+        """The file that says where `atoll up` has put each part."""
+        return self.root / "up" / "places.json"
+
+    @property
+    def has_run(self) -> Path:
+        """A file that exists once `atoll up` has seen the syncer answer."""
+        return self.root / "up" / "has-run"
+
+    @property
+    def experiment(self) -> Path:
+        """The file that says which commands, code and configs `atoll up` has started."""
+        return self.root / "up" / "experiment.json"
+
+    @property
+    def claims(self) -> Path:
+        """The folder in which the sites on this machine note where they write."""
+        return self.root / "up" / "claims"
+
+    @property
+    def earlier_model(self) -> Path:
+        """A file with the path of the model that this run continues, until the syncer has that."""
+        return self.root / "up" / "earlier-model"
+
+    @property
+    def was_fetched(self) -> Path:
+        """A file that exists once `atoll down` has the model, so that the syncer may be gone."""
+        return self.root / "up" / "was-fetched"
+
+    @property
+    def run_id(self) -> str:
+        """The ID of the run in this folder; empty if there is none."""
+        return read_invite(self.invite).run_id if self.invite.exists() else ""
+
+    @property
+    def state(self) -> Path:
+        """The folder for the run's log, unless the log is stored elsewhere. See `place`."""
+        return self.root / "state"
+
+    @property
+    def place(self) -> str:
+        """Where the run's log is: the folder `state`, or a bucket or shared folder."""
+        store = read_invite(self.invite).store if self.invite.exists() else ""
+        return store.rpartition("/")[0] or str(self.state)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the log is in a bucket or shared folder, and learners reach the syncer there."""
+        return self.invite.exists() and bool(read_invite(self.invite).store)
+
+    def own_secret(self) -> Secret:
+        """The run's secret. It grants full access."""
+        if not self.secret.exists():
+            raise SettingsError(
+                f"{address_of(self.root)} doesn't contain the run's secret: use the run's "
+                "own folder, the one that `atoll init` created"
+            )
+        secret, invite = read_secret(self.secret), read_invite(self.invite)
+        if presented(invite.pass_.authorization, secret) is None:
+            raise SettingsError(
+                f"{self.secret} doesn't match {self.invite}: one of them is damaged, or from "
+                "another run. Restore it from a copy of the run's folder"
+            )
+        return secret
+
+    def blobs(self) -> Blobs:
+        """The store that holds the run's log. Raises OtherRun if another run has replaced it."""
+        invite = read_invite(self.invite)
+        blobs = blobs_of(self.place, invite.run)
+        check_run(blobs, invite.run_id)
+        return blobs
+
+    @property
+    def tapes(self) -> Path:
+        """The folder that holds the tapes."""
+        return self.root / "tapes"
+
+    @property
+    def report(self) -> Path:
+        """The report on how the run went."""
+        return self.root / "report.json"
+
+    def metrics(self, learner: str) -> Path:
+        """The file where a learner writes a line for each step."""
+        return self.of_learner(learner) / "metrics.jsonl"
+
+    def of_learner(self, learner: str) -> Path:
+        """The folder where a learner keeps its files, such as its copy of the model."""
+        return self.root / "learners" / learner
+
+    def invite_made_for(self, name: str) -> Path:
+        """The file that `atoll invite` writes for a name or a pattern."""
+        return self.root / f"{name.replace('*', 'any')}.invite"
+
+    def own_invite(self, learner: str) -> Path:
+        """The invite that `atoll up` has made for a site."""
+        return self.of_learner(learner) / "run.invite"
+
+    def log(self, name: str) -> Path:
+        """The log file for a process's output."""
+        return self.root / "logs" / f"{name}.log"
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no syncer has started this run yet.
+
+        Tapes without a log mean that the run did start, but its log was lost. That doesn't count as
+        new, because a syncer would then silently start the run from scratch.
+        """
+        has_tapes = self.tapes.is_dir() and any(self.tapes.iterdir())
+        return self.tapes.is_dir() and not has_tapes and not has_begun(self.blobs())
+
+    def admit(
+        self, run: str, addresses: Sequence[Address], has_tls: bool, store: str = ""
+    ) -> Invite:
+        """Create the secret, certificates and invite for a new run.
+
+        `addresses` are where learners reach the syncer and, if there is one, the standby. The
+        certificate is valid for all of them. A run in a `store` has no addresses. It reserves
+        that store, and its invite is also written there. Nothing is overwritten.
+        """
+        self.secret.parent.mkdir(parents=True, exist_ok=True)
+        ca_pem = ""
+        if has_tls:
+            made = make_certificate(run, list(dict.fromkeys(each.host for each in addresses)))
+            write_credentials(made, self.certificate, self.certificate_key)
+            ca_pem = made.certificate_pem
+        secret = new_secret()
+        invite = invite_to(run, addresses, ca_pem, secret, store)
+        if store:
+            blobs = store_at(store)
+            reserve(blobs, invite.run_id, store)
+            blobs.create(INVITE, text_of(invite))
+        write_private(self.secret, secret.reveal().encode())
+        write_invite(self.invite, invite)
+        return invite
+
+    def replace_invite(self, invite: Invite) -> None:
+        """Replace `run.invite` atomically."""
+        replace_private(self.invite, text_of(invite))
+
+    def begin(self, settings: SyncerSettings) -> None:
+        """Write `run.toml`, and create the subfolders."""
+        for folder in (self.root / "logs", self.state, self.tapes):
+            folder.mkdir(parents=True, exist_ok=True)
+        write_resolved(self.resolved, settings)
+
+    def resume(self, asked: SyncerSettings) -> SyncerSettings:
+        """Continue the run in this folder. Raises SettingsError if the settings have changed.
+
+        Some changes are allowed. The budget may be raised, even after the run has ended. `K`,
+        `on_quorum_loss`, `guest_share`, `RUN_MAY_CHANGE` and [service] may change too, but the
+        syncer keeps its addresses because they are in the invites.
+        """
+        if self.invite.exists():
+            invite_at(self.invite)  # raises if another version of Atoll created this run
+        kept = read_run_file(self.resolved)
+        asked = asked.with_table("run", done_before=kept.run.done_before)  # `up` has set that
+        fixed = [key for key in SYNCER_KEYS if key != "service"]
+        old, new = kept.run, asked.run
+        is_longer = new.unit == old.unit and new.budget > old.budget
+        changes = [
+            change
+            for change in differences(kept, asked, fixed)
+            if change.key.removeprefix("protocol.") not in MAY_CHANGE
+            and change.key.removeprefix("run.").partition(".")[0] not in RUN_MAY_CHANGE
+            and not (change.key.removeprefix("run.") in BUDGET_KEYS and is_longer)
+        ]
+        if changes:
+            raise SettingsError(
+                f"the run in {self.root} has different settings from the run file: "
+                f"{'; '.join(map(str, changes))}. These can't change once a run has started: "
+                "restore them, or start a new run in another folder"
+            )
+        return self._with_changes(kept, asked)
+
+    def _with_changes(self, kept: SyncerSettings, asked: SyncerSettings) -> SyncerSettings:
+        """Apply the changes that are allowed, and save the result."""
+        old, wanted = kept.service, asked.run
+        service = replace(asked.service, host=old.host, port=old.port, standby=old.standby)
+        budget = {key: getattr(wanted, key) for key in BUDGET_KEYS}
+        run = replace(kept.run, **budget)
+        is_longer = run != kept.run
+        if is_longer and kept.run.budget and run.share_skipped:  # it skips the same steps as before
+            run = replace(run, done_before=run.done_before * kept.run.budget / run.budget)
+        run = replace(run, **{key: getattr(wanted, key) for key in RUN_MAY_CHANGE})
+        needs = {key: getattr(asked.protocol, key) for key in MAY_CHANGE}
+        protocol = replace(kept.protocol, **needs)
+        changed = replace(kept, service=service, run=run, protocol=protocol)
+        if is_longer:
+            self.report.unlink(missing_ok=True)  # the run continues, so the report is outdated
+        if changed != kept:
+            self.begin(changed)
+        return changed
+
+    def syncer_options(self, new: bool) -> SyncerOptions:
+        """The options for starting this run's syncer."""
+        from atoll.syncer.service import SyncerOptions  # deferred: only a syncer needs it
+
+        has_tls = self.certificate.exists()
+        return SyncerOptions(
+            self.place,
+            self.own_secret(),
+            new,
+            tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
+            tapes=self.tapes,
+            run_file=self.resolved.read_text(encoding="utf-8"),
+            letters=self.is_shared,
+            scratch=self.root.absolute(),
+        )
+
+    def address(self) -> Address:
+        """Where this run's syncer listens."""
+        return read_invite(self.invite).addresses[0]
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other commands from starting or ending this run. Raises FolderBusyError."""
+        new_folders = [path for path in (self.root, *self.root.parents) if not path.exists()]
+        self.root.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(self.root, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(descriptor)
+            raise FolderBusyError(
+                f"another `atoll up` or `atoll down` is changing the run in {self.root}: wait for "
+                "it or interrupt it, then repeat this command"
+            ) from None
+        except OSError:  # some network file systems can't lock a folder
+            pass
+        try:
+            yield
+        finally:
+            _remove_if_empty(new_folders)
+            os.close(descriptor)
+
+    def delete(self) -> list[str]:
+        """Delete what Atoll has written here. Returns the names of whatever else there is."""
+        (self.root / run_file_name(read_invite(self.invite).run)).unlink(missing_ok=True)
+        if self.root.parent == RUNS:  # anywhere else, it is the user's
+            (self.root / ".gitignore").unlink(missing_ok=True)
+        for pattern in OWN_FILES:
+            for path in self.root.glob(pattern):
+                if path.is_dir() and not path.is_symlink():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
+        _remove_if_empty([self.root / "logs"])
+        others = sorted(path.name for path in self.root.iterdir())
+        _remove_if_empty([self.root])
+        if self.root.parent == RUNS:
+            _remove_if_empty([RUNS, RUNS.parent])
+        return others
+
+
+def delete_stored_run(invite: Invite) -> None:
+    """Delete a run from its bucket or shared folder, if it has one. Raises OtherRun."""
+    if invite.store:
+        blobs = store_at(invite.store)
+        check_run(blobs, invite.run_id)
+        delete_run(blobs)
+        remove_empty_folders(invite.store)
+
+
+def run_file_name(run: str) -> str:
+    """What a run's file is called in its folder. The name `run.toml` is taken."""
+    return f"{run}.toml" if run != "run" else "my-run.toml"
+
+
+def _remove_if_empty(folders: Sequence[Path]) -> None:
+    for folder in folders:
+        with suppress(OSError):
+            folder.rmdir()
+
+
+def folder_named(name: str) -> RunFolder:
+    """The folder of the run with this name. Atoll 0.3 kept it in `runs/`."""
+    older = RunFolder(Path("runs", name))
+    return older if older.invite.exists() else RunFolder(RUNS / name)
+
+
+def file_of_run(run: str, directory: Path | None) -> Path | None:
+    """The run file for what the user typed: a file, a run's name, or its folder."""
+    folders = (RunFolder(directory) if directory else folder_named(run), RunFolder(Path(run)))
+    kept = [folder.run_file for folder in folders if folder.invite.exists()]
+    return next((path for path in (Path(run), Path(f"{run}.toml"), *kept) if path.is_file()), None)
+
+
+def folders_here() -> list[RunFolder]:
+    """The folders of the runs that were created in the working folder, with `up` or `init`."""
+    roots = [root for parent in (RUNS, Path("runs"), Path()) for root in sorted(parent.glob("*/"))]
+    # os.path doesn't raise for another user's folder.
+    return [folder for folder in map(RunFolder, roots) if os.path.exists(folder.secret)]  # noqa: PTH110
+
+
+def invite_at(path: Path) -> Invite:
+    """Read the invite from a file, run folder or bucket. If the folder contains the run's secret,
+    the invite gets operator rights.
+    """
+    try:
+        invite, secret = find_invite(path), RunFolder(path).secret
+        if secret.exists():
+            invite = invite.with_pass(read_secret(secret), ANYBODY, Role.OPERATOR)
+        return invite
+    except (AccessError, LinkError) as error:
+        raise SettingsError(str(error)) from error
+
+
+def free_port(wanted: int = 0) -> int:
+    """A free port on this machine: the one that is wanted, or else one below 32768.
+
+    The system gives higher ports to outgoing connections. One of those could take the port in the
+    seconds before the syncer listens on it.
+    """
+    for number in range(100):
+        port = wanted if wanted and not number else 20_000 + secrets.randbelow(12_000)
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind((LOOPBACK, port))
+            return port
+    raise SettingsError("can't find a free port: set port in [service]")
+
+
+# ---------------------------------------------------------------- writing a folder atomically
+
+
+def refuse_taken(path: Path, option: str) -> None:
+    """Raise SettingsError if the path is in use. The message tells the user to change `option`."""
+    if path.is_dir() and not any(path.iterdir()):
+        return
+    if path.exists() or path.is_symlink():
+        raise SettingsError(f"{path} already exists: use another folder with {option}")
+
+
+@contextmanager
+def whole_folder(path: Path, option: str) -> Iterator[Path]:
+    """Yields a temporary folder. It is renamed to `path` if the block ends without an error."""
+    refuse_taken(path, option)
+    disk, place = Disk(), Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
+    try:
+        place.parent.mkdir(parents=True, exist_ok=True)
+        temporary = place.with_name(f".{place.name}-{secrets.token_hex(4)}")
+        temporary.mkdir()
+    except OSError as error:
+        raise SettingsError(f"can't write next to {path}: {error.strerror}") from error
+    try:
+        yield temporary
+        for each in (*temporary.rglob("*"), temporary):
+            (disk.fsync_dir if each.is_dir() else disk.fsync_file)(each)
+        refuse_taken(path, option)
+        temporary.rename(place)
+    except BaseException:
+        shutil.rmtree(temporary, ignore_errors=True)
+        raise
+    disk.fsync_dir(place.parent)

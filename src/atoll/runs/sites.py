@@ -1,0 +1,235 @@
+"""The tables of a run file that say where the run takes place: [launch], [syncer] and [[site]].
+
+`atoll up` starts what they describe, and `atoll plan` estimates it. Each ignores the other's keys.
+The tables are split off before the syncer gets the run's settings, so learners never see them.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from atoll.core.settings import SettingsError
+from atoll.runs import plan
+from atoll.runs.run_file import SYNCER_TABLES, parse, read_run_file, read_toml
+from atoll.syncer.settings import SyncerSettings, from_table
+
+SYNCER, HERE = "syncer", "here"
+TABLES = ("launch", SYNCER, "site")
+_NAME = re.compile(r"(?=.{1,40}\Z)[A-Za-z0-9]+([_-][A-Za-z0-9]+)*")
+_GPUS = re.compile(r"([\w.-]+:)?[0-9]+")
+_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchTable:
+    """[launch]: what all sites have in common."""
+
+    command: str = ""
+    """The command that trains, in the working folder. `{site}` stands for the site's name."""
+    setup: str = ""
+    """Bash code that runs before each start, such as `pip install` or `module load`."""
+    image: str = ""
+    """The container image, for Kubernetes and SkyPilot."""
+    env: dict[str, str] = field(default_factory=dict)
+    """Environment variables that aren't secret."""
+    secrets: tuple[str, ...] = ()
+    """Names of environment variables to pass on from this machine."""
+    at: str = ""
+    """A bucket or a shared folder that holds the run. Default: the syncer's disk."""
+    max_alone_s: plan.Amount = 1800.0
+    """A site ends when the syncer has been silent for this long; 0: never."""
+
+
+@dataclass(frozen=True, slots=True)
+class SiteTable:
+    """[[site]] or [syncer]. Keys that [launch] has too override it."""
+
+    name: str = SYNCER
+    on: str = ""
+    """The place, such as "ssh://me@box". The syncer's default is that of a site."""
+    count: plan.Count = 1
+    """How many such sites there are. The second one is called NAME-2."""
+    nodes: plan.Count = 1
+    gpus: int | str = 0
+    """GPUs per node: 8, or "A100:8"."""
+    command: str = ""
+    setup: str = ""
+    image: str = ""
+    env: dict[str, str] = field(default_factory=dict)
+    folder: str = ""
+    """With SSH and Slurm, a folder to use instead of the home directory's disk."""
+    spot: bool = False
+    """Whether the machine may be taken away, with its disk."""
+    autoscales: bool = False
+    """Whether the cluster adds nodes on demand, so that it needn't have room now."""
+    price_per_hour: plan.Amount = 0.0
+    """For all of its nodes together."""
+    options: dict[str, Any] = field(default_factory=dict)
+    """Passed to the engine."""
+    address: str = ""
+    """Only for the syncer: an open HOST:PORT at which the sites reach it."""
+    disk_gb: Annotated[int, Meta(ge=1)] = 100
+    """Only for the syncer on Kubernetes: the size of its volume."""
+
+    def __post_init__(self) -> None:
+        if not _NAME.fullmatch(self.name):
+            raise SettingsError(
+                f"name = {self.name!r}: use up to 40 letters and digits, with - or _ between them"
+            )
+        if not _GPUS.fullmatch(str(self.gpus)):
+            raise SettingsError(f'gpus = {self.gpus!r}: write a number, or "A100:8"')
+        try:
+            shlex.split(self.command)
+        except ValueError as error:
+            raise SettingsError(f"command = {self.command!r}: {error}") from None
+
+    @property
+    def num_gpus(self) -> int:
+        """GPUs per node."""
+        return int(str(self.gpus).rpartition(":")[2])
+
+    @property
+    def gpu_kind(self) -> str:
+        """Such as "A100"; empty for any kind."""
+        return str(self.gpus).rpartition(":")[0]
+
+
+@dataclass(frozen=True, slots=True)
+class SitesFile:
+    """A run file with its sites. Each site has its own table, with [launch] filled in."""
+
+    name: str
+    settings: Mapping[str, Any]
+    """The other tables, for `run_file.parse`."""
+    launch: LaunchTable
+    syncer: SiteTable
+    sites: tuple[SiteTable, ...]
+
+    def run_file(self, M: int = 0, **service: object) -> SyncerSettings:
+        """The run's settings. Unless the file sets it, M is as given, or the number of sites."""
+        protocol = {"M": M or len(self.sites), **self.settings.get("protocol", {})}
+        services = {**service, **self.settings.get("service", {})}
+        return parse({**self.settings, "protocol": protocol, "service": services})
+
+
+def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
+    """Check a file's tables. `name` is for a run that has none. Raises SettingsError."""
+    left_out = {*TABLES, *_keys(plan.Setup)}
+    settings = {key: value for key, value in plain.items() if key not in left_out}
+    tables = plain.get("site", [])
+    if not isinstance(tables, list):
+        raise SettingsError("[site]: write [[site]], once for each site")
+    named = ((key, plain.get(key, {})) for key in ("launch", SYNCER, *SYNCER_TABLES))
+    for key, table in (*(("site", each) for each in tables), *named):
+        if not isinstance(table, Mapping):
+            raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
+    settings["run"] = {"run": name, **settings.get("run", {})}
+    launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
+    syncer = _table(plain.get(SYNCER, {}), plan.SyncerPlace, SYNCER, launch)
+    for key in ("name", "count", "nodes", "command"):
+        if key in plain.get(SYNCER, {}):
+            raise SettingsError(f"[syncer] {key} is only for sites: remove it")
+
+    if not tables:
+        raise SettingsError('there are no sites: add a [[site]] with name = "a" and on = "here"')
+    sites = []
+    for table in tables:
+        if "name" not in table or not table.get("on"):
+            raise SettingsError('each [[site]] needs a name and a place, such as on = "ssh://box"')
+        for key in {"address", "disk_gb"} & {*table}:
+            raise SettingsError(f"site {table['name']}: {key} belongs in [syncer]: move it there")
+        site = _table(table, plan.Site, f"site {table['name']}", launch)
+        if not site.command:
+            raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
+        for own_name in names_of(site.name, site.count):
+            command = site.command.replace("{site}", own_name)
+            sites.append(replace(site, name=own_name, command=command, count=1))
+    names = [SYNCER, *(each.name for each in sites)]
+    for each in names:
+        if names.count(each) > 1:
+            raise SettingsError(f"the name {each!r} is taken: give each site its own")
+    file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites))
+    file.run_file(price_per_hour=1.0)  # to check the rest. The real prices depend on the engines
+    return file
+
+
+def read_sites(path: Path, name: str) -> SitesFile:
+    """Read a run file with its sites. See `sites_in`."""
+    plain = read_toml(path)
+    try:
+        return sites_in(plain, name)
+    except SettingsError as error:
+        raise SettingsError(f"{path}: {error}") from error
+
+
+def read_settings(path: Path, name: str) -> SyncerSettings:
+    """Read a run file with or without sites, for a syncer. Raises SettingsError."""
+    return read_sites(path, name).run_file() if "site" in read_toml(path) else read_run_file(path)
+
+
+def read_setup(path: Path) -> plan.Setup:
+    """Read a file for `atoll plan`: `params`, the [[site]] tables, [syncer], and a budget."""
+    try:
+        return plan.setup_from(_for_plan(tomllib.loads(path.read_text(encoding="utf-8"))))
+    except SettingsError as error:
+        raise SettingsError(f"{path}: {error}") from error
+    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        raise SettingsError(
+            f"can't read the sites in {path} ({error}): see examples/plan for an example"
+        ) from error
+
+
+def _for_plan(plain: Mapping[str, Any]) -> dict[str, Any]:
+    """A file's tables without what only `atoll up` reads."""
+    tables = plain.get("site")
+    if not (isinstance(tables, list) and any(isinstance(t, dict) and "on" in t for t in tables)):
+        return dict(plain)
+    file = sites_in(plain, "plan")  # raises for keys that neither command knows
+
+    def only(table: Mapping[str, Any], kind: type) -> dict[str, Any]:
+        return {key: value for key, value in table.items() if key in _keys(kind)}
+
+    sites = [
+        only(table, plan.Site) | {"name": name}
+        for table in tables
+        for name in names_of(table["name"], table.get("count", 1))
+    ]
+    if "params" not in plain or not all("step_s" in site for site in sites):
+        raise SettingsError(
+            "a plan needs the model's size and the sites' speed: add params = 1e9 at the top, and "
+            "step_s = 2 and up_mbit_s = 100 to each [[site]], with your own figures"
+        )
+    run, length = file.settings["run"], {}
+    if not {"budget_money", "tokens", "steps"} & plain.keys():
+        length = {"tokens": run.get("budget_tokens", 0), "steps": run.get("budget_steps", 0)}
+    syncer = only(plain.get(SYNCER, {}), plan.SyncerPlace)
+    return {**length, **only(plain, plan.Setup), SYNCER: syncer, "site": sites}
+
+
+def names_of(name: str, count: int) -> list[str]:
+    """Names for several sites of one kind. The first keeps its name when more are added."""
+    return [name, *(f"{name}-{number}" for number in range(2, count + 1))]
+
+
+def _table(table: Mapping[str, Any], planned: type, where: str, launch: LaunchTable) -> SiteTable:
+    ignored = _keys(planned) - _keys(SiteTable)
+    common = {"command": launch.command, "setup": launch.setup, "image": launch.image}
+    own = {key: value for key, value in table.items() if key not in ignored}
+    found = from_table(SiteTable, common | own, where)
+    for variable in (*launch.env, *found.env, *launch.secrets):
+        if not _VARIABLE.fullmatch(variable):  # don't repeat it: it may include a secret's value
+            raise SettingsError("secrets and env need names of variables, such as HF_TOKEN")
+    is_spot = found.spot or table.get("interruptions_per_hour") or found.options.get("use_spot")
+    return replace(found, env=launch.env | found.env, spot=bool(is_spot))
+
+
+def _keys(kind: type) -> set[str]:
+    return {each.name for each in fields(kind)}

@@ -1,0 +1,295 @@
+"""Accepts connections, and limits those that haven't shown a pass yet.
+
+`authorize.py` decides who may connect, and how much of what they send is read. A connection for
+tiles says so in its first packet, and goes to a merger before anything is read from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import re
+import resource
+import socket
+import ssl
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Any
+from weakref import WeakSet
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from atoll.protocol.constants import LANE
+from atoll.threads import log_crash, start_task
+
+log = logging.getLogger("atoll.syncer")
+
+HANDSHAKE_S = 10.0
+HEAD_S = 10.0
+"""How long a new connection may take to show a pass."""
+IDLE_S = 30.0
+"""An idle connection is closed after this. Clients open another one when they need it."""
+MAX_NEW = 256
+"""The limit on concurrent new connections per address. A whole site may share one address."""
+MAX_NEW_IN_ALL = 16384
+"""The limit for all addresses together. Each connection may fill buffers of about 1 MB. With a
+limit of 2048, a flood from 50 addresses cost honest learners 2% of their work
+(`benchmarks/flood.py`)."""
+FEW_NEW = 8
+"""The limit per address once `MAX_NEW_IN_ALL` is reached. It isn't 0, so that learners can still
+connect during a flood."""
+LOG_AGAIN_S = 60.0
+PAUSE_S = 0.1
+"""How long to wait when the process has no file descriptors left."""
+BACKLOG = 512
+HEAD_BYTES = 16 << 10
+"""The size limit for the request line and headers."""
+MAX_HELD_BYTES = 4 << 20
+"""The limit on unparsed bytes per connection. It is several times what one read can return."""
+PEEK_BYTES = 2048
+_WORD = LANE.format(lane="([0-9])").encode()
+_LANE_IN_TLS, _LANE_IN_HTTP = re.compile(b"\x0d" + _WORD), re.compile(b"\\A[A-Z]+ /" + _WORD + b"/")
+"""In a TLS hello, the word follows its length. Without TLS, the first request's path has it."""
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """A listening socket. If the address isn't available, raises OSError that says what to do."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)
+        listener = socket.create_server(found[0][4][:2], family=family, backlog=BACKLOG)
+    except OSError as error:
+        why = str(error.strerror).partition(" (while")[0]
+        is_taken = error.errno == errno.EADDRINUSE
+        known = "If this run's syncer is already running, there is nothing to do. Otherwise stop"
+        fix = f"{known} the other process, or use" if is_taken else "Use"
+        raise OSError(
+            f"can't listen on {host} port {port}: {why}. {fix} another address: set it in "
+            "[service] before the run starts, or with --host and --port afterwards"
+        ) from error
+    listener.setblocking(False)
+    return listener
+
+
+class MeteredHandler(web.RequestHandler):
+    """Handles one connection, but only parses as many bytes as it has `room` for.
+
+    aiohttp parses whatever arrives, on the thread that also closes rounds, and before any of our
+    checks run. A body sent in one-byte chunks, or a message sent as empty frames, could keep that
+    thread busy forever. A new connection therefore only gets room for the request line and headers.
+    The rest waits until that request has been accepted.
+    """
+
+    room = HEAD_BYTES
+    _held = b""
+
+    def data_received(self, data: bytes) -> None:
+        """Parse what there is room for, and stop reading if there is more."""
+        if not data:  # aiohttp calls this itself, to resume parsing its buffer
+            return super().data_received(data)
+        data = self._held + data
+        data, self._held = data[: self.room], data[self.room :]
+        self.room -= len(data)
+        if self._held and self.transport is not None:
+            self.transport.pause_reading()
+            if len(self._held) > MAX_HELD_BYTES:  # aiohttp kept resuming despite our pauses
+                self.transport.abort()
+        return super().data_received(data) if data else None
+
+    def make_room(self, num_bytes: int) -> None:
+        """From now on, parse this many more bytes."""
+        self.room, held, self._held = num_bytes, self._held, b""
+        if held and self.transport is not None:
+            if len(held) <= num_bytes:
+                self.transport.resume_reading()
+            self.data_received(held)
+
+
+class RequestLog(logging.LoggerAdapter[logging.Logger]):
+    """Limits what aiohttp logs about failed requests, because anybody can send bad ones.
+
+    Each kind of error is logged once a minute. Invalid HTTP gets one line, while our own bugs keep
+    their traceback.
+    """
+
+    def __init__(self, logger: logging.Logger) -> None:
+        super().__init__(logger)
+        self._again_s: dict[type, float] = {}
+
+    def log(self, level: int, msg: object, *args: object, **more: Any) -> None:
+        """Log a message, unless the same kind of error was logged within the last minute."""
+        error, now_s = more.get("exc_info"), time.monotonic()
+        if self._again_s.get(type(error), 0.0) > now_s or not self.isEnabledFor(level):
+            return
+        self._again_s[type(error)] = now_s + LOG_AGAIN_S
+        if isinstance(error, HttpProcessingError | ConnectionError):
+            level, more["exc_info"] = logging.INFO, None
+            msg, args = f"{msg}: malformed or incomplete (%s)", (*args, type(error).__name__)
+        super().log(level, msg, *args, **more)
+
+
+class Connections:
+    """Accepts connections. Anybody can open one, so those without a pass are limited: they get half
+    of the process's file descriptors, split fairly between addresses. Once those are used up, each
+    address may still open a few.
+    """
+
+    def __init__(self) -> None:
+        self._most = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
+        self._new: dict[web.RequestHandler, str] = {}
+        self._num_new: Counter[str] = Counter()
+        self._handed: dict[int, web.RequestHandler] = {}
+        """The new connections that are with a merger, by number."""
+        self._numbers = count(1)
+        self._arriving: set[asyncio.Task[None]] = set()
+        self._served = WeakSet[socket.socket]()
+        self._is_closed = False
+        self._logged_s = -LOG_AGAIN_S
+
+    def open(
+        self,
+        listener: socket.socket,
+        tls: ssl.SSLContext | None,
+        server: Callable[[], web.RequestHandler],
+        hand_over: Callable[[socket.socket, int, int], None],
+    ) -> None:
+        """Start accepting. Call it on the event loop that serves the connections. `hand_over` gets
+        each connection for tiles, with its number and its lane.
+        """
+        self._hand_over = hand_over
+        self._loop = asyncio.get_running_loop()
+        self._listener, self._tls, self._server = listener, tls, server
+        self._watch()
+
+    async def close(self) -> None:
+        """Stop accepting, and cancel any handshakes in progress."""
+        self._is_closed = True
+        self._loop.remove_reader(self._listener)
+        self._listener.close()
+        for task in self._arriving:
+            task.cancel()
+        if self._arriving:
+            await asyncio.wait(self._arriving)
+
+    async def break_off(self) -> None:
+        """End the connections that are left. TLS waits for a goodbye that idle clients never send,
+        so they would stay open after the loop has ended.
+        """
+        for connection in list(self._served):
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+        await asyncio.sleep(0.01)  # for the loop to close them
+
+    def _watch(self) -> None:
+        """Wait for connections. We avoid `sock_accept`: cancelling it can lose a connection."""
+        if not self._is_closed:
+            self._loop.add_reader(self._listener, self._accept)
+
+    def _accept(self) -> None:
+        try:
+            connection, address = self._listener.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            return  # the client has already disconnected
+        except OSError as error:
+            if self._loop.time() > self._logged_s + LOG_AGAIN_S:
+                self._logged_s = self._loop.time()
+                log.warning("can't accept connections right now: %s", error)
+            self._loop.remove_reader(self._listener)
+            self._loop.call_later(PAUSE_S, self._watch)
+            return
+        protocol = self._server()
+        if not self.has_room(protocol, str(address[0])):
+            connection.close()
+            return
+        task = start_task(self._serve(connection, protocol), on_crash=log_crash)
+        self._arriving.add(task)
+        task.add_done_callback(partial(self._arrived, connection))
+
+    def _arrived(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
+        self._arriving.discard(task)
+        if task.cancelled():  # possibly before the task even started
+            connection.close()
+
+    async def _serve(self, connection: socket.socket, protocol: web.RequestHandler) -> None:
+        number = next(self._numbers)
+        handshake: dict[str, Any] = {}
+        if self._tls is not None:
+            handshake = {"ssl": self._tls, "ssl_handshake_timeout": HANDSHAKE_S}
+        try:
+            connection.setblocking(False)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            async with asyncio.timeout(HANDSHAKE_S):
+                lane = await self._lane_of(connection)
+            if lane is None:
+                self._served.add(connection)
+                await self._loop.connect_accepted_socket(lambda: protocol, connection, **handshake)
+            else:
+                self._handed[number] = protocol
+                self._hand_over(connection, number, lane)
+        except (OSError, ssl.SSLError, TimeoutError) as error:
+            log.debug("a connection failed in its handshake: %s", error)
+            connection.close()
+        finally:
+            self._loop.call_later(HEAD_S, self._close_if_new, protocol, number)
+
+    async def _lane_of(self, connection: socket.socket) -> int | None:
+        """Look at a connection's first message, without taking it. None if it isn't for tiles."""
+        has_bytes, pause_s = asyncio.Event(), 0.01
+        self._loop.add_reader(connection.fileno(), has_bytes.set)
+        try:
+            await has_bytes.wait()
+        finally:
+            self._loop.remove_reader(connection.fileno())
+        while first := connection.recv(PEEK_BYTES, socket.MSG_PEEK):
+            is_tls = first[0] == 22  # a handshake record, with its length in bytes 3 and 4
+            is_whole = len(first) >= 5 + int.from_bytes(first[3:5]) if is_tls else b"\n" in first
+            found = (_LANE_IN_TLS if is_tls else _LANE_IN_HTTP).search(first)
+            if found or is_whole or len(first) == PEEK_BYTES:
+                return int(found[1]) if found else None
+            await asyncio.sleep(pause_s)  # the socket stays readable, so it can't wake us
+            pause_s *= 2
+        raise ConnectionError("it was closed at once")
+
+    def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
+        """Whether this address may open another connection. If so, count it."""
+        share = self._most // len({*self._num_new, host})
+        if len(self._new) >= self._most:  # addresses that came earlier still hold larger shares
+            share = min(share, FEW_NEW)
+        if self._num_new[host] >= max(1, min(MAX_NEW, share)):
+            return False
+        self._num_new[host] += 1
+        self._new[protocol] = host
+        return True
+
+    def _close_if_new(self, protocol: web.RequestHandler, number: int) -> None:
+        """Close a connection that hasn't shown a pass in time. A merger closes its own."""
+        self._handed.pop(number, None)
+        if protocol in self._new:
+            self.admit(protocol)
+            protocol.force_close()
+
+    def is_new(self, number: int) -> bool:
+        """Whether a connection that is with a merger has yet to show a pass."""
+        return number in self._handed
+
+    def admit_handed(self, number: int) -> None:
+        """Like `admit`, for a connection that is with a merger."""
+        if (protocol := self._handed.pop(number, None)) is not None:
+            self.admit(protocol)
+
+    def admit(self, protocol: web.RequestHandler) -> None:
+        """Stop counting a connection as new.
+
+        A connection that never shows a pass is counted for the full `HEAD_S`, even if it closes
+        earlier. That limits the rate of TLS handshakes per address.
+        """
+        host = self._new.pop(protocol, None)
+        if host is not None:
+            self._num_new[host] -= 1
+            self._num_new += Counter()  # forgets addresses without new connections

@@ -1,0 +1,155 @@
+"""The way in over HTTP: checks every request's pass, and turns it into a call (`commands.py`).
+
+A request without a valid pass learns nothing about the run. Headers are never logged. Refusals are
+counted, and answered with JSON: `{code, sentence}`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import cast
+
+from aiohttp import web
+
+from atoll.protocol import AccessError
+from atoll.protocol.addresses import is_loopback, parse_address
+from atoll.protocol.constants import HISTORY, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER
+from atoll.protocol.passes import ANYBODY, Pass, Role, Secret, issue, presented
+from atoll.store import StoreError
+from atoll.syncer import Refusal
+from atoll.syncer.allowance import Allowance
+from atoll.syncer.api.accept import HEAD_BYTES, Connections, MeteredHandler
+from atoll.syncer.api.commands import Call, Command, PassChecks, Result, price_of
+from atoll.syncer.context import Context
+
+HEALTH = "/healthz"
+PAGE = "/"
+PASS = web.RequestKey("pass", Pass)
+"""The pass that came with the request."""
+ALLOWANCE = web.RequestKey("allowance", Allowance)
+"""Set only on requests from guests."""
+STALL_S = 30.0
+"""Give up on a request if nothing arrives for this long."""
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+Middleware = Callable[[web.Request, Handler], Awaitable[web.StreamResponse]]
+
+
+def route(command: Command) -> web.RouteDef:
+    """Serve a command over HTTP."""
+
+    async def handler(request: web.Request) -> web.Response:
+        who = (request[PASS], learner_of(request))
+        body = (request.content_length, partial(_receive, request))
+        call = Call(*who, request.path, request.match_info, request.query, *body)
+        return _response(await command.run(call))
+
+    return web.route(command.method, command.path, handler)
+
+
+def _response(result: Result) -> web.Response:
+    return web.Response(status=result.status, body=result.body, content_type=result.content_type)
+
+
+def _refusal(checks: PassChecks, error: Refusal) -> web.Response:
+    response = _response(checks.refused(error))
+    if error.retry_s > 0:
+        response.headers["Retry-After"] = str(error.retry_s)
+    if error.status == 401:
+        response.headers["WWW-Authenticate"] = "Bearer"
+    if error.status in (401, 403, 429):
+        response.force_close()
+    if error.status == 426:
+        response.headers["Upgrade"] = f"{PROTOCOL_HEADER}/{PROTOCOL}"
+    return response
+
+
+def guard(secret: Secret, context: Context, connections: Connections, is_local: bool) -> Middleware:
+    """Make the middleware that checks each request, and turns a Refusal into a response.
+
+    `is_local`: only this machine can reach the syncer, so its page needs no pass.
+    """
+    checks, onlooker = PassChecks(context), issue(secret, ANYBODY, Role.OBSERVER)
+
+    @web.middleware
+    async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            if is_local:
+                connections.admit(request.protocol)
+            if request.path not in (HEALTH, PAGE) and not (is_local and _is_own_page(request)):
+                pass_ = request[PASS] = _pass_of(request, secret)
+                match = request.match_info
+                await checks.admit(pass_, learner_of(request), request.transport, price_of(match))
+                if allowance := checks.allowance(pass_):
+                    request[ALLOWANCE] = allowance
+                connections.admit(request.protocol)
+                room = (request.content_length or 0) + HEAD_BYTES if pass_.is_guest else sys.maxsize
+                handler_of(request).make_room(room)
+                protocol = request.headers.get(PROTOCOL_HEADER)
+                checks.permit(pass_, request.method, request.path, match, protocol)
+            else:
+                request[PASS] = onlooker
+                handler_of(request).make_room(HEAD_BYTES)  # for the page's next request
+            return await handler(request)
+        except Refusal as error:
+            return _refusal(checks, error)
+        except StoreError as error:
+            return _refusal(checks, Refusal(503, "store", str(error), 5))
+        except web.HTTPException as error:
+            if error.status < 400:
+                raise
+            known = {404: "unknown_path", 405: "unknown_method"}
+            text = f"{request.method} {request.path}: {error.reason}"
+            return _refusal(checks, Refusal(error.status, known.get(error.status, "http"), text))
+        except ConnectionError:
+            return web.Response()  # nobody will read it
+
+    return middleware
+
+
+def _is_own_page(request: web.Request) -> bool:
+    """Whether this is a history request from the run's page, opened on this machine. The host has
+    to be a loopback name, because another website could point its domain here (DNS rebinding).
+    """
+    try:
+        return request.path == HISTORY and is_loopback(parse_address(request.host).host)
+    except AccessError:
+        return False
+
+
+def _pass_of(request: web.Request, secret: Secret) -> Pass:
+    found = presented(request.headers.get("Authorization", ""), secret)
+    if found is None:
+        raise Refusal(401, "unauthorized", "this needs the pass from the run's invite")
+    return found
+
+
+def handler_of(request: web.Request) -> MeteredHandler:
+    """The request's connection."""
+    return cast(MeteredHandler, request.protocol)
+
+
+def learner_of(request: web.Request) -> str:
+    """The learner that the request claims to come from; empty if it names none."""
+    return request.headers.get(LEARNER_HEADER, "")
+
+
+async def _receive(request: web.Request) -> bytes:
+    """Read a body whose size has been checked."""
+    size = request.content_length or 0
+    body = bytearray()  # grows as data arrives, so a claimed length reserves no memory
+    try:
+        while len(body) < size:
+            async with asyncio.timeout(STALL_S):
+                chunk = await request.content.readany()
+            if not chunk:
+                raise ConnectionError
+            body += chunk
+    except TimeoutError as error:
+        text = f"got {len(body)} of {size} bytes, then nothing for {STALL_S:g} s"
+        raise Refusal(408, "stalled", text) from error
+    except (ConnectionError, web.RequestPayloadError) as error:
+        raise Refusal(400, "broken_off", f"got only {len(body)} of {size} bytes") from error
+    return bytes(body)

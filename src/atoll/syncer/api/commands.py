@@ -1,0 +1,125 @@
+"""What a client can ask of the syncer, in a form that doesn't depend on how the request came in.
+
+Each `Command` is one function with its method and path. HTTP requests (`authorize.py`) and letters
+(`mailbox.py`) both become a `Call`, go through the same `PassChecks`, and reach that function.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from atoll.protocol import WireError
+from atoll.protocol.constants import CONTROL, PROTOCOL, ROOT, check_protocol, is_order
+from atoll.protocol.passes import Pass, Role
+from atoll.syncer import Refusal
+from atoll.syncer.allowance import CHEAP_S, COSTLY_S, Allowance, Caller
+from atoll.syncer.context import Context
+
+
+@dataclass(frozen=True)
+class Call:
+    """A request. `match` has the parts of its path that the command's path leaves open."""
+
+    pass_: Pass
+    learner: str
+    """The learner that it claims to come from; empty if it names none."""
+    path: str
+    match: Mapping[str, str]
+    query: Mapping[str, str]
+    num_bytes: int | None
+    """The size of its body, if the sender gave it."""
+    receive: Callable[[], Awaitable[bytes]]
+
+    async def body(self, limit_bytes: int) -> bytes:
+        """Read the body. Raises Refusal if it is larger than the limit."""
+        if self.num_bytes is None:
+            raise Refusal(411, "length", "the Content-Length header is missing")
+        if self.num_bytes > limit_bytes:
+            text = f"{self.num_bytes} bytes is too large: the limit is {limit_bytes}"
+            raise Refusal(413, "size", text)
+        return await self.receive()
+
+
+class Result(NamedTuple):
+    """The answer to a command."""
+
+    status: int = 200
+    body: bytes = b""
+    content_type: str = "application/json"
+
+
+class Command(NamedTuple):
+    """`path` may leave parts open, such as `{fragment}`. `run` may raise Refusal or StoreError."""
+
+    method: str
+    path: str
+    run: Callable[[Call], Awaitable[Result]]
+
+
+class PassChecks:
+    """The checks for everybody whose pass is genuine. They raise Refusal."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def allowance(self, pass_: Pass) -> Allowance | None:
+        """The limits of a guest's pass. Other passes have none."""
+        if not pass_.is_guest:
+            return None
+        return self._context.allowances.setdefault(pass_.claim, Allowance(pass_))
+
+    async def admit(
+        self, pass_: Pass, learner: str, connection: Caller | None, price_s: float
+    ) -> None:
+        """Check that a pass is still valid for this learner, and let a guest wait for its turn."""
+        self._context.revocations.check(pass_, learner)
+        if allowance := self.allowance(pass_):
+            await allowance.admit(connection, price_s)
+            self._context.revocations.check(pass_, learner)
+
+    def permit(
+        self, pass_: Pass, method: str, path: str, match: Mapping[str, str], protocol: str | None
+    ) -> None:
+        """Check the protocol version and the run, and that the pass's role allows this."""
+        if not path.startswith("/atoll/"):
+            return
+        if path != ROOT and not path.startswith(f"{ROOT}/"):
+            text = (
+                f"this syncer speaks protocol {PROTOCOL} at {ROOT}: use the same version of Atoll"
+            )
+            raise Refusal(426, "protocol", text)
+        try:
+            check_protocol(protocol)
+        except WireError as error:
+            raise Refusal(426, error.code, error.sentence) from error
+        run = self._context.settings.run.run
+        if (asked := match.get("run", run)) != run:
+            raise Refusal(404, "run", f"this is run {run!r}, not {asked[:80]!r}")
+        only_looks = method == "GET" and not path.endswith(f"/{CONTROL}")
+        needed = Role.OPERATOR if is_order(path) else Role.OBSERVER if only_looks else Role.LEARNER
+        if not pass_.allows(needed):
+            raise Refusal(403, "role", _MAY_NOT[needed])
+
+    def refused(self, error: Refusal) -> Result:
+        """Count a refusal, and return its answer."""
+        self._context.counts.refuse(error.code)
+        return Result(
+            error.status, json.dumps({"code": error.code, "sentence": error.sentence}).encode()
+        )
+
+
+_MAY_NOT = {
+    Role.LEARNER: "this invite only allows watching",
+    Role.OPERATOR: (
+        "only the run's operator can do that: use the folder that `atoll init` created, or create "
+        "an operator's invite there with `atoll invite FOLDER NAME --role operator`"
+    ),
+}
+
+
+def price_of(match: Mapping[str, str]) -> float:
+    """What a guest pays for a request (`syncer/allowance.py`)."""
+    return CHEAP_S if "fragment" in match else COSTLY_S

@@ -1,0 +1,183 @@
+"""The control WebSocket: passes learners' messages to the driver, and sends news back.
+
+The first message has a deadline. If a message is invalid, or claims to be from another learner, the
+connection is closed with the reason, and the core never sees the message.
+
+A message mostly repeats the one before, so trusted learners' messages are compressed. Otherwise the
+reports of ten steps a second could fill a very thin link by themselves.
+
+Each connection has a bounded queue for news. A learner that doesn't read is disconnected, so it
+can't slow down the others. Everything here runs on the control thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+
+from aiohttp import WSMsgType, web
+
+from atoll.protocol import WireError
+from atoll.protocol.constants import CONTROL, LEARNER_FRAME_BYTES
+from atoll.protocol.passes import Pass
+from atoll.syncer import Refusal
+from atoll.syncer.allowance import CHEAP_S, Budget
+from atoll.syncer.api.accept import HEAD_BYTES
+from atoll.syncer.api.authorize import ALLOWANCE, PASS, handler_of
+from atoll.syncer.api.hearing import hear
+from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.link import GOING_AWAY, REFUSED, Link
+from atoll.threads import log_crash, start_task
+
+FRAME_HEAD_BYTES = 14
+"""The maximum size of a WebSocket frame header."""
+REASON_BYTES = 120
+"""The reason in a close frame is limited to 123 bytes."""
+
+
+class SocketLink(Link):
+    """One WebSocket."""
+
+    def __init__(
+        self,
+        socket: web.WebSocketResponse,
+        transport: asyncio.Transport | None,
+        queue_bytes: int,
+        pass_: Pass,
+    ) -> None:
+        super().__init__(pass_)
+        self.socket = socket
+        self._transport = transport
+        self._queue_bytes = queue_bytes
+        self._queue: deque[str] = deque()
+        self._waiting_bytes = 0
+        self._wake = asyncio.Event()
+        self._closing: tuple[int, str] | None = None
+
+    @property
+    def closing(self) -> bool:
+        """No more messages will be sent."""
+        return self._closing is not None
+
+    def send(self, frame: str) -> None:
+        """Queue a message."""
+        if self.closing:
+            return
+        self._waiting_bytes += len(frame)
+        if self._waiting_bytes <= self._queue_bytes:
+            self._queue.append(frame)
+            self._wake.set()
+            return
+        self._closing = (REFUSED, "too slow")
+        self.why = f"it left {self._waiting_bytes} bytes of messages unread"
+        if self._transport is not None:  # a learner that doesn't read wouldn't see the reason
+            self._transport.abort()
+
+    def close(self, code: int, reason: str) -> None:
+        """Send what is queued, then close with this reason."""
+        if not self.closing:
+            self._closing, self.why = (code, reason), reason
+            self._wake.set()
+
+    async def write(self) -> None:
+        """Send messages until the link closes. Runs as its own task."""
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._queue:
+                frame = self._queue.popleft()
+                await self.socket.send_str(frame)
+                self._waiting_bytes -= len(frame)
+            if self._closing is not None:
+                code, reason = self._closing
+                text = reason.encode()[:REASON_BYTES].decode(errors="ignore")  # whole characters
+                await self.socket.close(code=code, message=text.encode())
+                return
+
+    def write_failed(self, error: Exception) -> None:
+        """End the connection, or the learner would keep one on which it never hears anything."""
+        if not isinstance(error, ConnectionError):
+            log_crash(error)
+        if self._transport is not None:
+            self._transport.abort()
+
+
+class ControlSocket:
+    """Handles control connections."""
+
+    def __init__(self, driver: SyncerDriver) -> None:
+        self._driver = driver
+        self._control = driver.context.control
+        self._service = driver.context.settings.service
+        self._silence_s = driver.context.settings.protocol.silence_s
+
+    def routes(self, root: str) -> list[web.RouteDef]:
+        return [web.get(f"{root}/{CONTROL}", self.control, allow_head=False)]
+
+    async def control(self, request: web.Request) -> web.StreamResponse:
+        """Serve one control connection until it closes."""
+        self._driver.open_run()  # or raise Refusal
+        socket = web.WebSocketResponse(
+            max_msg_size=LEARNER_FRAME_BYTES,
+            compress=ALLOWANCE not in request,  # a guest's limits count the bytes that it sends
+            autoping=False,
+            heartbeat=3 * self._silence_s,
+        )
+        try:
+            await socket.prepare(request)
+        except ValueError as error:  # aiohttp expects ASCII
+            raise Refusal(400, "malformed", "the handshake's key is not ASCII") from error
+        link = SocketLink(socket, request.transport, self._service.queue_bytes, request[PASS])
+        writer = start_task(link.write(), on_crash=link.write_failed)
+        why = "the connection was lost"
+        try:
+            why = await self._read(link, request)
+        finally:
+            self._control.ask(self._driver.gone, link, why)
+            # Send what is queued, but don't wait long for a learner that doesn't read.
+            with suppress(TimeoutError, ConnectionError):
+                link.close(GOING_AWAY, why)
+                await asyncio.wait_for(writer, 1.0)
+        return socket
+
+    async def _read(self, link: SocketLink, request: web.Request) -> str:
+        """Read messages until the connection ends. Returns the reason."""
+        socket, handler, is_guest = link.socket, handler_of(request), ALLOWANCE in request
+        budget = request[ALLOWANCE].messages if is_guest else Budget()
+        if is_guest:
+            handler.make_room(LEARNER_FRAME_BYTES + HEAD_BYTES)
+        hello_by_s: float | None = self._control.loop.time() + self._service.hello_s
+        while True:
+            try:
+                async with asyncio.timeout_at(hello_by_s):
+                    frame = await socket.receive()
+            except TimeoutError:
+                text = f"no message within {self._service.hello_s:g} s"
+                return self._refuse(link, "hello", text)
+            if is_guest and frame.type in (WSMsgType.TEXT, WSMsgType.PING, WSMsgType.PONG):
+                # Only complete messages earn more room, so an endless run of empty frames stalls.
+                num_bytes = len(frame.data.encode() if frame.type is WSMsgType.TEXT else frame.data)
+                room = handler.room + num_bytes + FRAME_HEAD_BYTES
+                handler.make_room(min(room, LEARNER_FRAME_BYTES + HEAD_BYTES))
+            if frame.type in (WSMsgType.PING, WSMsgType.PONG):  # aiohttp would answer without limit
+                if frame.type is WSMsgType.PING:
+                    await socket.pong(frame.data)
+                await budget.spend(CHEAP_S)
+                continue
+            if frame.type is not WSMsgType.TEXT:
+                if frame.type is WSMsgType.BINARY:
+                    return self._refuse(link, "malformed", "control messages have to be text")
+                return f"the connection was {'closed' if socket.close_code == 1000 else 'lost'}"
+            if link.closing:
+                return link.why
+            try:
+                await hear(self._driver, link, frame.data, budget)
+            except WireError as error:
+                return self._refuse(link, error.code, error.sentence)
+            hello_by_s = None
+
+    def _refuse(self, link: Link, code: str, sentence: str) -> str:
+        self._driver.context.counts.refuse(code)
+        link.close(REFUSED, f"{code}: {sentence}")
+        return f"{code}: {sentence}"

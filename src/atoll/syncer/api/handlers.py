@@ -1,0 +1,356 @@
+"""The commands for everything but fragments: status, settings, layout, the operator's orders.
+
+The first trusted learner's layout becomes the run's, once it is on disk, and so do its model files.
+Later ones are compared with them. A guest never describes the model: it waits for a trusted site.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+
+import msgspec
+from aiohttp import web
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+
+from atoll.core.ids import is_name
+from atoll.core.reasons import Reason
+from atoll.core.syncer.causes import ANOTHER_MODEL
+from atoll.observe.metrics import StatusCollector
+from atoll.observe.page import document as page_document
+from atoll.observe.page.history import History
+from atoll.observe.status import Status
+from atoll.protocol import WireError
+from atoll.protocol.constants import (
+    DONE,
+    EVALUATION,
+    FINAL_LOSS,
+    HISTORY,
+    LAYOUT,
+    LAYOUT_BYTES,
+    MODEL_FILES,
+    RETIRE,
+    REVOKE,
+    SETTINGS,
+    STATUS,
+    STOP,
+)
+from atoll.protocol.limits import LARGEST
+from atoll.protocol.model_files import MODEL_FILES_BYTES
+from atoll.protocol.passes import ANYBODY
+from atoll.store import StoreError
+from atoll.syncer import Refusal
+from atoll.syncer.api.authorize import HEALTH, PAGE
+from atoll.syncer.api.commands import Call, Command, Result
+from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.model_files import SavedFiles
+from atoll.syncer.recovery import layout_refusal
+from atoll.syncer.status import status_of
+from atoll.tensors import Layout, Piece, TensorSpec, first_difference
+
+NEWEST_EVENTS = 50
+LOOK_S = 0.1
+LARGE_BODIES = 4
+"""How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed.
+Guests only get half of these places, or they could keep the first site from sending its files."""
+USUAL_S, PENALTY = 0.5, 10
+"""If a large body takes more than `USUAL_S` of CPU time, its sender has to wait `PENALTY` times the
+excess before it may send another."""
+SMALL_BYTES = 1 << 16
+LOOKS = 100
+"""A request for the history polls this many times for updates before giving up."""
+
+
+class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A layout in JSON. Decoding checks the types; `Layout` checks the rest."""
+
+    strategy: str
+    tensors: list[TensorSpec]
+    fragments: list[list[Piece]]
+    frozen: dict[str, str]
+    tile_numel: int
+
+
+class Handlers:
+    """The handlers for everything but fragments."""
+
+    def __init__(self, driver: SyncerDriver, history: History) -> None:
+        self._driver = driver
+        self._history = history
+        self._context = driver.context
+        self._work = driver.context.workers.work
+        self._control = driver.context.control
+        self._files = SavedFiles(driver.context.log.blobs)
+        self._layout_lock = threading.Lock()
+        self._looking: Future[Status] | None = None
+        self._next_s: dict[tuple[str, str], float] = {}
+        """By path and sender: when the next large body is allowed; infinite during an upload."""
+
+    def routes(self) -> list[web.RouteDef]:
+        """What only browsers and monitors ask for."""
+        return [
+            web.get(HEALTH, self.health),
+            web.get("/metrics", self.metrics),
+            web.get(PAGE, self.page),
+        ]
+
+    def commands(self, root: str) -> list[Command]:
+        """What can also be asked in a letter."""
+        return [
+            Command("GET", STATUS, self.status),
+            Command("GET", HISTORY, self.history),
+            Command("GET", f"{root}/{SETTINGS}", self.settings),
+            Command("GET", f"{root}/{LAYOUT}", self.get_layout),
+            Command("PUT", f"{root}/{LAYOUT}", self.put_layout),
+            Command("GET", f"{root}/{MODEL_FILES}", self.get_model_files),
+            Command("PUT", f"{root}/{MODEL_FILES}", self.put_model_files),
+            Command("POST", f"{root}/{STOP}", self.stop),
+            Command("POST", f"{root}/{RETIRE}", self.retire),
+            Command("POST", f"{root}/{REVOKE}", self.revoke),
+            Command("POST", f"{root}/{EVALUATION}", self.evaluation),
+            Command("PUT", f"{root}/{FINAL_LOSS}", self.expect_final_loss),
+            Command("POST", f"{root}/{FINAL_LOSS}", self.final_loss),
+            Command("POST", f"{root}/{DONE}", self.done),
+        ]
+
+    async def health(self, _: web.Request) -> web.Response:
+        """Whether the process is working."""
+        await self._control.answer(lambda: None)
+        response = web.json_response({"ok": True})
+        response.force_close()  # no pass is needed here, so don't keep the connection open
+        return response
+
+    async def status(self, _: Call) -> Result:
+        """The run's status as JSON."""
+        plain = await self._status() | {"events": self._history.past.events[-NEWEST_EVENTS:]}
+        return Result(body=msgspec.json.encode(plain))
+
+    async def _status(self) -> Status:
+        """The status. Concurrent requests share a result, so that they don't delay decisions."""
+        if self._looking is None or self._looking.done():
+            self._looking = self._control.ask(status_of, self._driver)
+        return await asyncio.shield(asyncio.wrap_future(self._looking))
+
+    async def page(self, _: web.Request) -> web.Response:
+        """The run's page. It fetches its data from `history`."""
+        document = page_document()
+        response = web.Response(text=document.html, content_type="text/html")
+        response.headers["Content-Security-Policy"] = document.policy
+        response.headers["X-Content-Type-Options"] = "nosniff"
+        response.headers["Referrer-Policy"] = "no-referrer"
+        response.headers["Cache-Control"] = "no-cache"
+        response.force_close()  # same reason as in `health`
+        return response
+
+    async def history(self, call: Call) -> Result:
+        """The history since `?after=`. If there is nothing new, this waits up to ten seconds."""
+        after = _number(call, "after")
+        for _ in range(LOOKS):
+            if self._history.past.at > after:
+                break
+            await asyncio.sleep(LOOK_S)
+        body = msgspec.json.encode(self._history.since(after))
+        return Result(body=body)
+
+    async def metrics(self, _: web.Request) -> web.Response:
+        """The status for Prometheus."""
+        body = await self._work(generate_latest, StatusCollector(await self._status()))
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    async def settings(self, _: Call) -> Result:
+        """The settings that learners need."""
+        run, log = self._driver.run, self._context.log
+        layout = run.parameters.fingerprint if run else ""
+        settings = run.parameters.settings if run else self._context.settings
+        plain = settings.for_learners(log.epoch, layout)
+        plain["conventions"] = (await self._work(self._files.read))[1]
+        return Result(body=msgspec.json.encode(plain))
+
+    async def stop(self, _: Call) -> Result:
+        """End the run now, after its last rounds."""
+        await self._control.answer(self._driver.stop_asked, "stopped by the operator")
+        return Result(202)
+
+    async def retire(self, call: Call) -> Result:
+        """Stop expecting the site `?learner=` to come back."""
+        await self._control.answer(self._driver.retire_asked, call.query.get("learner", ""))
+        return Result(202)
+
+    async def revoke(self, call: Call) -> Result:
+        """Remove the learner `?name=`. Revoke passes issued up to now, or `?issued=` if later."""
+        name, issued_ms = call.query.get("name", ""), _number(call, "issued")
+        issued_ms = int(min(LARGEST, max(0, issued_ms)))
+        saved = await self._control.answer(self._driver.revoke_asked, name, issued_ms)
+        try:
+            await self._work(self._context.log.wait_for, saved)
+        except Refusal as why:
+            text = (
+                f"{name} is locked out, but the revocation isn't saved yet, so a restart would "
+                "undo it"
+            )
+            raise Refusal(409, "disk", f"{text}: {why.sentence}") from None
+        return Result(202)
+
+    async def evaluation(self, call: Call) -> Result:
+        """Record the held-out `?loss=` of the merged model, for the run's page."""
+        loss, pass_ = _number(call, "loss"), call.pass_
+        if pass_.is_guest:
+            text = "a guest can't report a held-out loss: use run.invite"
+            raise Refusal(403, "role", text)
+        best, best_at = self._history.best_held_out()
+        self._history.held_out = loss
+        await self._control.answer(self._driver.held_out_measured, loss, best, best_at)
+        return Result(202)
+
+    async def expect_final_loss(self, call: Call) -> Result:
+        """`?site=` may evaluate the final model, so don't exit as soon as the run has ended."""
+        self._history.expect(_trusted_site(call))
+        return Result(202)
+
+    async def final_loss(self, call: Call) -> Result:
+        """`?site=` is done. Its `?loss=` on the final model, if it has one, goes on the page."""
+        loss = _number(call, "loss") if "loss" in call.query else None
+        self._history.finish(_trusted_site(call), loss)
+        return Result(202)
+
+    async def done(self, call: Call) -> Result:
+        """The command of `?site=` has finished. End the run if nobody else will train."""
+        self._history.finish(_trusted_site(call), None)
+        await self._control.answer(self._driver.stop_if_deserted)
+        return Result(202)
+
+    # ------------------------------------------------------------ layout
+
+    async def get_layout(self, _: Call) -> Result:
+        """The run's layout; 404 until a learner has sent it."""
+        run = self._driver.run
+        if run is None:
+            raise Refusal(404, "no_layout", "no learner has sent the layout yet: PUT it")
+        return Result(body=run.parameters.layout_json)
+
+    async def put_layout(self, call: Call) -> Result:
+        """201: it is now the run's layout; 200: it already was; 409: the run's layout differs."""
+        run, num_bytes = self._driver.run, call.num_bytes or 0
+        if run is None and call.pass_.is_guest:
+            text = "a guest can only join after a trusted site, which brings the model"
+            raise Refusal(503, "guest_first", text, 1)
+        if run is not None and num_bytes > 2 * len(run.parameters.layout_json) + SMALL_BYTES:
+            # Reading it could take a minute.
+            text = "its model has far more tensors than the run's"
+            await self._blame(call, text)
+            raise Refusal(409, "layout", text)
+        is_new = await self._take_model(call, LAYOUT_BYTES, self._take_layout)
+        return Result(201 if is_new else 200)
+
+    def _take_layout(self, raw: bytes) -> bool:
+        """On a worker: save a layout, or compare it with the run's. Returns whether it is new."""
+        layout = _layout_in(raw)
+        with self._layout_lock:
+            log = self._context.log
+            if self._driver.run is None:
+                log.catch_up()
+            run = self._driver.run
+            if run is not None:
+                ours = run.parameters.layout
+                difference = first_difference(layout.beside(ours), ours, ("its model", "the run"))
+                if difference is not None:
+                    raise Refusal(409, "layout", f"its model doesn't match the run: {difference}")
+                return False
+            if wrong := layout_refusal(self._context.settings, layout):
+                raise Refusal(409, "layout", wrong)
+            log.wait_for(self._driver.lay_out_now(layout))
+            return True
+
+    # ------------------------------------------------------------ the model's files
+
+    async def get_model_files(self, _: Call) -> Result:
+        """The files that are exported next to the weights."""
+        body = (await self._work(self._files.read))[0]
+        return Result(body=body)
+
+    async def put_model_files(self, call: Call) -> Result:
+        """201: saved; 200: the run already has some; 409: they conflict with those."""
+        if call.pass_.is_guest:
+            # Its files are never saved, only compared with ours. Skip that if they are much larger,
+            # since 64 MB stalls the syncer for seconds.
+            ours, conventions = await self._work(self._files.read)
+            if conventions is None or (call.num_bytes or 0) > 2 * len(ours) + SMALL_BYTES:
+                return Result(200)
+        try:
+            is_new = await self._take_model(call, MODEL_FILES_BYTES, self._files.save)
+        except WireError as error:
+            raise Refusal(422, error.code, error.sentence) from error
+        except StoreError as error:
+            raise Refusal(507, "disk", f"can't save the model's files: {error}", 5) from error
+        return Result(201 if is_new else 200)
+
+    async def _take_model(
+        self, call: Call, limit_bytes: int, take: Callable[[bytes], bool]
+    ) -> bool:
+        """Read a large body, and pass it to `take` on a worker.
+
+        Each sender may only send one at a time, and has to pause after one that was slow to
+        process. If `take` finds that the learner's model doesn't match the run, the status shows
+        that.
+        """
+        name, pass_, took_s = call.learner, call.pass_, 0.0
+        who = (call.path, name if pass_.name == ANYBODY else pass_.name)
+        now_s = time.monotonic()
+        self._next_s = {each: at_s for each, at_s in self._next_s.items() if at_s > now_s}
+        num_arriving = [*self._next_s.values()].count(math.inf)
+        num_places = LARGE_BODIES // 2 if pass_.is_guest else LARGE_BODIES
+        if who in self._next_s or num_arriving >= num_places:
+            raise Refusal(503, "busy", "too many large uploads at once: try again", 1)
+        self._next_s[who] = math.inf
+
+        def take_and_time(raw: bytes) -> bool:
+            nonlocal took_s
+            began_s = time.thread_time()  # CPU time only: waiting isn't the sender's fault
+            try:
+                return take(raw)
+            finally:
+                took_s = time.thread_time() - began_s
+
+        try:
+            return await self._work(take_and_time, await call.body(limit_bytes))
+        except Refusal as refused:
+            if refused.status == 409:
+                await self._blame(call, refused.sentence)
+            raise
+        finally:
+            self._next_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - USUAL_S)
+
+    async def _blame(self, call: Call, why: str) -> None:
+        if call.pass_.admits(name := call.learner):
+            await self._control.answer(self._driver.blame, name, Reason(ANOTHER_MODEL, why))
+
+
+def _trusted_site(call: Call) -> str:
+    """The `?site=`, if the pass is for that site and isn't a guest's."""
+    name = call.query.get("site", "")
+    if call.pass_.is_guest or not is_name(name) or not call.pass_.admits(name):
+        raise Refusal(403, "role", "only a trusted site can report how it has finished")
+    return name
+
+
+def _number(call: Call, name: str) -> float:
+    """A number in the query; 0 if it is missing."""
+    try:
+        number = float(call.query.get(name, "0"))
+    except ValueError:
+        number = math.nan
+    if not math.isfinite(number):
+        raise Refusal(422, "malformed", f"?{name}= needs a number")
+    return number
+
+
+def _layout_in(raw: bytes) -> Layout:
+    try:
+        msgspec.json.decode(raw, type=_LayoutBody)
+        return Layout.from_dict(msgspec.json.decode(raw))
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise Refusal(422, "malformed", f"not a layout: {error}") from error

@@ -1,0 +1,436 @@
+"""The syncer's end of the mailbox: reads letters from the run's store, and writes replies.
+
+It lists `in/` twice a second, reads each process's newest letter, and deletes them all. A letter's
+control message goes to the driver, and its commands go to the functions that also answer over HTTP
+(`commands.py`). All that it keeps about a process (`_Sender`) may be lost: the next letter has it.
+
+**A bad file hurts only its writer.** A guest can put anything into its folder, even after its
+invite was revoked. So each folder has its own small share of the listing, the threads and the
+memory (`_Folder`), no folder waits for another, and all that is listed is deleted, readable or not.
+
+Everything here runs on the control thread, except for the calls to the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+from urllib.parse import parse_qsl
+
+from atoll.core.syncer.state import LOST_LINK
+from atoll.protocol import WireError
+from atoll.protocol.constants import CONTROL, ROOT, is_order
+from atoll.protocol.letters import (
+    ALIVE_S,
+    IN,
+    LONGEST_BYTES,
+    OLD_TICKET,
+    TO,
+    Answered,
+    Asked,
+    Letter,
+    Postbox,
+    Reply,
+    claim_in,
+    folder_of,
+    open_letter,
+    postbox_in,
+    seal,
+)
+from atoll.protocol.passes import Pass, Secret, claimed
+from atoll.store import StoreError
+from atoll.store.listing import PAGE, by_folder
+from atoll.syncer import Refusal
+from atoll.syncer.allowance import COSTLY_S, Budget
+from atoll.syncer.api.commands import Call, Command, PassChecks, Result, price_of
+from atoll.syncer.api.hearing import hear
+from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.link import GOING_AWAY, Link
+from atoll.threads import OnCrash, log_crash, start_task, thread_pool
+
+SILENT_S = 30.0
+"""A process that waits for no answer, and hasn't written for this long, is forgotten."""
+SWEEP_S = 60.0
+RETRY_S = 1.0
+LOG_AGAIN_S = 600.0
+MAX_THREADS, FOLDER_THREADS = 256, 8
+OWN = "/"
+"""In place of a folder's name, for the threads that list and sweep."""
+SMALL_BYTES = 1 << 18
+"""A folder may have only one larger letter or reply in memory."""
+MAX_UNREAD = 200
+"""A process gets no more replies while it has this many unread."""
+
+log = logging.getLogger("atoll.syncer")
+T = TypeVar("T")
+
+
+@dataclass
+class _Folder:
+    """What all holders of one invite share."""
+
+    threads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FOLDER_THREADS))
+    large: asyncio.Lock = field(default_factory=asyncio.Lock)
+    reading: set[Postbox | None] = field(default_factory=set)
+    """The postboxes whose letters are being read. None stands for files that aren't letters."""
+
+
+class SyncerMailbox:
+    """Call `open` and `close` on the control thread."""
+
+    def __init__(
+        self,
+        driver: SyncerDriver,
+        secret: Secret,
+        commands: Sequence[Command],
+        on_fatal: Callable[[Exception], None],
+    ) -> None:
+        self.driver, self.checks = driver, PassChecks(driver.context)
+        self.store = driver.context.log.blobs
+        self.senders: dict[Postbox, _Sender] = {}
+        self.folders = defaultdict[str, _Folder](_Folder)
+        self._secret, self._on_fatal = secret, on_fatal
+        self._commands = [
+            (re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", each.path)), each) for each in commands
+        ]
+        self._pool = thread_pool("mailbox", MAX_THREADS)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._log_again_s: dict[str, float] = {}
+
+    def open(self) -> None:
+        """Start reading letters."""
+        for loop in (self._poll(), self._sweep()):
+            self.start(loop, on_crash=self._on_fatal)  # a syncer that is deaf must not look alive
+
+    async def close(self) -> None:
+        """Stop. Letters that arrive from now on are for the next syncer."""
+        while self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(self._tasks)
+        await asyncio.to_thread(self._pool.shutdown)
+
+    def start(
+        self, work: Coroutine[Any, Any, None], on_crash: OnCrash = log_crash
+    ) -> asyncio.Task[None]:
+        """Run a task until it ends or the mailbox closes.
+
+        A crash over one sender's letter is only logged. The letter stays in the store, so it would
+        stop every later syncer too.
+        """
+        task = start_task(work, on_crash=on_crash)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def in_thread(self, folder: str, function: Callable[..., T], *args: object) -> T:
+        """Use the store, in one of this folder's threads."""
+        async with self.folders[folder].threads:
+            return await asyncio.wrap_future(self._pool.submit(function, *args))
+
+    @contextmanager
+    def surviving(self, action: str) -> Iterator[None]:
+        """Log the store's errors instead of raising them."""
+        try:
+            yield
+        except StoreError as error:
+            self._warn(f"can't {action}: {error}")
+
+    def _warn(self, text: str) -> None:
+        now_s = time.monotonic()
+        self._log_again_s = {each: at_s for each, at_s in self._log_again_s.items() if at_s > now_s}
+        if text not in self._log_again_s and len(self._log_again_s) < 100:
+            self._log_again_s[text] = now_s + LOG_AGAIN_S
+            log.warning("%s", text)
+
+    # ------------------------------------------------------------ letters
+
+    async def _poll(self) -> None:
+        while True:
+            with self.surviving("read the learners' messages"):
+                listing = await self.in_thread(OWN, by_folder, self.store, IN)
+                for folder, names in listing.items():
+                    self._start_reading(folder, names)
+            await asyncio.sleep(self.store.look_s)
+
+    def _start_reading(self, folder: str, names: list[str]) -> None:
+        by_place = defaultdict[Postbox | None, list[tuple[int, str]]](list)
+        for name in names:
+            place, number = postbox_in(name) or (None, 0)
+            by_place[place].append((number, name))
+        reading = self.folders[folder].reading
+        for place, letters in by_place.items():
+            if place not in reading and len(reading) < PAGE:
+                reading.add(place)
+                self.start(self._read_newest(folder, place, letters))
+
+    async def _read_newest(
+        self, folder: str, place: Postbox | None, letters: list[tuple[int, str]]
+    ) -> None:
+        """Handle the newest of a process's letters, and delete them all."""
+        try:
+            with self.surviving(f"read a message in {IN}/{folder}"):
+                if place is not None:
+                    await self._read(place, *max(letters))
+        except Exception:  # the edge of a request: a bug must not keep the letter in the store
+            log.exception("can't handle a message in %s/%s", IN, folder)
+        names = [name for _, name in letters]
+        if place is not None and (sender := self.senders.get(place)):
+            names += sender.read_replies()
+        with self.surviving(f"delete messages in {IN}/{folder}"):
+            await self.in_thread(folder, self.store.delete, names)
+        self.folders[folder].reading.remove(place)
+
+    async def _read(self, place: Postbox, number: int, name: str) -> None:
+        body = await self.in_thread(place.folder, self.store.get, name, SMALL_BYTES)
+        is_large = body == b""
+        async with self.folders[place.folder].large if is_large else nullcontext():
+            if is_large:
+                body = await self.in_thread(place.folder, self.store.get, name, LONGEST_BYTES)
+            if body is None:  # the listing is older than the last deletion
+                return
+            pass_, sender = claimed(claim_in(body), self._secret), self.senders.get(place)
+            letter = None
+            # One pass per postbox, or a sender's commands would run with another's rights.
+            if pass_ and folder_of(pass_) == place.folder and (not sender or sender.pass_ == pass_):
+                letter = await self.in_thread(place.folder, open_letter, pass_, name, body, Letter)
+            if pass_ is None or letter is None:
+                self._warn(
+                    f"ignored a message in {IN}/{place.folder}: it is damaged, or isn't signed "
+                    "with that invite to this run"
+                )
+                return
+            sender = self.senders.get(place) or _Sender(self, place, pass_)
+            await sender.take(number, letter)
+            if is_large:  # its commands keep it in memory
+                await sender.commands_done()
+
+    def command_for(self, method: str, path: str) -> tuple[Command | None, dict[str, str]]:
+        """The command with this method and path, and the parts that its path leaves open."""
+        for pattern, command in self._commands:
+            if command.method == method and (found := pattern.fullmatch(path)):
+                return command, found.groupdict()
+        return None, {}
+
+    async def _sweep(self) -> None:
+        """Delete the replies to forgotten processes. They get one more period to read them."""
+        before: set[str] = set()
+        while True:
+            with self.surviving("delete old replies"):
+                names = await self.in_thread(OWN, self.store.names, TO)
+                left = {n for n in names if (postbox_in(n) or [None])[0] not in self.senders}
+                await self.in_thread(OWN, self.store.delete, before & left)
+                before = left
+            await asyncio.sleep(SWEEP_S)
+
+
+class _LetterLink(Link):
+    """The driver's link to a process that writes letters. After `close`, the process's next
+    message opens a new one.
+    """
+
+    def __init__(self, sender: _Sender, driver: SyncerDriver) -> None:
+        super().__init__(sender.pass_)
+        self._sender, self._driver = sender, driver
+
+    def send(self, frame: str) -> None:
+        """See `Link`. News is cumulative, so it replaces any that wasn't written yet."""
+        if not self.why:
+            self._sender.frame = frame
+            self._sender.has_news.set()
+
+    def close(self, code: int, reason: str) -> None:
+        """See `Link`."""
+        if not self.why:
+            self.why = reason
+            self._driver.context.control.ask(self._driver.gone, self, reason)
+
+
+class _Sender:
+    """One process that writes letters. For a guest, it counts as a connection (`Allowance`)."""
+
+    def __init__(self, mailbox: SyncerMailbox, place: Postbox, pass_: Pass) -> None:
+        self.pass_ = pass_
+        self._mailbox, self._checks, self._place = mailbox, mailbox.checks, place
+        self._ticket = secrets.token_hex(16)
+        self._link: _LetterLink | None = None
+        self._seen_s = time.monotonic()
+        self._last_letter = -1
+        self._open: set[int] = set()
+        """The commands in its newest letter that are running or answered, by number."""
+        self._running: set[asyncio.Task[None]] = set()
+
+        # What the next reply will say.
+        self.frame = ""
+        self._answers: dict[int, Answered] = {}
+        self._refused: Answered | None = None
+        self.has_news = asyncio.Event()
+        self._written = self._heard = self._deleted = 0
+        """The numbers of the last reply that was written, read, and deleted."""
+        self._writing = mailbox.start(self._write_replies())
+        mailbox.senders[place] = self
+
+    def is_closing(self) -> bool:
+        """Whether this process was forgotten."""
+        return self._mailbox.senders.get(self._place) is not self
+
+    def abort(self, why: str = LOST_LINK) -> None:
+        """Forget this process, and with it the ticket for its orders."""
+        if not self.is_closing():
+            del self._mailbox.senders[self._place]
+        self._writing.cancel()
+        if self._link is not None:
+            self._link.close(GOING_AWAY, why)
+
+    # ------------------------------------------------------------ letters in
+
+    async def take(self, number: int, letter: Letter) -> None:
+        """Do what a letter asks for, unless an earlier letter asked for it already."""
+        if number <= self._last_letter:
+            return
+        is_first, self._last_letter, self._seen_s = self._last_letter < 0, number, time.monotonic()
+        self._heard = max(self._heard, letter.heard)
+        self._written = max(self._written, self._heard)
+        if not letter.frame and not letter.is_last:
+            # It may be waiting for a reply that got lost. Those that exist will be skipped.
+            self._written = self._heard
+            if not letter.asked or any(is_order(e.path) and not e.ticket for e in letter.asked):
+                self.has_news.set()
+        started, self._open = self._open, set()
+        for asked in letter.asked:
+            if asked.number not in self._open and (asked.ticket or not is_order(asked.path)):
+                self._open.add(asked.number)
+                if asked.number not in started:
+                    task = self._mailbox.start(self._answer(asked, letter.protocol))
+                    self._running.add(task)
+                    task.add_done_callback(self._running.discard)
+        self._answers = {n: each for n, each in self._answers.items() if n in self._open}
+        try:
+            if letter.frame:
+                await self._hear(letter)
+            elif is_first and not letter.asked:
+                await self._checks.admit(self.pass_, self._place.learner, self, COSTLY_S)
+        except Refusal as error:
+            self._refused = Answered(0, *self._checks.refused(error)[:2])
+            self.has_news.set()
+        if letter.is_last:
+            self.abort("the connection was closed")
+
+    async def _hear(self, letter: Letter) -> None:
+        """Pass a control message to the driver, with the checks of a control connection."""
+        driver, allowance = self._mailbox.driver, self._checks.allowance(self.pass_)
+        if self._link is None or self._link.why:
+            await self._checks.admit(self.pass_, self._place.learner, self, COSTLY_S)
+            self._checks.permit(self.pass_, "GET", f"{ROOT}/{CONTROL}", {}, str(letter.protocol))
+            driver.open_run()  # or raise Refusal
+            if self.is_closing():
+                return
+            self._link = _LetterLink(self, driver)
+        try:
+            await hear(
+                driver, self._link, letter.frame, allowance.messages if allowance else Budget()
+            )
+        except WireError as error:
+            raise Refusal(422, error.code, error.sentence) from error
+
+    async def _answer(self, asked: Asked, protocol: int) -> None:
+        try:
+            result = await self._run(asked, protocol)
+        except Refusal as error:
+            result = self._checks.refused(error)
+        except StoreError as error:
+            result = self._checks.refused(Refusal(503, "store", str(error)))
+        except Exception:  # the edge of a request: like the HTTP server, answer 500 and go on
+            log.exception("a command in a letter failed")
+            result = Result(500)
+        if asked.number in self._open:
+            self._answers[asked.number] = Answered(asked.number, result.status, result.body)
+            self.has_news.set()
+
+    async def _run(self, asked: Asked, protocol: int) -> Result:
+        path, _, query = asked.path.partition("?")
+        command, match = self._mailbox.command_for(asked.method, path)
+        await self._checks.admit(self.pass_, self._place.learner, self, price_of(match))
+        self._checks.permit(self.pass_, asked.method, path, match, str(protocol))
+        if command is None:
+            raise Refusal(404, "unknown_path", f"there is no {asked.method} {path[:99]!r}")
+        if is_order(path) and asked.ticket != self._ticket:
+            text = (
+                "the syncer restarted or lost contact during this command, so it may not have been "
+                "carried out: check with `atoll watch`, and repeat it if necessary"
+            )
+            raise Refusal(409, OLD_TICKET, text)
+
+        async def receive() -> bytes:
+            return asked.body
+
+        which = (path, match, dict(parse_qsl(query)), len(asked.body), receive)
+        return await command.run(Call(self.pass_, self._place.learner, *which))
+
+    async def commands_done(self) -> None:
+        """Wait for the commands that are running."""
+        if self._running:
+            await asyncio.wait(self._running)
+
+    # ------------------------------------------------------------ replies out
+
+    def read_replies(self) -> list[str]:
+        """The replies that it has read since the last call. They can be deleted."""
+        first, self._deleted = max(self._deleted, self._heard - MAX_UNREAD), self._heard
+        return [self._place.reply(number + 1) for number in range(first, self._heard)]
+
+    async def _write_replies(self) -> None:
+        while self._running or time.monotonic() < self._seen_s + SILENT_S:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ALIVE_S):
+                    await self.has_news.wait()
+            if self.has_news.is_set() or self._running or (self._link and not self._link.why):
+                with self._mailbox.surviving("write to the learners"):
+                    if await self._write():
+                        continue
+                await asyncio.sleep(RETRY_S)
+        self.abort()
+
+    async def _write(self) -> bool:
+        """Write one reply. If that fails, its content stays for the next one."""
+        answers, num_bytes = list[Answered](), 0
+        for each in self._answers.values():
+            if num_bytes < SMALL_BYTES:
+                answers.append(each)
+                num_bytes += len(each.body)
+        reply = Reply(self._ticket, self.frame, tuple(answers), self._refused)
+        folder, store = self._place.folder, self._mailbox.store
+
+        def create(name: str) -> bool:
+            return store.create(name, seal(self.pass_, name, reply))
+
+        async with (
+            self._mailbox.folders[folder].large if num_bytes > SMALL_BYTES else nullcontext()
+        ):
+            # Skip names that are taken: they are unread replies, perhaps from the previous syncer.
+            is_written = False
+            while not is_written:
+                if (number := self._written + 1) > self._heard + MAX_UNREAD:
+                    return False
+                is_written = await self._mailbox.in_thread(
+                    folder, create, self._place.reply(number)
+                )
+                # A letter may have come in meanwhile. A name that it has read was only free again.
+                is_written = is_written and number > self._heard
+                if self._written == number - 1:
+                    self._written = number
+        for each in answers:
+            self._answers.pop(each.number, None)
+        self.frame = "" if self.frame is reply.frame else self.frame
+        self._refused = None if self._refused is reply.refused else self._refused
+        if not (self.frame or self._answers or self._refused):
+            self.has_news.clear()
+        return True

@@ -1,0 +1,119 @@
+"""Run files: those of the project are valid, and errors name their fix."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from atoll.core.settings import SettingsError
+from atoll.runs.run_file import (
+    dump,
+    parse,
+    read_run_file,
+    to_plain,
+)
+from atoll.runs.sites import LaunchTable, SiteTable
+from atoll.tensors.settings import OuterSettings
+
+ROOT = Path(__file__).resolve().parents[2]
+SMALL = {"run": {"run": "x", "budget_tokens": 100}}
+
+
+@pytest.mark.parametrize(
+    ("tables", "fix"),
+    [
+        ({"protcol": {}}, "did you mean 'protocol'"),
+        ({"protocol": {"guest_shar": 1}}, "did you mean 'guest_share'"),
+        ({"protocol": {"gamma": 0.5}}, "unknown setting 'gamma'"),
+        ({"protocol": 3}, "protocol = 3: this has to be a table"),
+        ({"train": {}}, "only `atoll demo` and `atoll chaos` read .train."),
+        ({"outer": {"ramp_merges": 3}}, "unknown setting"),
+        ({"recipe": ["paper"]}, "use default or paper"),
+        ({"run": {"fragment_sizes": [1]}}, "unknown setting 'fragment_sizes'"),
+        ({"seed": "one"}, "seed = 'one': set it to a whole number"),
+        ({"run": {"run": "my run", "budget_tokens": 1}}, "run name 'my run': use 1 to 64 letters"),
+        ({"run": {"run": "x", "budget_tokens": 1, "budget_steps": 1}}, "budget_steps = 1 are set"),
+        ({"protocol": {"K": 9}}, "set K to at most 3"),
+        ({"uplink": "int3"}, "bf16"),
+    ],
+)
+def test_a_mistake_names_its_fix(tables: dict[str, object], fix: str) -> None:
+    with pytest.raises(SettingsError, match=fix):
+        parse({**SMALL, **tables})
+
+
+def test_missing_settings_are_chosen_to_fit_the_others() -> None:
+    def chosen(**tables: object) -> tuple[int | str, OuterSettings]:
+        syncer = parse({**SMALL, **tables})
+        return syncer.protocol.first_H, syncer.merge.outer
+
+    assert chosen() == (6, OuterSettings(1.8, 0.8, 23, 95))
+    assert chosen(protocol={"P": 24}) == (16, OuterSettings(1.8, 0.8, 12, 78))
+    rounds = [parse({**SMALL, "protocol": {"M": count}}).protocol.H for count in (4, 5)]
+    assert rounds == [24, 12]
+    assert parse({**SMALL, "protocol": {"M": 8, "P": 24}}).protocol.H == 24
+    given = {"lr": 1.0}
+    assert chosen(outer=given, protocol={"first_H": 24}) == (24, OuterSettings(1.0, 0.8, 8, 63))
+    assert chosen(outer={"lr": "auto"}, merge={"rule": "auto"}) == chosen()
+    assert chosen(merge={"rule": "mean"}, protocol={"first_H": 24})[1] == OuterSettings(
+        0.7, 0.9, 30, 63
+    )
+
+
+def test_missing_run_file_names_the_fix(tmp_path: Path) -> None:
+    with pytest.raises(SettingsError, match="check the name"):
+        read_run_file(tmp_path / "none.toml")
+
+
+def test_written_toml_reads_back_equal() -> None:
+    table = {"a": 1, "b": [1.5, 2.0], "c": 'it\'s "so"', "d": {"e": True, "f": {"g": float("inf")}}}
+    assert tomllib.loads(dump(table)) == table
+    assert parse(to_plain(parse(SMALL))) == parse(SMALL)
+
+
+def test_written_toml_keeps_any_character() -> None:
+    table = {"path": "caf\u00e9 \U0001f41a \x7f\n.txt"}
+    assert tomllib.loads(dump(table)) == table
+
+
+def test_docs_list_all_settings_with_their_defaults() -> None:
+    heading, page = "", {}
+    for line in (ROOT / "docs/settings.md").read_text(encoding="utf-8").splitlines():
+        if line.startswith("#"):
+            heading = line.strip("#` []") + "."
+        elif line.startswith("| `"):
+            _, key, default, _ = line.split("|", maxsplit=3)
+            page[heading.replace("At the top.", "") + key.strip(" `")] = default.strip(" `")
+    known = dict(_flat(to_plain(parse(SMALL))))
+    for table, kind in (("launch", LaunchTable), ("site", SiteTable)):
+        for key, value in asdict(kind()).items():
+            known[f"{table}.{key}"] = list(value) if isinstance(value, tuple) else value
+    assert page.keys() == known.keys()
+    told = {key: tomllib.loads(f"x = {value}")["x"] for key, value in page.items() if value}
+    assert page.keys() - told.keys() == {"run.run", "run.budget_tokens", "site.name", "site.on"}
+    assert told == {key: known[key] for key in told}
+
+
+def _flat(tables: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in tables.items():
+        if value and isinstance(value, Mapping):
+            yield from _flat(value, f"{before}{key}.")
+        else:
+            yield before + key, list(value) if isinstance(value, tuple) else value
+
+
+def test_setting_in_the_wrong_table_is_pointed_to_the_right_one() -> None:
+    with pytest.raises(SettingsError, match=r"service.H belongs in \[protocol\]"):
+        parse({"run": {"run": "reef", "budget_steps": 1}, "service": {"H": 48}})
+
+
+def test_setting_of_an_older_version_is_ignored_with_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    settings = parse({"run": {"run": "reef"}, "protocol": {"receipt": "overwrite"}})
+    assert settings.protocol.receipt == "keep" and "is ignored" in caplog.text
