@@ -16,7 +16,6 @@ from atoll.core.learner import fragments as learner_fragments
 from atoll.core.learner import ledger
 from atoll.core.reasons import Reason
 from atoll.core.syncer import rounds, schedule, shares
-from atoll.core.syncer.contributions import ADMISSIBLE
 from atoll.simulator import syncer_node
 from swarm import (
     FIRST_WITH_FEWER_BITS,
@@ -98,7 +97,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 def admit_everything(patch: pytest.MonkeyPatch) -> None:
     """Accept repeated work, old lives and stale bases."""
-    patch.setattr(rounds, "refusal", lambda *_: ADMISSIBLE)
+    patch.setattr(rounds, "refusal", lambda *_: None)
 
 
 def ledger_off_by_one(patch: pytest.MonkeyPatch) -> None:

@@ -27,6 +27,8 @@ def of_hint(hint: Any) -> st.SearchStrategy[Any]:
         return st.lists(of_hint(args[0]), max_size=3)
     if origin is dict:
         return st.dictionaries(of_hint(args[0]), of_hint(args[1]), max_size=3)
+    if hasattr(hint, "_fields"):  # a NamedTuple
+        return st.builds(hint, *map(of_hint, get_type_hints(hint).values()))
     if is_dataclass(hint):
         return of_class(hint)
     return st.one_of(*map(of_hint, args))

@@ -22,3 +22,13 @@ def median(values: list[float]) -> float:
 def smooth(old: float, new: float) -> float:
     """An exponential moving average, initialised with the first value."""
     return new if old <= 0 else old + SMOOTHING * (new - old)
+
+
+def ceil_div(count: int, divisor: int) -> int:
+    """The quotient, rounded up. Unlike `math.ceil`, it is exact for any size."""
+    return -(-count // divisor)
+
+
+def round_up(count: int, unit: int) -> int:
+    """The next multiple of `unit`."""
+    return ceil_div(count, unit) * unit

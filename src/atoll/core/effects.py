@@ -47,7 +47,7 @@ class Send:
 @dataclass(frozen=True, slots=True)
 class Contribution:
     """A cut as part of a merge: its weight, and the factor its displacement is scaled by. `counts`
-    is the part of its steps that counts (see `shares.py`), which `scale` already includes.
+    is the part of its steps that counts (see `syncer/shares.py`). The `scale` includes it.
     """
 
     cut: Cut
@@ -149,7 +149,7 @@ class InstallOrder:
     `published`, so it is subtracted from the learner's own work. `scale` comes from `scale_of` (0
     if there is nothing to subtract). It ignores any scaling by `with_room_left`, which leaves room
     for late learners: their work fills that room when it arrives, so under "carry" the whole cut is
-    subtracted. Nor does it depend on shares (see `shares.py`).
+    subtracted. Nor does it depend on shares (`syncer/shares.py`).
     """
 
     fragment: int
@@ -277,7 +277,7 @@ Effect = SyncerEffect | LearnerEffect
 
 
 class Outbox:
-    """The effects of the current event, in order. All contributions of a core share one."""
+    """The effects of the current event, in order. All parts of a core share one."""
 
     def __init__(self) -> None:
         self.begin()

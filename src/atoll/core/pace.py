@@ -190,7 +190,9 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
     steps = math.ceil(min(LONGEST_PERIOD, HEADROOM * needed_s / timing.step_s))
     # A link that fits only without the headroom isn't waited for, but most of its work gets in.
     # That ends once it falls behind: it has no time to spare for catching up.
-    behind = [s for s in sites if s.round_s > round_s and s.backlog_s > HEADROOM * round_s]
+    behind = [
+        site for site in sites if site.round_s > round_s and site.backlog_s > HEADROOM * round_s
+    ]
     return Pace(
         steps,
         period_s=HEADROOM * needed_s,
@@ -221,12 +223,14 @@ def _leaving_few_rounds(waited_for: Sequence[SiteLink], timing: Timing, before: 
     longest_steps = max(timing.shortest_steps, timing.run_steps / FEWEST_ROUNDS)
     longest_s = longest_steps * timing.step_s / HEADROOM
     longest_s = max(longest_s, LEAST_TRANSFER_S * timing.num_fragments)
+    # A site that has been named stays so until it is clearly fast enough.
+    return_s = RETURN_SHARE * longest_s
     thin = [
         site
         for site in waited_for
-        if site.round_s > longest_s * (RETURN_SHARE if site.name in before.few_rounds else 1)
+        if site.round_s > (return_s if site.name in before.few_rounds else longest_s)
     ]
-    return _speeds(thin, RETURN_SHARE * longest_s, before.few_rounds)
+    return _speeds(thin, return_s, before.few_rounds)
 
 
 def _waited_for(sites: Sequence[SiteLink], round_s: float, size: float = 1.0) -> list[SiteLink]:
@@ -272,6 +276,7 @@ def _codings(
 
 
 def _needed_s(site: SiteLink) -> float:
+    """How long a round has to be for this site, with some time for its backlog."""
     return min(site.backlog_s, (1 + MAX_BACKLOG_ROUNDS) * site.round_s)
 
 
@@ -281,7 +286,9 @@ def _best_round_s(sites: Sequence[SiteLink], size: float, timing: Timing, before
     by_speed = sorted(sites, key=lambda site: site.round_s)
     needed_s = [size * site.round_s for site in by_speed[: timing.num_needed]]
     least_s = max(shortest_s, timing.least_s, *needed_s)
-    current_s = max((s.round_s for s in sites if s.name not in before.too_slow), default=0.0)
+    current_s = max(
+        (site.round_s for site in sites if site.name not in before.too_slow), default=0.0
+    )
     has_more_bits = size > timing.size_of(before.coding)  # then it isn't the current period
     best_s, best_worth, tokens_per_s = least_s, 0.0, 0.0
     for site in by_speed:
@@ -293,7 +300,8 @@ def _best_round_s(sites: Sequence[SiteLink], size: float, timing: Timing, before
         extra_steps = HEADROOM * max(least_s, extra_s) / timing.step_s
         worth = tokens_per_s * WORTH_PER_DOUBLING ** math.log2(round_s / shortest_s)
         worth /= 1 + extra_steps / timing.run_steps
-        if not has_more_bits and round_s == max(least_s, size * current_s):
+        is_current = not has_more_bits and round_s == max(least_s, size * current_s)
+        if is_current:
             worth *= STICKINESS
         if worth >= best_worth:
             best_s, best_worth = round_s, worth

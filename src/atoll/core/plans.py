@@ -53,7 +53,7 @@ class SitePlan:
 
     def to_record(self) -> dict[str, str]:
         """The fields for the log."""
-        return {f"plan_{each.name}": str(getattr(self, each.name)) for each in fields(self)}
+        return {f"plan_{field.name}": str(getattr(self, field.name)) for field in fields(self)}
 
     @classmethod
     def from_record(cls, record: Mapping[str, str]) -> SitePlan | None:
@@ -95,12 +95,13 @@ def length_of(plans: Iterable[SitePlan]) -> int:
 
 def difference(plans: Mapping[str, SitePlan]) -> str:
     """How some of these plans differ, as in "the length is 3 epochs at a, but 2 epochs at b"."""
-    found: dict[str, dict[str, str]] = {}
+    first_places: dict[str, dict[str, str]] = {}  # for each setting, where each value first appears
     for place, plan in plans.items():
-        for what, value in plan.settings().items():
-            found.setdefault(what, {}).setdefault(value, f"{value} {place}")
-    return "; ".join(
-        f"{what} is {', but '.join([*values.values()][:2])}"
-        for what, values in found.items()
-        if len(values) > 1
-    )
+        for setting, value in plan.settings().items():
+            first_places.setdefault(setting, {}).setdefault(value, place)
+    clauses = []
+    for setting, places in first_places.items():
+        if len(places) > 1:
+            one, other, *_ = (f"{value} {place}" for value, place in places.items())
+            clauses.append(f"{setting} is {one}, but {other}")
+    return "; ".join(clauses)

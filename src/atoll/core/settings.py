@@ -30,7 +30,7 @@ different value. Simulations, studies and tests do set these fields.
 
 def names_for_users(kind: Any) -> tuple[str, ...]:
     """The fields that a run file may set."""
-    return tuple(each.name for each in fields(kind) if not each.metadata)
+    return tuple(setting.name for setting in fields(kind) if setting.metadata != INTERNAL)
 
 
 Receipt = Literal["overwrite", "keep"]
@@ -52,6 +52,11 @@ MOST_FRAGMENTS = 24
 def usual_H(num_learners: int) -> int:  # noqa: N802  # the method's own letter
     """The default H. With more learners, each has less data and drifts from the others faster."""
     return 24 if num_learners <= 4 else 12
+
+
+def _fewest_first_steps(P: int) -> int:
+    """With shorter first rounds, late learners can't catch up (docs/decisions/0017)."""
+    return math.ceil(2 * P / 3)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +144,7 @@ class ProtocolSettings:
         """These settings with another P, and first rounds that are long enough for it."""
         if self.first_H == "H":
             return replace(self, P=P)
-        return replace(self, P=P, first_H=max(self.first_H, math.ceil(2 * P / 3)))
+        return replace(self, P=P, first_H=max(self.first_H, _fewest_first_steps(P)))
 
     def age_limit_steps(self, paced_steps: int) -> int:
         """`max_age_steps` as a number, if the links need `paced_steps` for a round."""
@@ -166,12 +171,9 @@ class ProtocolSettings:
 
     @property
     def shortest_H(self) -> int:  # noqa: N802  # the method's own letter
-        """The smallest `first_H` that works with P and tau, but at least a quarter of H.
-
-        If `first_H` is below two thirds of P, late learners can't catch up (docs/decisions/0017).
-        """
+        """The smallest `first_H` that works with P and tau, but at least a quarter of H."""
         overlap = 0 if self.tau == "auto" else self.tau
-        return min(self.H, max(self.H // 4, -(-2 * self.P // 3), overlap + 1))
+        return min(self.H, max(self.H // 4, _fewest_first_steps(self.P), overlap + 1))
 
     def rounds_within(self, num_steps: int) -> int:
         """How many rounds a fragment gets in the first `num_steps` steps of a run, rounded up."""
@@ -191,7 +193,9 @@ class ProtocolSettings:
 
     def first_offset_steps(self, fragment: int) -> int:
         """The step of a fragment's first call. First calls are spread over the first H steps."""
-        return (fragment * self.period_steps(0) // self.P) or self.period_steps(0)
+        first_period = self.period_steps(0)
+        offset = fragment * first_period // self.P
+        return offset if offset > 0 else first_period  # at step 0, there is no work to merge
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,7 +288,7 @@ class RunSettings:
 
 def from_mapping(values: Mapping[str, Any]) -> ProtocolSettings:
     """Build settings from a run file's table."""
-    known = tuple(each.name for each in fields(ProtocolSettings))
+    known = tuple(setting.name for setting in fields(ProtocolSettings))
     for key in values:
         if key not in known:
             raise SettingsError(unknown_key(key, known))
@@ -296,11 +300,16 @@ def refuse_unknown(kind: Any, table: Mapping[str, Any], where: str = "") -> None
     hints, known = get_type_hints(kind), names_for_users(kind)
     for key, value in table.items():
         if key not in known:
-            raise SettingsError(f"[{where}] " * bool(where) + unknown_key(key, known))
-        inner = next(filter(is_dataclass, (hints[key], *get_args(hints[key]))), None)
-        for each in value if isinstance(value, list) else [value]:
-            if inner is not None and isinstance(each, Mapping):
-                refuse_unknown(inner, each, f"{where}.{key}" if where else key)
+            text = unknown_key(key, known)
+            raise SettingsError(f"[{where}] {text}" if where else text)
+        # An inner table has a dataclass as its type, perhaps in a union or a list.
+        inner_kinds = [hint for hint in (hints[key], *get_args(hints[key])) if is_dataclass(hint)]
+        if not inner_kinds:
+            continue
+        items = value if isinstance(value, list) else [value]
+        for item in items:
+            if isinstance(item, Mapping):
+                refuse_unknown(inner_kinds[0], item, f"{where}.{key}" if where else key)
 
 
 def unknown_key(key: str, known: tuple[str, ...]) -> str:
@@ -311,42 +320,46 @@ def unknown_key(key: str, known: tuple[str, ...]) -> str:
     return f"unknown setting '{key}': {hint}"
 
 
-def _check_protocol(s: ProtocolSettings) -> None:
+def _check_protocol(settings: ProtocolSettings) -> None:
     for name in ("M", "P", "H", "growing_rounds"):
-        _whole(name, getattr(s, name), least=1)
-    if s.P > s.H:
+        _whole(name, getattr(settings, name), least=1)
+    M, P, H = settings.M, settings.P, settings.H
+    first_H, K, tau = settings.first_H, settings.K, settings.tau
+    if P > H:
         raise SettingsError(
-            f"P = {s.P} fragments don't fit into H = {s.H} steps: set P to at most {s.H}, "
-            f"or H to at least {s.P}"
+            f"P = {P} fragments don't fit into H = {H} steps: set P to at most {H}, "
+            f"or H to at least {P}"
         )
-    if s.first_H != "H":
-        _whole("first_H", s.first_H, least=1, word="H")
-        if s.first_H > s.H:
-            text = f"first_H = {s.first_H} is above H = {s.H}: set it to at most {s.H}"
+    if first_H != "H":
+        _whole("first_H", first_H, least=1, word="H")
+        if first_H > H:
+            text = f"first_H = {first_H} is above H = {H}: set it to at most {H}"
             raise SettingsError(text)
-        if 3 * s.first_H < 2 * s.P:
+        if first_H < _fewest_first_steps(P):
             raise SettingsError(
-                f"first_H = {s.first_H} is too short for P = {s.P} fragments: set first_H to "
-                f"at least {-(-2 * s.P // 3)}, or P to at most {3 * s.first_H // 2}"
+                f"first_H = {first_H} is too short for P = {P} fragments: set first_H to "
+                f"at least {_fewest_first_steps(P)}, or P to at most {3 * first_H // 2}"
             )
-    if s.tau != "auto":
-        _whole("tau", s.tau, least=1, word="auto")
-        for name, steps in (("H", s.H), ("first_H", s.period_steps(0))):
-            if s.tau >= steps > 1:
-                fix = f"set {name} to at least {s.tau + 1}"
-                raise SettingsError(f"tau = {s.tau} is not below {name} = {steps}: {fix}")
-    if s.K != "all":
-        _whole("K", s.K, least=1, word="all")
-        if s.K > s.M:
+    if tau != "auto":
+        _whole("tau", tau, least=1, word="auto")
+        for name, steps in (("H", H), ("first_H", settings.period_steps(0))):
+            if tau >= steps > 1:
+                fix = f"set {name} to at least {tau + 1}"
+                raise SettingsError(f"tau = {tau} is not below {name} = {steps}: {fix}")
+    if K != "all":
+        _whole("K", K, least=1, word="all")
+        if K > M:
             raise SettingsError(
-                f"K = {s.K} exceeds the expected number of learners, M = {s.M}: set K "
-                f"to at most {s.M}, or M to at least {s.K}"
+                f"K = {K} exceeds the expected number of learners, M = {M}: set K "
+                f"to at most {M}, or M to at least {K}"
             )
-    if type(s.guest_share) not in (int, float) or not 0 <= s.guest_share < 1:
-        raise SettingsError(f"guest_share = {s.guest_share!r} must be at least 0 and less than 1")
-    _one_of("on_quorum_loss", s.on_quorum_loss, ("wait", "degrade"))
-    _one_of("receipt", s.receipt, get_args(Receipt))
-    _one_of("unmerged", s.unmerged, ("carry", "drop"))
+    if type(settings.guest_share) not in (int, float) or not 0 <= settings.guest_share < 1:
+        raise SettingsError(
+            f"guest_share = {settings.guest_share!r} must be at least 0 and less than 1"
+        )
+    _one_of("on_quorum_loss", settings.on_quorum_loss, ("wait", "degrade"))
+    _one_of("receipt", settings.receipt, get_args(Receipt))
+    _one_of("unmerged", settings.unmerged, ("carry", "drop"))
 
 
 def _whole(name: str, value: object, least: int, word: str = "") -> None:
@@ -361,51 +374,53 @@ def _one_of(name: str, value: object, choices: tuple[str, ...]) -> None:
         raise SettingsError(f"{name} = {value!r} isn't valid: choose one of {text}")
 
 
-def _check_run(s: RunSettings) -> None:
-    for name, text in (("run", s.run), ("layout", s.layout)):
+def _check_run(run: RunSettings) -> None:
+    for name, text in (("run", run.run), ("layout", run.layout)):
         if not text:
             raise SettingsError(f"{name} is empty: a run needs one")
-    budgets = {name: getattr(s, name) for name in BUDGET_KEYS if getattr(s, name)}
+    budgets = {name: getattr(run, name) for name in BUDGET_KEYS if getattr(run, name)}
     if len(budgets) > 1:
         found = " and ".join(f"{name} = {value}" for name, value in budgets.items())
         raise SettingsError(f"a run has one budget, but {found} are set: remove one from [run]")
     for name in (*BUDGET_KEYS, "dataset_items", "lease_items", "num_streams"):
-        _whole(name, getattr(s, name), least=0)
-    if s.budget > LARGEST_BUDGET:
+        _whole(name, getattr(run, name), least=0)
+    if run.budget > LARGEST_BUDGET:
         raise SettingsError(
-            f"a budget of {s.budget:,} {s.unit} is too large: set it to at most "
+            f"a budget of {run.budget:,} {run.unit} is too large: set it to at most "
             f"{LARGEST_BUDGET:,}, and end the run with `atoll down`"
         )
-    for name, seconds in (("max_away_s", s.max_away_s), ("max_held_s", s.max_held_s)):
+    for name, seconds in (("max_away_s", run.max_away_s), ("max_held_s", run.max_held_s)):
         if not 0 < seconds < math.inf:
             raise SettingsError(f"{name} = {seconds!r} must be a number of seconds above 0")
-    if s.rate_factor != "auto" and not 1 <= s.rate_factor <= LARGEST_FACTOR:
+    if run.rate_factor != "auto" and not 1 <= run.rate_factor <= LARGEST_FACTOR:
         raise SettingsError(
-            f"rate_factor = {s.rate_factor!r} must be 'auto', or a number from 1 to "
+            f"rate_factor = {run.rate_factor!r} must be 'auto', or a number from 1 to "
             f"{LARGEST_FACTOR}. With 1, the sites use their configs' learning rate"
         )
-    if not 0 <= s.done_before <= 1:
-        raise SettingsError(f"done_before = {s.done_before!r} must be a share from 0 to 1")
-    _one_of("start", s.start, get_args(StartSetting))
-    _one_of("data", s.data, get_args(Likeness))
-    for name, share in s.shares.items():
+    if not 0 <= run.done_before <= 1:
+        raise SettingsError(f"done_before = {run.done_before!r} must be a share from 0 to 1")
+    _one_of("start", run.start, get_args(StartSetting))
+    _one_of("data", run.data, get_args(Likeness))
+    for name, share in run.shares.items():
         if not is_name(name) or not 1e-6 <= share <= 1e12:
             raise SettingsError(
                 f"shares has {name!r} = {share!r}: use a site's name and a number above 0, as in "
                 "shares = { a = 3, b = 1 }"
             )
-    if (s.shares or s.data == "unlike") and (s.data == "alike" or s.likeness == "alike"):
-        other = 'data = "alike"' if s.data == "alike" else "dataset_items or num_streams"
-        own = "shares" if s.shares else 'data = "unlike"'
+    says_unlike = bool(run.shares) or run.data == "unlike"
+    says_alike = run.data == "alike" or run.likeness == "alike"
+    if says_unlike and says_alike:
+        other = 'data = "alike"' if run.data == "alike" else "dataset_items or num_streams"
+        own = "shares" if run.shares else 'data = "unlike"'
         raise SettingsError(f"{own} is for sites with data of their own: remove it, or {other}")
-    if s.dataset_items and s.num_streams:
+    if run.dataset_items and run.num_streams:
         raise SettingsError("dataset_items and num_streams are both set: use only one of them")
-    if s.dataset_items and not s.lease_items:
+    if run.dataset_items and not run.lease_items:
         raise SettingsError(
-            f"dataset_items = {s.dataset_items} needs lease_items: set it to the number of "
+            f"dataset_items = {run.dataset_items} needs lease_items: set it to the number of "
             "items that a learner gets at a time"
         )
-    for size in s.fragment_sizes:
+    for size in run.fragment_sizes:
         _whole("fragment_sizes", size, least=1)
 
 

@@ -14,7 +14,7 @@ from atoll.core.learner.ledger import FragmentLedger
 
 def take(ledger: FragmentLedger, number: int, step: int) -> Cut:
     """Take a cut at this step. Every step has ten tokens."""
-    return ledger.cut(CutId("a", 1, number), 0, 0, 1, (step, 10 * step))
+    return ledger.cut(CutId("a", 1, number), 0, 0, 1, step, 10 * step)
 
 
 def test_cut_has_all_work_since_the_origin() -> None:
@@ -146,7 +146,7 @@ def test_ledger_agrees_with_a_list_of_all_tokens(
             tokens.fate.append("")
         elif action == "cut" and step > ledger.origin:
             number += 1
-            ledger.cut(CutId("a", 1, number), 0, 0, 1, (step, step))
+            ledger.cut(CutId("a", 1, number), 0, 0, 1, step, step)
             tokens.cuts[number] = (tokens.origin, step)
         elif action == "merge" and chosen:
             ledger.merge(chosen)

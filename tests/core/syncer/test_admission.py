@@ -29,7 +29,9 @@ def code(cut: Cut = GOOD, through: int = 400, final: bool = False, **settings: A
     fragment = Fragment(0, version=5, round_number=9, final=final)
     fragment.marks["a"] = Mark("a", 3, 6, 5)
     reason = refusal(cut, fragment, member(through), replace(SETTINGS, **settings))
-    assert bool(reason.code) == bool(reason.sentence), "a refusal names its reason"
+    if reason is None:
+        return ""
+    assert reason.code and reason.sentence, "a refusal names its reason"
     return reason.code
 
 
@@ -85,7 +87,7 @@ def test_merged_tokens_were_counted_already() -> None:
 
 def test_dropped_cut_stays_dropped() -> None:
     fragment = Fragment(0, version=5, round_number=9)
-    assert refusal(GOOD, fragment, member(dropped=6), SETTINGS).code == ""
+    assert refusal(GOOD, fragment, member(dropped=6), SETTINGS) is None
     assert refusal(GOOD, fragment, member(dropped=7), SETTINGS).code == "dropped"
 
 
@@ -94,7 +96,8 @@ def other_life(**changes: Any) -> str:
     fragment = Fragment(0, version=5, round_number=9)
     fragment.marks["a"] = Mark("a", 2, 99, 5)
     cut = replace(GOOD, **changes)
-    return refusal(cut, fragment, member(), SETTINGS).code
+    reason = refusal(cut, fragment, member(), SETTINGS)
+    return "" if reason is None else reason.code
 
 
 def test_merges_of_an_earlier_life_do_not_matter() -> None:

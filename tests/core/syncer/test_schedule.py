@@ -28,7 +28,7 @@ def play(made: Schedule, s: ProtocolSettings, num_steps: int, K: int = 1) -> lis
     for step in range(begin + 1, begin + num_steps + 1):
         for name in made.tracks:
             made.report(name, step)
-        while (index := made.pick(K, [False] * s.P)) >= 0:
+        while (index := made.pick(K, [False] * s.P)) is not None:
             calls.append((step, index))
             made.called(index, s.period_steps(versions[index]))
             versions[index] += 1
@@ -85,7 +85,7 @@ def test_kth_fastest_learner_makes_a_fragment_due() -> None:
     for name, step in (("a", 100), ("b", 7), ("c", 8)):
         made.report(name, step)
     assert made.pick(2, [False]) == 0, "two have done H steps"
-    assert made.pick(3, [False]) == -1, "the third has not"
+    assert made.pick(3, [False]) is None, "the third has not"
     made.report("b", 8)
     assert made.pick(3, [False]) == 0
 
@@ -94,7 +94,7 @@ def test_only_counted_learners_make_fragments_due() -> None:
     made, _s = schedule("a", "b", P=1, look_ahead=0)
     made.set_counts("a", False)
     made.report("a", 100)
-    assert made.pick(1, [False]) == -1
+    assert made.pick(1, [False]) is None
     made.set_counts("a", True)
     assert made.pick(1, [False]) == 0, "steps in between count after its return"
 
@@ -105,7 +105,7 @@ def test_most_overdue_fragments_are_called_first_one_by_one() -> None:
     made.report("a", 100)  # all four are overdue at once; 1 was called the longest ago
     assert made.pick(1, [False] * 4) == 1
     made.called(1, s.H)
-    assert made.pick(1, [False] * 4) == -1, "one per H/P steps"
+    assert made.pick(1, [False] * 4) is None, "one per H/P steps"
     assert play(made, s, 6) == [(102, 2), (104, 3), (106, 0)]
 
 
@@ -121,7 +121,7 @@ def test_new_learner_makes_no_call_earlier() -> None:
     made.add("b", 0, s)
     made.set_counts("b", True)
     made.report("b", 4)
-    assert made.pick(1, [False]) == -1
+    assert made.pick(1, [False]) is None
     made.report("a", 16)
     assert made.pick(1, [False]) == 0
 
@@ -145,7 +145,7 @@ def test_running_counts_match_a_recount(actions: list[tuple[str, str, int]], quo
             made.add(name, number, s)
         elif action == "remove":
             made.remove(name)
-        elif action == "call" and (index := made.pick(quorum, [False] * s.P)) >= 0:
+        elif action == "call" and (index := made.pick(quorum, [False] * s.P)) is not None:
             made.called(index, s.H)
         elif track is not None and action == "report":
             made.report(name, track.step + number)
@@ -162,4 +162,4 @@ def by_hand(made: Schedule, quorum: int) -> None:
         due = len([1 for t in counted if t.step >= t.thresholds[index]])
         assert made.num_due[index] == due
     index = made.pick(quorum, [False] * len(made.periods))
-    assert index < 0 or made.num_due[index] >= quorum
+    assert index is None or made.num_due[index] >= quorum

@@ -23,7 +23,7 @@ messages arrived, and a lost message costs two seconds at most.
 
 **Data counts as used when its step ends and the loop acknowledges it.** A lease position therefore
 stays in `taken` until that step ends, and is then reported with the learner's token count. The
-syncer compares that count with how much has been merged (`leases.py`).
+syncer compares that count with how much has been merged (`syncer/leases.py`).
 
 **Lives.** The syncer numbers a learner's lives (`incarnation`). If the learner is away for too
 long, the syncer gives its data to others, forgets its cuts, and ends that life. The loop keeps
@@ -104,11 +104,12 @@ class LearnerCore:
         state.now_s = max(state.now_s, now_s)
         self._out.begin()
         self._must_report = False
-        epoch = getattr(event, "epoch", state.epoch)
         if state.phase == OVER:
             self._refuse("over", "this learner has stopped")
-        elif epoch < state.epoch and getattr(event, "refused", "") != OLD_COPY:
-            text = f"an old syncer sent this: its epoch is {epoch}, the newest is {state.epoch}"
+        elif isinstance(event, msg.News) and self._is_from_replaced_syncer(event):
+            text = (
+                f"an old syncer sent this: its epoch is {event.epoch}, the newest is {state.epoch}"
+            )
             self._refuse("old_epoch", text)
         else:
             self._dispatch(event)
@@ -117,6 +118,12 @@ class LearnerCore:
                     self._report()
                 self._plan()
         return self._out.effects
+
+    def _is_from_replaced_syncer(self, news: msg.News) -> bool:
+        """A syncer that runs an old copy of the run has a low epoch too. Its refusal must get
+        through, because it tells the user what to do.
+        """
+        return news.epoch < self.state.epoch and news.refused != OLD_COPY
 
     def _plan(self) -> None:
         """After every event: order what is possible now, and change the phase if it is time."""
@@ -171,11 +178,13 @@ class LearnerCore:
         state = self.state
         if state.own == READING:
             return  # what it has installed may not be the run's
-        if state.incarnation and any(h.latest < 0 for h in state.holdings):
+        if state.incarnation and any(holding.latest < 0 for holding in state.holdings):
             text = f"{state.ended_why}. It has no model, because its initial weights weren't saved"
             self._leave(text, NO_FINAL_MODEL, failed=True)
             return
-        missing = [h for h in state.holdings if max(h.base, h.fetched) < max(0, h.latest)]
+        missing = [
+            holding for holding in state.holdings if holding.newest_here < max(0, holding.latest)
+        ]
         if not missing:
             self._leave(state.ended_why, ENDED)
             return
@@ -183,7 +192,9 @@ class LearnerCore:
             self._leave(state.leave_why)  # not as ENDED, which says that it has the final model
             return
         # A download that stalls fails by itself, so one that is still under way is moving.
-        is_arriving = any(h.fetching >= 0 and h.fetch_began_s < state.end_at_s for h in missing)
+        is_arriving = any(
+            holding.fetching >= 0 and holding.fetch_began_s < state.end_at_s for holding in missing
+        )
         if state.now_s >= state.end_at_s and not is_arriving:
             text = (
                 f"the run is over, but this site doesn't have its final model: {len(missing)} of "
@@ -240,7 +251,8 @@ class LearnerCore:
             case ev.Tick():
                 self._fragments.tick()
                 if state.beat_at_s <= state.now_s:
-                    state.beat_at_s, self._must_report = state.now_s + self.settings.beat_s, True
+                    state.beat_at_s = state.now_s + self.settings.beat_s
+                    self._must_report = True
                 if state.leave_at_s <= state.now_s:
                     self._leave(f"{state.leave_why}; it ran out of time to send its remaining work")
             case ev.JoinAsked() if state.phase != APART:
@@ -254,7 +266,8 @@ class LearnerCore:
                 self._out.add(CONNECT)
             case ev.LinkUp():
                 if state.phase != APART and not state.linked:
-                    state.linked = self._must_report = True
+                    state.linked = True
+                    self._must_report = True
             case ev.LinkDown():
                 if state.linked:
                     state.linked, state.uncounted_since_s = False, NEVER
@@ -277,11 +290,13 @@ class LearnerCore:
             case ev.DataLow() if event.ahead < 0:
                 self._refuse("malformed", f"{event.ahead} leases ahead")
             case ev.DataLow():
-                state.data_ahead, self._must_report = event.ahead, True
+                state.data_ahead = event.ahead
+                self._must_report = True
             case ev.DataTaken():
                 state.taken.append(event)
             case ev.BusySince():
-                state.busy, self._must_report = event.what or "busy", True
+                state.busy = event.what or "busy"
+                self._must_report = True
             case ev.BusyOver():
                 state.busy, state.stepped_s = "", state.now_s
             case ev.Trouble():
@@ -346,7 +361,7 @@ class LearnerCore:
     def _positions_to_report(self) -> tuple[msg.Position, ...]:
         """The newest positions in leases, and older ones that the syncer doesn't know."""
         known, asked = self.state.positions, self.state.asked
-        older = [each for each in known[:-POSITIONS_PER_REPORT] if each.lease in asked]
+        older = [position for position in known[:-POSITIONS_PER_REPORT] if position.lease in asked]
         return (*older, *known[-POSITIONS_PER_REPORT:])
 
     def _refuse(self, code: str, sentence: str) -> None:
@@ -396,11 +411,15 @@ class LearnerCore:
         """What is wrong with a news message, if anything."""
         if news.budget <= 0 or news.merged < 0:
             return f"{news.merged} merged out of a budget of {news.budget}"
-        for each in news.leases:
-            backwards = each.stream < 0 and not 0 <= each.first < each.stop
-            if each.lease < 1 or each.turn < 0 or backwards:
-                return f"lease {each.lease} from {each.first} to {each.stop}"
-        return next(filter(None, map(self._fragments.what_is_wrong, news.fragments)), "")
+        for lease in news.leases:
+            is_bad_range = lease.stream < 0 and not 0 <= lease.first < lease.stop
+            if lease.lease < 1 or lease.turn < 0 or is_bad_range:
+                return f"lease {lease.lease} from {lease.first} to {lease.stop}"
+        for fragment in news.fragments:
+            if not self._fragments.is_possible(fragment):
+                number, version = fragment.fragment, fragment.version
+                return f"fragment {number}: version {version}, call {fragment.call}"
+        return ""
 
     def _apply_news(self, news: msg.News) -> None:
         state = self.state
@@ -424,19 +443,26 @@ class LearnerCore:
         state.warning = news.warning
         self._watch_counting(news)
         self._fragments.heard(news)
-        state.versions = max(state.versions, total(max(0, h.latest) for h in state.holdings))
+        state.versions = max(
+            state.versions, total(max(0, holding.latest) for holding in state.holdings)
+        )
         # If the syncer sends a lease again, it doesn't know that the lease has been started, so it
         # won't grant a replacement.
-        state.asked = [each.lease for each in news.leases if each.lease in state.leases]
-        for each in news.leases:
-            if each.lease not in state.leases:
-                state.leases = [*state.leases, each.lease][-LEASES_REMEMBERED:]
-                self._out.add(fx.UseLease(each, Reason("granted", f"lease {each.lease}")))
+        state.asked = [lease.lease for lease in news.leases if lease.lease in state.leases]
+        for lease in news.leases:
+            if lease.lease not in state.leases:
+                state.leases = [*state.leases, lease.lease][-LEASES_REMEMBERED:]
+                self._out.add(fx.UseLease(lease, Reason("granted", f"lease {lease.lease}")))
 
     def _watch_counting(self, news: msg.News) -> None:
-        """Call this before the news about fragments is applied."""
+        """Note since when a too slow link has kept this learner's work out of the model. Call this
+        before the news about fragments is applied.
+        """
         state = self.state
-        was_merged = any(n.merged_in > state.holdings[n.fragment].merged_in for n in news.fragments)
+        was_merged = any(
+            fragment.merged_in > state.holdings[fragment.fragment].merged_in
+            for fragment in news.fragments
+        )
         has_rounds = news.phase not in (INITIAL, FINISHING, ENDED)
         could_count = has_rounds and state.phase == TRAINING and not state.busy
         if was_merged or not news.is_too_slow or not could_count:
@@ -457,7 +483,8 @@ class LearnerCore:
                 "new_life", "joining again from the run's current model; unmerged work is dropped"
             )
         self._fragments.start_over()
-        state.incarnation, state.heard, self._must_report = incarnation, 0, True
+        state.incarnation, state.heard = incarnation, 0
+        self._must_report = True
         state.leases, state.taken, state.positions, state.asked = [], [], [], []
         state.steps_before, state.tokens_before = state.loop_step, state.loop_tokens
 
@@ -468,9 +495,9 @@ class LearnerCore:
                 f"a newer process joined as {self.state.name!r}. For both to take part, give each "
                 "its own name: atoll learner --name, or atoll.join(name=...)"
             )
-            self._stop(True, Reason(REPLACED, text))
+            self._stop(Reason(REPLACED, text), failed=True)
         elif news.final:
-            self._stop(True, Reason(news.refused, news.why))
+            self._stop(Reason(news.refused, news.why), failed=True)
         elif news.refused != LIFE_OVER:
             self._out.note(news.refused, news.why)  # the next beat asks again
         elif news.incarnation == self.state.incarnation:  # else it's late news about an old life
@@ -482,8 +509,9 @@ class LearnerCore:
         state = self.state
         # Counters that go backwards would corrupt the ledger, and the syncer would refuse every
         # report with a bad pace. The driver never sends either, but an edited tape might.
-        good = math.isfinite(event.pace_s) and event.pace_s >= 0
-        if not good or event.step < state.loop_step or event.tokens < state.loop_tokens:
+        has_good_pace = math.isfinite(event.pace_s) and event.pace_s >= 0
+        goes_backwards = event.step < state.loop_step or event.tokens < state.loop_tokens
+        if goes_backwards or not has_good_pace:
             self._refuse(
                 "malformed", f"the loop's counters or pace are invalid at step {event.step}"
             )
@@ -497,8 +525,8 @@ class LearnerCore:
         if stepped:
             for taken in state.taken:
                 at = msg.Position(taken.lease, state.tokens, taken.position, taken.finished)
-                others = [each for each in state.positions if each.lease != at.lease]
-                state.positions = [*others[1 - LEASES_REMEMBERED :], at]
+                others = [position for position in state.positions if position.lease != at.lease]
+                state.positions = [*others, at][-LEASES_REMEMBERED:]
             state.taken = []
         # A learner without a life only reports to ask for one, and once per beat is enough.
         self._must_report = bool(state.incarnation) and (stepped or bool(event.cuts))
@@ -509,7 +537,8 @@ class LearnerCore:
         state = self.state
         state.is_done = event.is_done
         # Leave at once if the learner isn't training, or has no time to send its remaining work.
-        if state.phase != TRAINING or not event.limit_s > 0:
+        has_time = event.limit_s > 0
+        if state.phase != TRAINING or not has_time:
             self._leave(event.why)
             return
         state.enter(LEAVING)
@@ -522,9 +551,9 @@ class LearnerCore:
         """Say goodbye, and stop."""
         if self.state.incarnation:
             self._report(why or "it was told to leave", self.state.is_done and not failed)
-        self._stop(failed, Reason(code, why))
+        self._stop(Reason(code, why), failed)
 
-    def _stop(self, failed: bool, reason: Reason) -> None:
+    def _stop(self, reason: Reason, failed: bool) -> None:
         self._fragments.end(reason)
         self.state.enter(OVER)
         if self.state.tokens and not failed:  # statistics would only clutter an error message

@@ -52,6 +52,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.arithmetic import smooth, total
+from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
 from atoll.core.ids import Cut, CutId
 from atoll.core.learner.state import (
@@ -72,7 +73,6 @@ from atoll.core.syncer.contributions import scale_of
 
 UPLOADS_QUEUED = 2
 """One is being sent and one is ready. More would only go stale."""
-LONGEST_RETRY_S = 60.0
 DISCARDS_IN_A_ROW = 8
 """After this many installs have discarded a fragment's work, with no merge in between, warn."""
 LATE = ("too_old", "stale")
@@ -100,55 +100,58 @@ class LearnerFragments:
 
     # ------------------------------------------------------------ what the syncer says
 
-    def what_is_wrong(self, news: msg.FragmentNews) -> str:
-        """What is wrong with news about a fragment, if anything."""
-        longest = max(self.settings.H, 1 if self.settings.tau == "auto" else self.settings.tau)
-        known = self.state.holding(news.fragment) is not None and news.version >= 0
-        mine = news.merged_cut < self.state.next_cut and news.merged_in <= news.version
-        if known and mine and news.call >= 0 and 1 <= news.tau <= longest:
-            return ""
-        return f"fragment {news.fragment}: version {news.version}, call {news.call}"
+    def is_possible(self, news: msg.FragmentNews) -> bool:
+        """Whether a working syncer can have sent this."""
+        if self.state.holding(news.fragment) is None or news.version < 0 or news.call < 0:
+            return False
+        if news.merged_cut >= self.state.next_cut or news.merged_in > news.version:
+            return False  # that cut or version doesn't exist yet
+        fixed_tau = 1 if self.settings.tau == "auto" else self.settings.tau
+        return 1 <= news.tau <= max(self.settings.H, fixed_tau)
 
     def heard(self, news: msg.News) -> None:
         """Process news. The order matters: versions say which cuts are merged, so they come before
         the fates of cuts. Calls are last, because a call is answered again if its cut was refused.
         """
-        for each in news.fragments:
-            self._announced(each)
+        for fragment in news.fragments:
+            self._announced(fragment)
         for fate in news.fates:
             self._fate(fate)
-        for each in news.fragments:
-            self._called(each)
+        for fragment in news.fragments:
+            self._called(fragment)
 
     def _announced(self, news: msg.FragmentNews) -> None:
-        h = self.state.holdings[news.fragment]
-        if news.version > h.latest:
-            h.latest, h.digest, h.heard_s = news.version, news.digest, self._now
-        if news.merged_in > h.merged_in:
-            h.merged_cut, h.merged_in = news.merged_cut, news.merged_in
+        holding = self.state.holdings[news.fragment]
+        if news.version > holding.latest:
+            holding.latest, holding.digest, holding.heard_s = news.version, news.digest, self._now
+        if news.merged_in > holding.merged_in:
+            holding.merged_cut, holding.merged_in = news.merged_cut, news.merged_in
 
     def _fate(self, fate: msg.Fate) -> None:
-        h = self.state.holding(fate.fragment)
-        if h is None or h.ledger.find(fate.cut) is None:
+        holding = self.state.holding(fate.fragment)
+        if holding is None or holding.ledger.find(fate.cut) is None:
             return
         if fate.code == msg.WANTED:  # the syncer was restarted and has lost the bytes
             if self.state.transfer(fate.cut) is None:
                 self.state.transfers.append(Transfer(fate.fragment, fate.cut))
             return
-        if h.base < h.merged_in and fate.cut <= h.merged_cut:
+        if holding.base < holding.merged_in and fate.cut <= holding.merged_cut:
             return  # the cut was merged, and installing that version will settle it
         self._drop_cut(fate.fragment, fate.cut, Reason(fate.code, fate.sentence))
 
     def _called(self, news: msg.FragmentNews) -> None:
-        h = self.state.holdings[news.fragment]
-        if not news.call or news.call < h.last_call or self.state.phase == LEAVING:
+        holding = self.state.holdings[news.fragment]
+        if not news.call or news.call < holding.last_call or self.state.phase == LEAVING:
             return
-        h.last_call, self.state.tau = news.call, news.tau
+        holding.last_call, self.state.tau = news.call, news.tau
         # The same call may come several times. It is answered once, or again if that cut was
         # refused. A cut that is ordered but not taken yet answers the newest call.
-        if h.cut is not None or all(cut.call != news.call for cut in h.ledger.outstanding):
-            h.called_s = h.called_s if h.call else self._now
-            h.call = news.call
+        if holding.cut is not None or all(
+            cut.call != news.call for cut in holding.ledger.outstanding
+        ):
+            if not holding.call:
+                holding.called_s = self._now
+            holding.call = news.call
 
     # ------------------------------------------------------------ versions are fetched
 
@@ -160,55 +163,65 @@ class LearnerFragments:
         """
         if not self.state.begun or not self.state.linked or self.state.own == READING:
             return
-        for h in sorted(self.state.holdings, key=lambda h: h.fetch_began_s):
-            if h.latest <= max(h.base, h.fetched) or h.fetching >= 0 or h.fetch_again_s < NEVER:
-                continue
-            if self.state.phase == LEAVING and not self._awaits_fate(h):
-                continue  # nobody will train on it
-            was_downloaded = h.fetched > 0 or (h.fetched == 0 and self.state.own != HELD)
-            if self.state.phase == JOINING and was_downloaded:
-                continue  # fetch missing fragments first, so that training can start
-            if self._is_large(h) and any(
-                each.fetching >= 0 and self._is_large(each) for each in self.state.holdings
-            ):
-                continue
-            h.fetching, h.fetch_began_s = h.latest, self._now
-            reason = Reason("behind", f"holds {h.base}, but the latest is {h.latest}")
-            self._out.add(fx.Fetch(h.number, h.latest, h.digest, h.full, reason))
+        for holding in sorted(self.state.holdings, key=lambda holding: holding.fetch_began_s):
+            if self._should_fetch(holding):
+                holding.fetching, holding.fetch_began_s = holding.latest, self._now
+                reason = Reason(
+                    "behind", f"holds {holding.base}, but the latest is {holding.latest}"
+                )
+                self._out.add(
+                    fx.Fetch(holding.number, holding.latest, holding.digest, holding.full, reason)
+                )
 
-    def _is_large(self, h: Holding) -> bool:
+    def _should_fetch(self, holding: Holding) -> bool:
+        state = self.state
+        if holding.latest <= holding.newest_here:
+            return False
+        if holding.fetching >= 0 or holding.fetch_again_s < NEVER:
+            return False  # a download is under way, or has just failed
+        if state.phase == LEAVING and not self._awaits_fate(holding):
+            return False  # nobody will train on it
+        was_downloaded = holding.fetched > 0 or (holding.fetched == 0 and state.own != HELD)
+        if state.phase == JOINING and was_downloaded:
+            return False  # fetch missing fragments first, so that training can start
+        if not self._is_large(holding):
+            return True
+        return not any(other.fetching >= 0 and self._is_large(other) for other in state.holdings)
+
+    def _is_large(self, holding: Holding) -> bool:
         """Whether the download is the whole fragment, or the changes from many versions."""
-        held = max(h.base, h.fetched)
-        return held < 0 or self._is_left_behind(h, held)
+        return holding.newest_here < 0 or self._is_left_behind(holding, holding.newest_here)
 
-    def _is_left_behind(self, h: Holding, base: int) -> bool:
+    def _is_left_behind(self, holding: Holding, base: int) -> bool:
         """Whether the syncer would refuse a cut on top of this version."""
-        return h.latest - base > self.settings.max_staleness
+        return holding.latest - base > self.settings.max_staleness
 
     def backlog(self) -> int:
         """The versions that aren't downloaded yet, apart from each fragment's newest."""
-        return total(max(0, h.latest - max(h.base, h.fetched) - 1) for h in self.state.holdings)
+        return total(
+            max(0, holding.latest - holding.newest_here - 1) for holding in self.state.holdings
+        )
 
     def fetched(self, event: ev.Fetched) -> None:
         """A version was downloaded, and can be installed."""
-        h = self.state.holding(event.fragment)
-        if h is None or h.fetching < 0:
+        holding = self.state.holding(event.fragment)
+        if holding is None or holding.fetching < 0:
             text = f"fragment {event.fragment} was not asked for"
             self._out.refuse(self.state.name, "unasked", text)
             return
         # Joining fetches all fragments together, which skews the timing.
-        if h.base >= 0 and self.state.phase != JOINING:
-            self.state.fetch_s = smooth(self.state.fetch_s, self._now - h.heard_s)
-        h.fetching, h.full = -1, False
-        h.fetched = max(h.fetched, event.version)
+        if holding.base >= 0 and self.state.phase != JOINING:
+            self.state.fetch_s = smooth(self.state.fetch_s, self._now - holding.heard_s)
+        holding.fetching, holding.full = -1, False
+        holding.fetched = max(holding.fetched, event.version)
 
     def fetch_failed(self, event: ev.FetchFailed) -> None:
         """A download failed. Try again after a pause."""
-        h = self.state.holding(event.fragment)
-        if h is None or h.fetching < 0:
+        holding = self.state.holding(event.fragment)
+        if holding is None or holding.fetching < 0:
             return
-        h.fetching, h.full = -1, event.full
-        h.fetch_again_s = self._now + self.settings.retry_s
+        holding.fetching, holding.full = -1, event.full
+        holding.fetch_again_s = self._now + self.settings.retry_s
         self._out.note("fetch_failed", f"fragment {event.fragment}: {event.why}")
 
     # ------------------------------------------------------------ and installed
@@ -220,86 +233,95 @@ class LearnerFragments:
         limit = self.settings.installs_at_a_boundary(self.state.tau)
         if self.state.phase == JOINING:
             limit = self.settings.P
-        room = limit - len([h for h in self.state.holdings if h.install is not None])
+        num_free = limit - len(
+            [holding for holding in self.state.holdings if holding.install is not None]
+        )
         # The own weights are installed as version 0 before that is announced.
         waiting = [
-            h
-            for h in self.state.holdings
-            if h.install is None and h.base < h.fetched <= max(0, h.latest)
+            holding
+            for holding in self.state.holdings
+            if holding.install is None and holding.base < holding.fetched <= max(0, holding.latest)
         ]
-        for h in sorted(waiting, key=lambda h: (h.base - h.fetched, h.heard_s, h.number)):
-            if room <= 0:
+        waiting.sort(
+            key=lambda holding: (holding.base - holding.fetched, holding.heard_s, holding.number)
+        )
+        for holding in waiting:
+            if num_free <= 0:
                 return
-            order = self._receipt(h)
-            has_work = h.ledger.open(self.state.tokens) > 0
-            if order.reason.code == "unmerged" and has_work and (h.cut or self._can_cut(h)):
+            order = self._receipt(holding)
+            has_work = holding.ledger.open(self.state.tokens) > 0
+            would_drop_work = order.reason.code == "unmerged" and has_work
+            if would_drop_work and (holding.cut or self._can_cut(holding)):
                 continue  # the cut comes first: case 1 at the top
-            room -= 1
-            h.install = order
+            num_free -= 1
+            holding.install = order
             self._out.add(order)
 
-    def _receipt(self, h: Holding) -> fx.InstallOrder:
+    def _receipt(self, holding: Holding) -> fx.InstallOrder:
         """How to install the new version: see the table at the top."""
-        settings, ledger, scale = self.settings, h.ledger, 0.0
-        mine = ledger.find(h.merged_cut) if h.base < h.merged_in <= h.fetched else None
-        if h.base < 0 or self.state.phase == JOINING:
+        settings, ledger, scale = self.settings, holding.ledger, 0.0
+        own_cut = (
+            ledger.find(holding.merged_cut)
+            if holding.base < holding.merged_in <= holding.fetched
+            else None
+        )
+        if holding.base < 0 or self.state.phase == JOINING:
             rule, code = "set", "joined"
-        elif mine is not None and settings.receipt == "overwrite":
+        elif own_cut is not None and settings.receipt == "overwrite":
             rule, code = "set", "overwritten"
-        elif mine is not None:
+        elif own_cut is not None:
             rule, code = "keep", "merged"
-            if ledger.holds(mine):  # under "drop" its work may have already left the parameters
-                scale = scale_of(mine, h.merged_in - 1, settings)
+            if ledger.holds(own_cut):  # under "drop" its work may have already left the parameters
+                scale = scale_of(own_cut, holding.merged_in - 1, settings)
         elif settings.unmerged == "drop":
             rule, code = "set", "unmerged"
-        elif self._is_too_old(h):
+        elif self._is_too_old(holding):
             rule, code = "set", "too_old"
         else:
             rule, code = "keep", "carried"
-        merged = mine.id.number if mine is not None else 0
-        reason = Reason(code, f"version {h.fetched} of fragment {h.number}")
-        return fx.InstallOrder(h.number, h.fetched, rule, merged, scale, reason)
+        merged = own_cut.id.number if own_cut is not None else 0
+        reason = Reason(code, f"version {holding.fetched} of fragment {holding.number}")
+        return fx.InstallOrder(holding.number, holding.fetched, rule, merged, scale, reason)
 
-    def _is_too_old(self, h: Holding) -> bool:
+    def _is_too_old(self, holding: Holding) -> bool:
         """Whether to stop carrying work because it covers too many steps, and the syncer has
         refused it or would refuse it.
 
         The number of steps alone isn't enough. After an hour without a network, the learner's first
         cut may well be merged.
         """
-        age_steps = self.state.steps - h.ledger.origin_step
+        age_steps = self.state.steps - holding.ledger.origin_step
         if age_steps <= self.settings.age_limit_steps(self.state.paced_steps):
             return False
-        was_refused = h.tried == h.ledger.origin and not h.ledger.covered
-        return was_refused or h.fetched - h.base > self.settings.max_staleness
+        was_refused = holding.tried == holding.ledger.origin and not holding.ledger.covered
+        return was_refused or holding.fetched - holding.base > self.settings.max_staleness
 
-    def _installed(self, h: Holding, order: fx.InstallOrder) -> None:
+    def _installed(self, holding: Holding, order: fx.InstallOrder) -> None:
         if order.reason.code == "too_old":
             # The other fragments lose about the same tokens, each with its own install.
             text = (
-                f"up to {h.ledger.open(self.state.tokens):,} tokens of training were lost: they "
-                f"arrived too late, after {order.version - h.base} more merges of fragment "
-                f"{h.number}"
+                f"up to {holding.ledger.open(self.state.tokens):,} tokens of training were lost: "
+                f"they arrived too late, after {order.version - holding.base} more merges of "
+                f"fragment {holding.number}"
             )
             self._out.note(order.reason.code, text)
-        if order.reason.code == "unmerged" and h.ledger.open(self.state.tokens):
-            h.num_discarded += 1
-            if h.num_discarded == DISCARDS_IN_A_ROW:
+        if order.reason.code == "unmerged" and holding.ledger.open(self.state.tokens):
+            holding.num_discarded += 1
+            if holding.num_discarded == DISCARDS_IN_A_ROW:
                 text = (
                     "this learner or its link is so slow that new versions overwrite its work "
                     "before it can be merged: start the run with a larger H, or the default recipe"
                 )
                 self._out.note("discarded", text)
-        h.install, h.base = None, order.version
+        holding.install, holding.base = None, order.version
         if order.merged_cut:
-            h.num_discarded = 0
-            for cut in h.ledger.merge(order.merged_cut):
-                self._forget(
-                    cut, Reason("merged" if cut.id.number == order.merged_cut else "replaced")
-                )
-            self._call_last(h)  # a later cut may just have been settled without being merged
+            holding.num_discarded = 0
+            for cut in holding.ledger.merge(order.merged_cut):
+                code = "merged" if cut.id.number == order.merged_cut else "replaced"
+                self._forget(cut, Reason(code))
+            self._call_last(holding)  # a later cut may just have been settled without being merged
         if order.rule == "set":
-            h.ledger.give_up(self.state.steps, self.state.tokens, order.reason.code)
+            holding.ledger.give_up(self.state.steps, self.state.tokens, order.reason.code)
 
     # ------------------------------------------------------------ calls are answered by cuts
 
@@ -313,70 +335,83 @@ class LearnerFragments:
         """
         if self.state.phase == JOINING:
             return
-        waiting = [h for h in self.state.holdings if self._can_cut(h)]
+        waiting = [holding for holding in self.state.holdings if self._can_cut(holding)]
         if self.state.phase == LEAVING:
-            waiting = [h for h in waiting if not self._awaits_fate(h)]
-        waiting.sort(key=lambda h: (-h.ledger.open(self.state.tokens), h.called_s))
+            waiting = [holding for holding in waiting if not self._awaits_fate(holding)]
+        waiting.sort(
+            key=lambda holding: (-holding.ledger.open(self.state.tokens), holding.called_s)
+        )
         num_queued = self._num_cuts() + len(self.state.transfers)
-        for h in waiting[: max(0, UPLOADS_QUEUED - num_queued)]:
-            h.cut = CutId(self.state.name, self.state.incarnation, self.state.next_cut)
-            h.cut_coding = self.state.coding
+        for holding in waiting[: max(0, UPLOADS_QUEUED - num_queued)]:
+            holding.cut = CutId(self.state.name, self.state.incarnation, self.state.next_cut)
+            holding.cut_coding = self.state.coding
             self.state.next_cut += 1
-            reason = Reason("leaving" if h.call == LAST_CUT else "called", f"round {h.call}")
-            self._out.add(fx.CutOrder(h.number, h.cut, reason, h.cut_coding))
+            reason = Reason(
+                "leaving" if holding.call == LAST_CUT else "called", f"round {holding.call}"
+            )
+            self._out.add(fx.CutOrder(holding.number, holding.cut, reason, holding.cut_coding))
 
     def _num_cuts(self) -> int:
-        return len([h for h in self.state.holdings if h.cut is not None])
+        return len([holding for holding in self.state.holdings if holding.cut is not None])
 
-    def _can_cut(self, h: Holding) -> bool:
+    def _can_cut(self, holding: Holding) -> bool:
         """Whether there is a call, and a cut at the next boundary could be merged."""
-        base = h.install.version if h.install is not None else h.base
-        if not h.call or h.cut is not None or base < 0 or not self.state.begun:
+        if not holding.call or holding.cut is not None:
             return False
-        if h.merged_in > base and h.ledger.find(h.merged_cut) is not None:
+        if holding.next_base < 0 or not self.state.begun:
+            return False
+        is_unsettled = holding.ledger.find(holding.merged_cut) is not None
+        if is_unsettled and holding.merged_in > holding.next_base:
             return False  # this work is merged already, in a version that isn't installed yet
         # The call is repeated after each refusal, so hopeless cuts would fill the uplink.
-        base, num_steps = self._base_of_cut(h), self.state.steps - h.ledger.origin_step
-        is_too_old = self.settings.is_too_old(h.latest - base, num_steps, self.state.paced_steps)
-        return not is_too_old and not self._is_left_behind(h, base)
-
-    def _base_of_cut(self, h: Holding) -> int:
-        """The version that a cut builds on: case 2 at the top."""
-        base = h.install.version if h.install is not None else h.base
-        is_below = h.fetched > base and self._receipt(h).reason.code == "carried"
-        return h.fetched if is_below else base
-
-    def _cut_taken(self, h: Holding, id: CutId) -> None:
-        h.cut, at = None, (self.state.steps, self.state.tokens)
-        if at[1] <= h.ledger.origin or at[0] <= h.ledger.origin_step:
-            # An install at this boundary dropped all work. The call stays open for the next step.
-            empty = Reason("empty", "there is no new work to send")
-            self._out.add(fx.Forget(id, h.number, empty))
-            h.call = h.call if self.state.phase == TRAINING else 0
-            return
-        h.tried = h.ledger.origin
-        cut = h.ledger.cut(
-            id,
-            h.number,
-            self._base_of_cut(h),
-            max(0, h.call),
-            at,
-            self.state.paced_steps,
-            h.cut_coding,
+        base, num_steps = self._base_of_cut(holding), self.state.steps - holding.ledger.origin_step
+        is_too_old = self.settings.is_too_old(
+            holding.latest - base, num_steps, self.state.paced_steps
         )
-        h.call = 0
-        self.state.transfers.append(Transfer(h.number, cut.id.number))
+        return not is_too_old and not self._is_left_behind(holding, base)
+
+    def _base_of_cut(self, holding: Holding) -> int:
+        """The version that a cut builds on: case 2 at the top."""
+        will_be_carried = (
+            holding.fetched > holding.next_base and self._receipt(holding).reason.code == "carried"
+        )
+        return holding.fetched if will_be_carried else holding.next_base
+
+    def _cut_taken(self, holding: Holding, id: CutId) -> None:
+        state, ledger = self.state, holding.ledger
+        holding.cut = None
+        if state.tokens <= ledger.origin or state.steps <= ledger.origin_step:
+            # An install at this boundary dropped all work. The call stays open for the next step.
+            self._out.add(
+                fx.Forget(id, holding.number, Reason("empty", "there is no new work to send"))
+            )
+            if state.phase != TRAINING:  # there is no next step
+                holding.call = 0
+            return
+        holding.tried = ledger.origin
+        ledger.cut(
+            id,
+            holding.number,
+            base=self._base_of_cut(holding),
+            call=0 if holding.call == LAST_CUT else holding.call,
+            step=state.steps,
+            trained=state.tokens,
+            period=state.paced_steps,
+            coding=holding.cut_coding,
+        )
+        holding.call = 0
+        state.transfers.append(Transfer(holding.number, id.number))
 
     def carried_out(self, event: ev.Boundary) -> None:
         """The loop reports which orders it carried out. It installs before it cuts."""
         for fragment in event.installs:
-            h = self.state.holding(fragment)
-            if h is not None and h.install is not None:
-                self._installed(h, h.install)
+            holding = self.state.holding(fragment)
+            if holding is not None and holding.install is not None:
+                self._installed(holding, holding.install)
         for fragment in event.cuts:
-            h = self.state.holding(fragment)
-            if h is not None and h.cut is not None:
-                self._cut_taken(h, h.cut)
+            holding = self.state.holding(fragment)
+            if holding is not None and holding.cut is not None:
+                self._cut_taken(holding, holding.cut)
 
     # ------------------------------------------------------------ cuts are sent
 
@@ -384,16 +419,18 @@ class LearnerFragments:
         """The cuts being uploaded, and the uploaded ones whose fate isn't known yet."""
         moving = {transfer.number for transfer in self.state.transfers}
         sending, sent = [], []
-        for h in self.state.holdings:
-            for cut in h.ledger.outstanding:
+        for holding in self.state.holdings:
+            for cut in holding.ledger.outstanding:
                 if cut.id.number in moving:
                     sending.append(cut)
-                elif cut.id.number > h.merged_cut:  # the others are merged
+                elif cut.id.number > holding.merged_cut:  # the others are merged
                     sent.append(cut)
         return tuple(sending), tuple(sent)
 
     def _plan_uploads(self) -> None:
-        for transfer in self.state.transfers if self.state.linked else ():
+        if not self.state.linked:
+            return
+        for transfer in self.state.transfers:
             if transfer.under_way or transfer.again_s < NEVER:
                 continue
             cut = self.state.holdings[transfer.fragment].ledger.find(transfer.number)
@@ -418,21 +455,21 @@ class LearnerFragments:
             self._drop_cut(transfer.fragment, event.cut.number, Reason(event.code, event.why))
             return
         transfer.under_way = False
-        transfer.pause_s = min(LONGEST_RETRY_S, transfer.pause_s * 2 or self.settings.retry_s)
+        transfer.pause_s = next_pause_s(transfer.pause_s, self.settings.retry_s)
         transfer.again_s = self._now + transfer.pause_s
 
     def _drop_cut(self, fragment: int, number: int, reason: Reason) -> None:
         """A cut won't be merged. Any of its work still in the parameters is open again."""
-        h = self.state.holdings[fragment]
-        if h.install is not None and h.install.merged_cut == number:
+        holding = self.state.holdings[fragment]
+        if holding.install is not None and holding.install.merged_cut == number:
             return  # it was merged: that version is about to be installed
-        cut = h.ledger.drop(number, reason.code)
+        cut = holding.ledger.drop(number, reason.code)
         if cut is None:
             return
         self._forget(cut, reason)
         if reason.code == "counted":
-            self._call_last(h)  # it raced with the merge of an earlier cut
-        if reason.code not in LATE or not h.ledger.holds(cut):
+            self._call_last(holding)  # it raced with the merge of an earlier cut
+        if reason.code not in LATE or not holding.ledger.holds(cut):
             # Late work may still be in the next cut. If not, `_installed` says that it is lost.
             self._out.note(
                 reason.code, f"{cut.id} was not merged ({cut.tokens:,} tokens): {reason.sentence}"
@@ -446,62 +483,65 @@ class LearnerFragments:
         self._out.add(fx.Forget(cut.id, cut.fragment, reason))
 
     def _end_transfer(self, number: int) -> None:
-        self.state.transfers = [t for t in self.state.transfers if t.number != number]
+        self.state.transfers = [
+            transfer for transfer in self.state.transfers if transfer.number != number
+        ]
 
     # ------------------------------------------------------------ the end of a life
 
     def leave(self) -> None:
         """The loop has ended: take a last cut of every fragment with open work."""
-        for h in self.state.holdings:
-            self._call_last(h)
+        for holding in self.state.holdings:
+            self._call_last(holding)
 
-    def _call_last(self, h: Holding) -> None:
+    def _call_last(self, holding: Holding) -> None:
         """No call comes for a leaving learner, so it asks itself for any work that is open."""
-        if self.state.phase == LEAVING and h.ledger.open(self.state.tokens) > 0 and h.cut is None:
-            h.call = LAST_CUT
+        has_work = holding.ledger.open(self.state.tokens) > 0
+        if self.state.phase == LEAVING and has_work and holding.cut is None:
+            holding.call = LAST_CUT
 
-    def _awaits_fate(self, h: Holding) -> bool:
+    def _awaits_fate(self, holding: Holding) -> bool:
         """Whether the last cut has to wait for the fate of the previous cut: case 3 at the top. If
         the previous cut was merged, its version has to be installed first.
         """
-        if not h.call or h.cut is not None or self._now >= self.state.settle_at_s:
+        if not holding.call or holding.cut is not None or self._now >= self.state.settle_at_s:
             return False
-        if h.ledger.open(self.state.tokens) == 0:
+        if holding.ledger.open(self.state.tokens) == 0:
             return False
-        held = [cut for cut in h.ledger.outstanding if h.ledger.holds(cut)]
+        held = [cut for cut in holding.ledger.outstanding if holding.ledger.holds(cut)]
         # If no version has come out since a cut's base, the next version may contain that cut.
-        may_be_merging = any(cut.base >= h.latest for cut in held)
-        return may_be_merging or h.base < h.merged_in
+        may_be_merging = any(cut.base >= holding.latest for cut in held)
+        return may_be_merging or holding.base < holding.merged_in
 
-    def _is_racing(self, h: Holding) -> bool:
+    def _is_racing(self, holding: Holding) -> bool:
         """Whether an earlier cut may still be merged instead of the last: case 3 at the top."""
-        held = [cut for cut in h.ledger.outstanding if h.ledger.holds(cut)]
+        held = [cut for cut in holding.ledger.outstanding if holding.ledger.holds(cut)]
         if len(held) < 2 or self._now >= self.state.settle_at_s:
             return False
-        return held[-1].id.number > h.merged_cut
+        return held[-1].id.number > holding.merged_cut
 
     @property
     def has_sent_everything(self) -> bool:
         """Whether a leaving learner has nothing left to send."""
         if not self.state.begun:
             return False  # its cuts have to wait for version 0, which it may be sending itself
-        for h in self.state.holdings:
-            if self._can_cut(h) or self._awaits_fate(h) or self._is_racing(h):
+        for holding in self.state.holdings:
+            if self._can_cut(holding) or self._awaits_fate(holding) or self._is_racing(holding):
                 return False
         return not self.state.transfers and not self._num_cuts()
 
     def start_over(self) -> None:
         """Drop everything from the earlier life, and download every fragment again."""
         self.end(Reason("died"))
-        self.state.holdings = [Holding(h.number) for h in self.state.holdings]
+        self.state.holdings = [Holding(holding.number) for holding in self.state.holdings]
 
     def end(self, reason: Reason) -> None:
         """Cancel everything that is ordered or being sent."""
-        for h in self.state.holdings:
-            if h.cut is not None or h.install is not None:
-                h.cut = h.install = None
-                self._out.add(fx.Withdraw(h.number, reason))
-            for cut in h.ledger.outstanding:
+        for holding in self.state.holdings:
+            if holding.cut is not None or holding.install is not None:
+                holding.cut = holding.install = None
+                self._out.add(fx.Withdraw(holding.number, reason))
+            for cut in holding.ledger.outstanding:
                 self._forget(cut, reason)
 
     # ------------------------------------------------------------ time
@@ -509,13 +549,13 @@ class LearnerFragments:
     def next_deadline_s(self) -> float:
         """When to try something again."""
         pauses_s = [transfer.again_s for transfer in self.state.transfers]
-        return min([*pauses_s, *(h.fetch_again_s for h in self.state.holdings)])
+        return min([*pauses_s, *(holding.fetch_again_s for holding in self.state.holdings)])
 
     def tick(self) -> None:
         """End the pauses that have expired."""
-        for h in self.state.holdings:
-            if h.fetch_again_s <= self._now:
-                h.fetch_again_s = NEVER
+        for holding in self.state.holdings:
+            if holding.fetch_again_s <= self._now:
+                holding.fetch_again_s = NEVER
         for transfer in self.state.transfers:
             if transfer.again_s <= self._now:
                 transfer.again_s = NEVER

@@ -46,12 +46,12 @@ class FragmentLedger:
         fragment: int,
         base: int,
         call: int,
-        at: tuple[int, int],
+        step: int,
+        trained: int,
         period: int = 0,
         coding: Coding = USUAL,
     ) -> Cut:
-        """Put all work since the origin into a cut. `at` is the current (step, tokens)."""
-        step, trained = at
+        """Put all work since the origin into a cut, at this step and count of trained tokens."""
         assert trained >= self.origin, "a cut cannot end before its work begins"
         num_steps = step - self.origin_step
         cut = Cut(id, fragment, base, self.origin, trained, num_steps, call, step, period, coding)
@@ -72,15 +72,15 @@ class FragmentLedger:
         """
         merged = self.find(number)
         assert merged is not None, "only an outstanding cut can be merged"
-        settled, before = self.outstanding, self._lone_tokens()
+        settled, lone_tokens = self.outstanding, self._lone_tokens()
         self.outstanding = []
         self.merged += merged.tokens
         if self.holds(merged):
-            self._drop("replaced", before)
+            self._drop("replaced", lone_tokens)
             self.origin = merged.end_token
             self.origin_step = merged.at_step
         else:
-            self._drop("replaced", before - merged.tokens)
+            self._drop("replaced", lone_tokens - merged.tokens)  # it was one of the lone cuts
         return settled
 
     def drop(self, number: int, code: str) -> Cut | None:
@@ -124,7 +124,8 @@ class FragmentLedger:
         return self.merged + self.dropped_tokens + self.in_flight + self.open(trained) - trained
 
     def _covered_end(self) -> int:
-        return max([self.origin, *(c.end_token for c in self.outstanding if self.holds(c))])
+        """The token count up to which the work in the parameters is in some cut."""
+        return max([self.origin, *(cut.end_token for cut in self.outstanding if self.holds(cut))])
 
     def _lone_tokens(self) -> int:
         """Tokens of all lone cuts together, each counted once."""

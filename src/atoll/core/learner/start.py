@@ -103,16 +103,19 @@ class LearnerStart:
         if state.own == READING or any(holding.base < 0 for holding in state.holdings):
             return False
         if state.own != HELD:
-            return True
-        # An install that was ordered while joining would overwrite the first step.
-        if not self._are_the_same() or any(holding.install for holding in state.holdings):
+            return True  # it has downloaded every fragment
+        if not self._are_the_same():
             return False
+        if any(holding.install for holding in state.holdings):
+            return False  # an install that was ordered while joining would overwrite the first step
         is_up_to_date = self._is_saved() and self._num_ready() == self.settings.P
         return is_up_to_date or state.now_s >= self._patient_until_s()
 
     def _num_ready(self) -> int:
         """The fragments whose version 0 is saved and the newest, or that have been downloaded."""
-        return len([h for h in self.state.holdings if h.latest == 0 or h.base > 0])
+        return len(
+            [holding for holding in self.state.holdings if holding.latest == 0 or holding.base > 0]
+        )
 
     def _patient_until_s(self) -> float:
         """When it is clear that the whole wait would be longer than `WAIT_S`. With eight fragments,

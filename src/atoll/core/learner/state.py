@@ -93,7 +93,7 @@ class Holding:
     """When the call arrived."""
     last_call: int = 0
     cut_coding: Coding = USUAL
-    """That of the cut that was ordered last."""
+    """The coding of the cut that was ordered last."""
     cut: CutId | None = None
     """The cut ordered for the next boundary, in answer to `call`."""
     tried: int = -1
@@ -102,6 +102,16 @@ class Holding:
     """Under "drop", how many installs have discarded the learner's work since its last merge."""
 
     ledger: FragmentLedger = field(default_factory=FragmentLedger)
+
+    @property
+    def newest_here(self) -> int:
+        """The newest version that is installed or downloaded."""
+        return max(self.base, self.fetched)
+
+    @property
+    def next_base(self) -> int:
+        """The version that will be installed after the next boundary."""
+        return self.base if self.install is None else self.install.version
 
 
 @dataclass(slots=True)
@@ -163,7 +173,7 @@ class LearnerState:
     busy: str = ""
     hint: str = ""
     troubles: list[str] = field(default_factory=list)
-    """This learner's own problems, as codes from `causes.py`."""
+    """This learner's own problems, as codes from `syncer/causes.py`."""
     plan: SitePlan | None = None
     training: str = ""
     rate_factor: float = 1.0
@@ -234,10 +244,11 @@ class LearnerState:
     def settled(self) -> int:
         """How much of the learner's work is settled, in budget units, averaged over fragments."""
         ledgers = [holding.ledger for holding in self.holdings]
-        began, settled = self.tokens_before, total(each.origin for each in ledgers)
         if self.in_steps:
-            began, settled = self.steps_before, total(each.origin_step for each in ledgers)
-        return began + settled // len(ledgers)
+            before, origins = self.steps_before, [ledger.origin_step for ledger in ledgers]
+        else:
+            before, origins = self.tokens_before, [ledger.origin for ledger in ledgers]
+        return before + total(origins) // len(origins)
 
     def enter(self, phase: str) -> None:
         """Enter the next phase."""
@@ -254,4 +265,4 @@ class LearnerState:
 
     def transfer(self, number: int) -> Transfer | None:
         """The upload of a cut, if it isn't finished."""
-        return next((each for each in self.transfers if each.number == number), None)
+        return next((transfer for transfer in self.transfers if transfer.number == number), None)

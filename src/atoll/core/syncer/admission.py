@@ -5,15 +5,18 @@ from __future__ import annotations
 from atoll.core.ids import Cut
 from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.contributions import ADMISSIBLE, BEYOND_COUNT
+from atoll.core.syncer.contributions import BEYOND_COUNT
 from atoll.core.syncer.roster import Member
 from atoll.core.syncer.state import Fragment
 
 
-def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -> Reason:
-    """Why this cut cannot be merged into the next version; `ADMISSIBLE` when it can."""
-    good = 0 <= cut.first_token < cut.end_token < BEYOND_COUNT and 0 < cut.steps <= cut.at_step
-    if not good or min(cut.base, cut.call) < 0 or cut.id.number <= 0:
+def refusal(
+    cut: Cut, fragment: Fragment, member: Member, settings: ProtocolSettings
+) -> Reason | None:
+    """Why this cut cannot be merged into the next version; None if it can."""
+    has_work = 0 <= cut.first_token < cut.end_token < BEYOND_COUNT and 0 < cut.steps <= cut.at_step
+    has_valid_numbers = cut.base >= 0 and cut.call >= 0 and cut.id.number > 0
+    if not has_work or not has_valid_numbers:
         return Reason("malformed", f"the counters of {cut.id} contradict each other")
     if cut.id.incarnation != member.incarnation:
         return Reason(LIFE_OVER, f"{cut.id} is from before this learner rejoined")
@@ -36,11 +39,11 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
             return Reason("counted", text)
     if cut.first_token < through:
         return Reason("counted", f"work up to token {through} was already merged or dropped")
-    if staleness > s.max_staleness:
+    if staleness > settings.max_staleness:
         text = f"it came too late, after {staleness} more merges of this fragment"
         return Reason("stale", text)
     # Not the current period: if that grew, we would merge a cut that its learner was told to drop.
-    if s.is_too_old(staleness, cut.steps, cut.period):
+    if settings.is_too_old(staleness, cut.steps, cut.period):
         text = (
             f"its {cut.steps} steps came too late, after {staleness} more merges of this fragment"
         )
@@ -48,4 +51,4 @@ def refusal(cut: Cut, fragment: Fragment, member: Member, s: ProtocolSettings) -
     # The learner is told that the cut was dropped, and resends the work in a later cut.
     if cut.id.number <= member.dropped[fragment.number]:
         return Reason("dropped", f"{cut.id} or a newer cut was already dropped")
-    return ADMISSIBLE
+    return None

@@ -13,8 +13,8 @@ from atoll.core.pace import FEWEST_ROUNDS, Pace, Speeds
 from atoll.core.reasons import OLD_COPY, Reason
 from atoll.core.syncer.contributions import MISCOUNTED
 from atoll.core.syncer.guests import has_trusted
-from atoll.core.syncer.roster import AWAY, LIVE
-from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Fragment, Missing, SyncerState
+from atoll.core.syncer.roster import AWAY
+from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Fragment, Missing, Rival, SyncerState
 
 DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
 UNMERGED, MISSING, ANOTHER_MODEL = "unmerged", "missing", "another_model"
@@ -105,7 +105,8 @@ def too_few_rounds(pace: Pace) -> str:
 
 def shown_speed(mbit_s: float) -> str:
     """A link's speed with two significant digits, which is as exact as it is measured."""
-    return f"{float(f'{mbit_s:.2g}'):,g} Mbit/s"
+    rounded = float(f"{mbit_s:.2g}")
+    return f"{rounded:,g} Mbit/s"
 
 
 def causes_of(
@@ -121,71 +122,88 @@ def causes_of(
     into the time of day.
     """
     members = state.roster.everybody()
-    here = [each.name for each in members if each.connected]
+    connected = [member.name for member in members if member.connected]
     # If a site is connected, its model has since been fixed, so drop that complaint.
-    blamed = {w: why for w, why in blamed.items() if why.code != ANOTHER_MODEL or w not in here}
-    away = {each.name: Missing(each.since_s, LOST_LINK) for each in members if each.state == AWAY}
-    missed = {name: m for name, m in away.items() if now_s >= m.since_s + RECONNECTS_S}
-    gone = missed | state.missing
-    newer, rivals = (
-        [name for name, each in refused.items() if now_s <= each.refused_s + RIVALRY_S]
-        for refused in (state.from_newer_copy, state.rivals)
-    )
-    if not has_trusted(state, newer):
-        newer = []  # a guest may be lying. An honest one is reported as missing instead
+    blamed = {
+        name: why
+        for name, why in sorted(blamed.items())
+        if why.code != ANOTHER_MODEL or name not in connected
+    }
+    with_newer_copy = _refused_lately(state.from_newer_copy, now_s)
+    if not has_trusted(state, with_newer_copy):
+        with_newer_copy = []  # a guest may be lying. An honest one is reported as missing instead
+    gone = _gone(state, now_s)
     missing = {
-        name: f"{name} (since {clock(each.since_s)}: {_printable(each.why)})"
-        for name, each in gone.items()
-        if name not in newer
+        name: f"{name} (since {clock(absence.since_s)}: {_printable(absence.why)})"
+        for name, absence in gone.items()
+        if name not in with_newer_copy
     }
     too_slow = shown_links(state.pace.too_slow)
-    explained = [
-        *blamed,
-        *too_slow,
-        *(each.name for each in members if {*each.said.troubles} & {UNSENT, LOSSY}),
-    ]
-    # Live learners whose work should be in a fragment's newest version by now.
-    unmerged: list[str] = []
-    if state.fragments and min(fragment.version for fragment in state.fragments) >= 1:
-        merged = merged_in(state.fragments)
-        due = [
-            each.name
-            for each in members
-            if each.state == LIVE
-            and each.step >= NEW_PERIODS * max(H, state.paced_steps)
-            and now_s >= each.merged_s + UNMERGED_S
-        ]
-        unmerged = [name for name in due if name not in merged and name not in explained]
-    found: dict[str, Mapping[str, str] | Sequence[str]] = {
-        OLD_COPY: newer,
-        DISPUTED: rivals,
-        OUTLIER: sorted(name for name, why in blamed.items() if why.code == OUTLIER),
-        **{
-            code: {
-                name: f"{name} ({_printable(why.sentence)})"
-                for name, why in sorted(blamed.items())
-                if why.code == code
-            }
-            for code in (MISCOUNTED, ANOTHER_MODEL)
-        },
-        **{code: [each.name for each in members if code in each.said.troubles] for code in TOLD},
-        TOO_SLOW: {name: link for name, link in too_slow.items() if name in here},
+    unsent = [member.name for member in members if UNSENT in member.said.troubles]
+    lossy = [member.name for member in members if LOSSY in member.said.troubles]
+    explained = {*blamed, *too_slow, *unsent, *lossy}
+    sites_by_cause: dict[str, Mapping[str, str] | Sequence[str]] = {
+        OLD_COPY: with_newer_copy,
+        DISPUTED: _refused_lately(state.rivals, now_s),
+        OUTLIER: [name for name, why in blamed.items() if why.code == OUTLIER],
+        MISCOUNTED: _blamed_for(MISCOUNTED, blamed),
+        ANOTHER_MODEL: _blamed_for(ANOTHER_MODEL, blamed),
+        UNSENT: unsent,
+        LOSSY: lossy,
+        TOO_SLOW: {name: link for name, link in too_slow.items() if name in connected},
         FEW_ROUNDS: shown_links(state.pace.few_rounds),
-        UNMERGED: unmerged,
+        UNMERGED: [name for name in _unmerged(state, H, now_s) if name not in explained],
         MISSING: missing,
     }
-    causes = [(code, found[code]) for code in CAUSES if found[code]]
-    troubles: dict[str, str] = {}
+    causes = [(code, sites_by_cause[code]) for code in CAUSES if sites_by_cause[code]]
+    troubles: dict[str, str] = {}  # each site's most important cause
     for code, sites in causes:
         for name in sites:
-            one = {name: sites[name]} if isinstance(sites, Mapping) else [name]
-            troubles.setdefault(name, sentence(code, one))
+            site = {name: sites[name]} if isinstance(sites, Mapping) else [name]
+            troubles.setdefault(name, sentence(code, site))
     return {
         "degraded": "\n".join(sentence(code, sites) for code, sites in causes),
         "troubles": troubles,
         "missing": list(missing),
-        "expected": len({*gone, *(each.name for each in members)}),
+        "expected": len({*gone, *(member.name for member in members)}),
     }
+
+
+def _refused_lately(rivals: Mapping[str, Rival], now_s: float) -> list[str]:
+    return [name for name, rival in rivals.items() if now_s <= rival.refused_s + RIVALRY_S]
+
+
+def _gone(state: SyncerState, now_s: float) -> dict[str, Missing]:
+    """The missing sites, and those that have been away for longer than a reconnect takes."""
+    away = {
+        member.name: Missing(member.since_s, LOST_LINK)
+        for member in state.roster.everybody()
+        if member.state == AWAY and now_s >= member.since_s + RECONNECTS_S
+    }
+    return away | state.missing
+
+
+def _blamed_for(code: str, blamed: Mapping[str, Reason]) -> dict[str, str]:
+    """The sites that are blamed for this cause, each with the details."""
+    return {
+        name: f"{name} ({_printable(why.sentence)})"
+        for name, why in blamed.items()
+        if why.code == code
+    }
+
+
+def _unmerged(state: SyncerState, H: int, now_s: float) -> list[str]:
+    """The live learners whose work should be in a fragment's newest version by now, but isn't."""
+    if min((fragment.version for fragment in state.fragments), default=0) < 1:
+        return []
+    merged = merged_in(state.fragments)
+    return [
+        member.name
+        for member in state.roster.live()
+        if member.step >= NEW_PERIODS * max(H, state.paced_steps)
+        and now_s >= member.merged_s + UNMERGED_S
+        and member.name not in merged
+    ]
 
 
 def merged_in(fragments: Sequence[Fragment]) -> dict[str, int]:
@@ -200,4 +218,4 @@ def merged_in(fragments: Sequence[Fragment]) -> dict[str, int]:
 
 def _printable(text: str) -> str:
     """Text from a learner, truncated and without control characters."""
-    return "".join([c if c.isprintable() else " " for c in text[:LONGEST_WHY]])
+    return "".join([char if char.isprintable() else " " for char in text[:LONGEST_WHY]])

@@ -1,6 +1,6 @@
 """Whether a cut is plausible, how much it weighs, and how it is scaled.
 
-**Plausible**: `why_implausible` returns the reason for rejecting a cut, or `ADMISSIBLE`.
+**Plausible**: `why_implausible` returns the reason for rejecting a cut, if there is one.
 
 **Weight** = tokens * (tokens / steps), for at most a period, as in the paper: how much was trained,
 times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import NamedTuple
 
 from atoll.core.arithmetic import median
 from atoll.core.effects import Contribution
@@ -34,7 +35,6 @@ from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.roster import Member
 
-ADMISSIBLE = Reason("", "")
 MANY_ROUNDS = 6
 """Work that spans more rounds than this is scaled down. With this value, a syncer restart is too
 short to cause any scaling, and an outage of 24 rounds reaches `MIN_SHARE`. Only an outage of 10
@@ -61,19 +61,27 @@ UNDOUBTED_STEPS = 1000
 """A learner may always claim this many steps, because a small model takes them in seconds."""
 
 
-def usual_step(live: list[Member]) -> tuple[float, float]:
-    """The usual tokens and seconds per step, 0 if unknown.
+class UsualStep(NamedTuple):
+    """The median step of the trusted learners; 0 while that is unknown."""
 
-    Only live learners count, so a miscount is forgotten once that learner is restarted.
-    """
+    tokens: float = 0.0
+    took_s: float = 0.0
+
+
+def usual_step(live: list[Member]) -> UsualStep:
+    """Only live learners count, so a miscount is forgotten once that learner is restarted."""
     merged = [member for member in live if member.step_tokens > 0]
-    return median([each.step_tokens for each in merged]), median([each.pace_s for each in merged])
+    return UsualStep(
+        tokens=median([member.step_tokens for member in merged]),
+        took_s=median([member.pace_s for member in merged]),
+    )
 
 
 def credible_tokens(tokens: int, steps: int, usual_tokens: float) -> int:
     """The tokens to count for these steps: those claimed, or the usual number if implausible."""
     usual = usual_tokens * steps
-    return tokens if not usual or tokens <= UNUSUAL * usual else round(usual)
+    is_implausible = usual > 0 and tokens > UNUSUAL * usual
+    return round(usual) if is_implausible else tokens
 
 
 def are_steps_credible(steps: int, there_s: float, usual_s: float) -> bool:
@@ -81,8 +89,8 @@ def are_steps_credible(steps: int, there_s: float, usual_s: float) -> bool:
     return usual_s <= 0 or steps <= UNDOUBTED_STEPS + UNUSUAL * there_s / usual_s
 
 
-def why_implausible(cut: Cut, member: Member, usual: tuple[float, float], now_s: float) -> Reason:
-    """Why a learner can't have trained what this cut claims, or `ADMISSIBLE`.
+def why_implausible(cut: Cut, member: Member, usual: UsualStep, now_s: float) -> Reason | None:
+    """Why a learner can't have trained what this cut claims; None if it can have.
 
     More tokens mean more weight, and use up the run's budget. So a loop that passes a running total
     to `step` would end the run early, and drown out the other learners.
@@ -91,21 +99,20 @@ def why_implausible(cut: Cut, member: Member, usual: tuple[float, float], now_s:
     64 * 2,000 * 24 = 3 million tokens, and a life that began 10 s ago may claim
     1,000 + 64 * 10 / 0.5 = 2,280 steps.
     """
-    usual_tokens, usual_s = usual
-    if credible_tokens(cut.tokens, cut.steps, usual_tokens) < cut.tokens:
+    if credible_tokens(cut.tokens, cut.steps, usual.tokens) < cut.tokens:
         text = (
-            f"it claims {cut.tokens / cut.steps:,.0f} tokens per step, but {usual_tokens:,.0f} is "
+            f"it claims {cut.tokens / cut.steps:,.0f} tokens per step, but {usual.tokens:,.0f} is "
             "typical in this run: pass step() this step's token count, not a running total"
         )
         return Reason(MISCOUNTED, text)
     there_s = now_s - member.began_s
-    if not are_steps_credible(cut.at_step, there_s, usual_s):
+    if not are_steps_credible(cut.at_step, there_s, usual.took_s):
         text = (
-            f"it claims {cut.at_step:,} steps in {there_s:,.0f} s, but a step takes {usual_s:.3g} "
-            "s in this run: call step() once after each optimizer step"
+            f"it claims {cut.at_step:,} steps in {there_s:,.0f} s, but a step takes "
+            f"{usual.took_s:.3g} s in this run: call step() once after each optimizer step"
         )
         return Reason(MISCOUNTED, text)
-    return ADMISSIBLE
+    return None
 
 
 def capped_sum(count: int, tokens: int) -> int:
@@ -147,12 +154,13 @@ def with_room_left(
 
     Guests count on neither side. Otherwise they could scale down the others' work by staying away.
     """
-    inside = math.fsum(each.weight for each in contributions if not each.is_guest)
+    inside = math.fsum(work.weight for work in contributions if not work.is_guest)
     share = inside / (inside + weight_to_come)
-    return tuple(replace(each, scale=each.scale * share) for each in contributions)
+    return tuple(replace(work, scale=work.scale * share) for work in contributions)
 
 
 def scale_of(cut: Cut, version: int, settings: ProtocolSettings) -> float:
     """The factor for a cut's work in the merge after `version`."""
-    longest = cut.steps if settings.unmerged == "carry" else settings.period_steps(version)
-    return min(1.0, longest / cut.steps)
+    if settings.unmerged == "carry":
+        return 1.0
+    return min(1.0, settings.period_steps(version) / cut.steps)

@@ -203,27 +203,26 @@ class SyncerCore:
             self._members.wants_to_join(said)
             return
         member.heard_s = now_s
-        is_back, is_newer = self._members.came_back(member), said.number > member.said.number
+        is_back = self._members.came_back(member)
+        is_newer = said.number > member.said.number
         stepped = is_newer and said.step > member.step and said.tokens >= member.tokens
         if is_newer:  # an older report only shows that the learner is alive
             member.said = said
         # Update the learner's counts first, or rounds would expect too few tokens from it.
         if stepped:
-            state.count_tokens(member, said.tokens, said.step)
-            member.step, member.pace_s, member.stepped_s = said.step, said.pace_s, now_s
-            site = state.sites.get(member.name)
-            if site and "loss" in said.figures:
-                site.losses.add(said.figures["loss"])
-                if shares.is_open(state, self.run):
-                    site.signs.add_loss(said.figures["loss"], state.lowest_loss)
-        changed = (is_newer and self._update_busy(member)) or is_back
-        if changed:
+            self._count_step(member)
+        presence_changed = is_back
+        if is_newer:
+            presence_changed |= self._update_busy(member)
+        if presence_changed:
             self._rounds.presence_changed(member)
-        is_due = stepped and state.schedule.report(member.name, said.step)
+        is_due = False
+        if stepped:
+            is_due = state.schedule.report(member.name, said.step)
         if now_s >= state.scaled_s + scaling.EVERY_S:
             scaling.update(state, self.settings, self.run, self._out)
         may_be_free = pacing.update(state, self.settings, self.run, self._out)
-        if changed:
+        if presence_changed:
             self._rounds.close_and_call()
         elif is_due or may_be_free:
             self._rounds.call_due()
@@ -232,11 +231,23 @@ class SyncerCore:
             self._grant_leases(member)
             self._rounds.check_cuts(member)
         # If the learner hasn't acknowledged the latest news within a beat, resend the news.
-        is_lost = member.heard(state.epoch) < member.told
-        if is_back or (is_lost and now_s >= member.told_s + self.settings.beat_s):
+        is_unheard = member.heard(state.epoch) < member.told
+        is_lost = is_unheard and now_s >= member.told_s + self.settings.beat_s
+        if is_back or is_lost:
             self._out.notify([member.name])
         if is_newer and said.leaving:
             self._members.leave(member)
+
+    def _count_step(self, member: Member) -> None:
+        """Take the counts and the loss from a learner's newest report."""
+        state, said = self.state, member.said
+        state.count_tokens(member, said.tokens, said.step)
+        member.step, member.pace_s, member.stepped_s = said.step, said.pace_s, state.now_s
+        site = state.sites.get(member.name)  # guests have none
+        if site is not None and "loss" in said.figures:
+            site.losses.add(said.figures["loss"])
+            if shares.is_open(state, self.run):
+                site.signs.add_loss(said.figures["loss"], state.lowest_loss)
 
     def _what_is_wrong(self, said: msg.Standing) -> str:
         """What is wrong with a report, if anything."""
@@ -280,8 +291,10 @@ class SyncerCore:
             if member is not None and member.connected:
                 news = news_for(state, self.settings, self.run, member)
                 self._out.add(fx.Send(news, NEWS))
-                member.told, member.told_s, has_told = state.number, state.now_s, True
-        state.number += int(has_told)
+                member.told, member.told_s = state.number, state.now_s
+                has_told = True
+        if has_told:
+            state.number += 1
 
     # ------------------------------------------------------------ who trains on what
 
@@ -322,9 +335,13 @@ class SyncerCore:
         """Record a learner's positions in its leases. If one is invalid, only that position is
         refused: the rest of the message still counts.
         """
-        for each in member.said.positions:
+        for position in member.said.positions:
             wrong = self.state.leases.advance(
-                member.incarnation, each.lease, each.tokens, each.position, each.finished
+                member.incarnation,
+                position.lease,
+                position.tokens,
+                position.position,
+                position.finished,
             )
             if wrong:
                 self._out.refuse_partly(member.name, "malformed", wrong)
@@ -333,9 +350,10 @@ class SyncerCore:
 
     def _end_leases(self, member: Member) -> None:
         """End the leases whose work is merged into every fragment."""
-        if not min(member.through):
+        merged_tokens = min(member.through)
+        if merged_tokens == 0:
             return  # otherwise a learner could finish leases "after 0 tokens", without any work
-        for number in self.state.leases.settle(member.incarnation, min(member.through)):
+        for number in self.state.leases.settle(member.incarnation, merged_tokens):
             reason = Reason("done", f"lease {number} is merged into every fragment")
             self._out.record("done", {"lease": str(number)}, reason, wait=False)
 
@@ -376,7 +394,7 @@ class SyncerCore:
             self._phases.entered()
         elif record.kind == "retired":
             self._out.note("retired", f"{record.fields['learner']} is retired")
-        elif self.state.leases.find(int(record.fields["lease"])) is not None:
+        elif record.kind == "grant" and self.state.leases.find(int(record.fields["lease"])):
             self._out.notify([record.fields["learner"]])
 
     def _restarted(self, event: ev.Restarted) -> None:
@@ -387,8 +405,10 @@ class SyncerCore:
         self._members.restarted()
         self._rounds.restarted()
         self._phases.restarted()
-        members = len(state.roster.everybody())
-        text = f"the syncer was restarted (epoch {state.epoch}); learners expected back: {members}"
+        num_members = len(state.roster.everybody())
+        text = (
+            f"the syncer was restarted (epoch {state.epoch}); learners expected back: {num_members}"
+        )
         self._out.note("restarted", text)
 
     def _tick(self) -> None:

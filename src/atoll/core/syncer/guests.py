@@ -57,7 +57,7 @@ def has_trusted(state: SyncerState, names: Iterable[str]) -> bool:
 
 def trusted_live(state: SyncerState) -> list[Member]:
     """The live learners that aren't guests."""
-    return [each for each in state.roster.live() if each.name not in state.guests]
+    return [member for member in state.roster.live() if member.name not in state.guests]
 
 
 def trusted_pausing(state: SyncerState) -> list[Member]:
@@ -83,10 +83,10 @@ def within_share(
     amounts: Mapping[str, float], guests: Container[str], share: float
 ) -> dict[str, float]:
     """The amounts, with those of the guests scaled down to at most this share of the sum."""
-    theirs = math.fsum(amount for name, amount in amounts.items() if name in guests)
-    ours = math.fsum(amount for name, amount in amounts.items() if name not in guests)
-    factor = min(1.0, share / (1 - share) * ours / theirs) if theirs else 1.0
-    return {name: each * factor if name in guests else each for name, each in amounts.items()}
+    of_guests = math.fsum(amount for name, amount in amounts.items() if name in guests)
+    of_trusted = math.fsum(amount for name, amount in amounts.items() if name not in guests)
+    factor = min(1.0, share / (1 - share) * of_trusted / of_guests) if of_guests else 1.0
+    return {name: amount * factor if name in guests else amount for name, amount in amounts.items()}
 
 
 def _highest_trusted(claims: Mapping[str, float], guests: Container[str]) -> float:
@@ -98,9 +98,9 @@ def _token_limits(state: SyncerState) -> dict[str, float]:
     """The cap on each guest's tokens per step. A number in the guest's invite takes precedence."""
     members, guests = state.roster.members, state.guests
     claims = {
-        name: max(each.step_tokens, each.tokens / each.step)
-        for name, each in members.items()
-        if each.step > 0
+        name: max(member.step_tokens, member.tokens / member.step)
+        for name, member in members.items()
+        if member.step > 0
     }
     usual = max(1.0, LONGER_TEXTS * _highest_trusted(claims, guests))
     return {name: guests[name] or usual for name in members if name in guests}
@@ -108,16 +108,20 @@ def _token_limits(state: SyncerState) -> dict[str, float]:
 
 def limited(state: SyncerState, share: float) -> list[str]:
     """The guests that claim over 1.5 times the work they are credited with. They may be honest."""
-    known = {name: m for name, m in state.roster.members.items() if m.step and m.pace_s}
-    speeds = {name: 1 / each.pace_s for name, each in known.items()}
-    claimed = {name: each.tokens / each.step * speeds[name] for name, each in known.items()}
-    speed, limits = _highest_trusted(speeds, state.guests), _token_limits(state)
-    each_capped = {
-        name: min(rate, speed * limits[name]) if name in limits else rate
+    known = {
+        name: member
+        for name, member in state.roster.members.items()
+        if member.step and member.pace_s
+    }
+    speeds = {name: 1 / member.pace_s for name, member in known.items()}
+    claimed = {name: member.tokens / member.step * speeds[name] for name, member in known.items()}
+    best_speed, limits = _highest_trusted(speeds, state.guests), _token_limits(state)
+    capped = {
+        name: min(rate, best_speed * limits[name]) if name in limits else rate
         for name, rate in claimed.items()
     }
-    credited = within_share(each_capped, state.guests, share)
-    return sorted(name for name in known if speed and claimed[name] > 1.5 * credited[name])
+    credited = within_share(capped, state.guests, share)
+    return sorted(name for name in known if best_speed and claimed[name] > 1.5 * credited[name])
 
 
 def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -> dict[str, Cut]:
@@ -126,16 +130,17 @@ def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -
     For each version since its last merge, a guest is credited with at most as many steps as a
     trusted learner has in this merge.
     """
-    found = dict(cuts)
-    most = _highest_trusted({name: cut.steps for name, cut in cuts.items()}, state.guests)
+    capped = dict(cuts)
+    most_steps = _highest_trusted({name: cut.steps for name, cut in cuts.items()}, state.guests)
     for name, limit in _token_limits(state).items():
-        if cut := cuts.get(name):
-            mark = fragment.marks.get(name)
-            num_versions = fragment.version + 1 - (mark.version if mark else cut.base)
-            steps = int(min(cut.steps, num_versions * most))
-            tokens = max(1, round(steps * min(cut.tokens / cut.steps, limit)))
-            found[name] = replace(cut, steps=steps, end_token=cut.first_token + tokens)
-    return found
+        if name not in cuts:
+            continue
+        cut, mark = cuts[name], fragment.marks.get(name)
+        num_versions = fragment.version + 1 - (mark.version if mark else cut.base)
+        steps = int(min(cut.steps, num_versions * most_steps))
+        tokens = max(1, round(steps * min(cut.tokens / cut.steps, limit)))
+        capped[name] = replace(cut, steps=steps, end_token=cut.first_token + tokens)
+    return capped
 
 
 def contributions(
@@ -161,8 +166,8 @@ def contributions(
     weights = within_share(weights, state.guests, settings.guest_share)
     made = {name: made_of(cut) for name, cut in sorted(cuts.items())}
     return [
-        replace(each, weight=weights[name], is_guest=name in state.guests)
-        for name, each in made.items()
+        replace(contribution, weight=weights[name], is_guest=name in state.guests)
+        for name, contribution in made.items()
     ]
 
 
@@ -178,13 +183,16 @@ def has_had_its_share(state: SyncerState, member: Member, num_expected: int) -> 
     if book.num_streams:  # there are only so many streams, so a guest mustn't hoard them
         share = book.num_streams // max(num_expected, len(state.roster.members))
         return len(book.held.get(member.incarnation, ())) >= max(LEASES_AHEAD, share)
-    readers = [each for each in state.roster.everybody() if each.incarnation in book.held]
-    others = [each for each in readers if each is not member]
+    others = [
+        other
+        for other in state.roster.everybody()
+        if other is not member and other.incarnation in book.held
+    ]
     if not others:  # leases that it gets while alone mustn't count against it later
         member.first_lease, member.num_leases = book.next_number, 0
         return False
     usual = (book.next_number - member.first_lease - member.num_leases) / len(others)
     # If its invite allows eight times the usual tokens per step, it needs eight times the data.
-    usual_tokens = state.usual_step[0]
+    usual_tokens = state.usual_step.tokens
     larger = max(1.0, state.guests[member.name] / usual_tokens) if usual_tokens else 1.0
     return member.num_leases >= 2 * (LEASES_AHEAD + larger * usual)

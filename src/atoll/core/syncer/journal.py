@@ -60,6 +60,6 @@ class Journal(fx.Outbox):
     def catch_up(self, before: float = math.inf) -> None:
         """Apply the records that weren't on disk yet when the snapshot was taken."""
         pending = self._state.pending
-        for number in sorted(each for each in pending if each < before):
+        for number in sorted(number for number in pending if number < before):
             record = pending.pop(number)
             self.apply(record.kind, record.fields)

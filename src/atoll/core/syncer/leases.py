@@ -36,6 +36,7 @@ from bisect import insort
 from collections.abc import Container
 from dataclasses import dataclass, field
 
+from atoll.core.arithmetic import ceil_div
 from atoll.core.plans import SitePlan
 
 NO_STREAM = -1
@@ -155,7 +156,8 @@ class LeaseBook:
         """Whether these are leases on the data set in a trainer's plan."""
         if plan is None or not plan.step_rows:
             return False
-        return plan.rows == self.items and self.data in ("", plan.data)
+        is_from_run_file = not self.data  # then only its size is known
+        return plan.rows == self.items and (is_from_run_file or self.data == plan.data)
 
     @property
     def turn(self) -> int:
@@ -169,7 +171,7 @@ class LeaseBook:
 
     @property
     def _ranges_in_a_pass(self) -> int:
-        return -(-self.items // self.size)
+        return ceil_div(self.items, self.size)
 
     def leases(self) -> list[Lease]:
         """All current leases."""
@@ -207,16 +209,17 @@ class LeaseBook:
         """
         if number < self.next_number:
             return
-        self.free = [each for each in self.free if each.key != piece.key]
+        self.free = [free for free in self.free if free.key != piece.key]
         for lease in self.leases():
             if lease.piece.key == piece.key:
                 self._release(lease)
         # If the snapshot predates this range, create all the ranges up to and including it.
-        index = (piece.stop - 1) // self.size if piece.stream == NO_STREAM else -1
-        while index >= 0 and piece.turn * self._ranges_in_a_pass + index >= self.num_dealt:
-            other = self._next_range()
-            if other.key != piece.key:  # it has no record, so nobody has it
-                insort(self.free, other)
+        if piece.stream == NO_STREAM:
+            index = piece.turn * self._ranges_in_a_pass + (piece.stop - 1) // self.size
+            while self.num_dealt <= index:
+                other = self._next_range()
+                if other.key != piece.key:  # it has no record, so nobody has it
+                    insort(self.free, other)
         self.hold(number, learner, incarnation, piece)
 
     def give_back(self, incarnation: int, guests: Container[str]) -> None:
@@ -268,12 +271,13 @@ class LeaseBook:
 
         Learners repeat their positions, so old positions and those in former leases are ignored.
         """
-        mine = self.held.get(incarnation, ())
-        lease = next((each for each in mine if each.number == number), None)
+        leases = self.held.get(incarnation, ())
+        lease = next((lease for lease in leases if lease.number == number), None)
         if lease is None:
             is_known = 0 < number < self.next_number
             return "" if is_known else f"lease {number} was never granted"
-        if (lease.begun and tokens < lease.tokens) or lease.finished:
+        is_old = lease.begun and tokens < lease.tokens
+        if is_old or lease.finished:
             return ""
         if tokens < 0:
             return f"{tokens} tokens"

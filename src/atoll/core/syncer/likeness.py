@@ -58,7 +58,8 @@ class Signs:
         """Note a reported loss. A loop that doesn't report one in every step repeats the last."""
         if loss not in self.losses[-1:]:
             self.num_losses += 1
-            self.losses, self.lowest = [*self.losses, loss][-KEPT:], [*self.lowest, lowest][-KEPT:]
+            self.losses = [*self.losses, loss][-KEPT:]
+            self.lowest = [*self.lowest, lowest][-KEPT:]
 
     def opposes(self, cosine: float) -> bool:
         """Note a merge. Returns whether this site's work opposes that of the others."""
@@ -72,20 +73,20 @@ class Signs:
         """Whether this site's loss is far above that of the site with the lowest."""
         if self.num_losses > KEPT and spent > self.joined_at + WATCHED_SHARE * length:
             return False
+        # Compare each loss with the lowest of `LAG_STEPS` earlier, or else with the first.
         before = self.lowest[:1] * LAG_STEPS + self.lowest
         gaps = [own - low for own, low in zip(self.losses, before, strict=False) if low < math.inf]
         noise = max(noise_of(self.losses), noise_of(lowest.losses))
-        return any(
-            mean_of(gaps[-count:])
-            > margin * (1 + abs(lowest.loss)) + SURE * noise / math.sqrt(count)
-            for count, margin in MARGINS.items()
-            if len(gaps) >= count
-        )
+        for count, margin in MARGINS.items():
+            allowed = margin * (1 + abs(lowest.loss)) + SURE * noise / math.sqrt(count)
+            if len(gaps) >= count and mean_of(gaps[-count:]) > allowed:
+                return True
+        return False
 
 
 def mean_of(values: list[float]) -> float:
     """The mean of reported figures, however large they are."""
-    return math.fsum(each / len(values) for each in values)  # divided first, against overflow
+    return math.fsum(value / len(values) for value in values)  # divided first, against overflow
 
 
 def noise_of(values: list[float]) -> float:

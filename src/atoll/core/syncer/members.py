@@ -71,7 +71,7 @@ class Members:
         state, name = self.state, said.learner
         known = state.from_newer_copy.get(name)
         is_known = known is not None and known.process == said.process
-        versions = total(max(0, each.version) for each in state.fragments)
+        versions = total(max(0, fragment.version) for fragment in state.fragments)
         if not is_known and said.epoch <= state.epoch and said.versions <= versions:
             return False
         remember(state.from_newer_copy, name, Rival(said.process, state.now_s, state.now_s))
@@ -85,7 +85,7 @@ class Members:
         """Handle a report from a process that isn't a member, or doesn't know yet that it is."""
         name, state = said.learner, self.state
         reason = self._refusal(said)
-        if reason.code:
+        if reason is not None:
             self._reject(said, reason)
             return
         member = state.roster.present(name)
@@ -106,26 +106,29 @@ class Members:
             return  # its new life is being written to disk, and it asks again every beat
         state.incarnation += 1
         state.asking[name] = said.process
-        fields = {
-            "learner": name,
-            "process": said.process,
-            "incarnation": str(state.incarnation),
-        }
+        fields = {"learner": name, "process": said.process, "incarnation": str(state.incarnation)}
         if name in state.guests:
             fields["guest"] = "yes"
         if said.training:
             fields["training"] = said.training
         if said.plan:
             fields |= said.plan.to_record()
-            may_lengthen = state.phase != ENDED or self._has_grown(name, said.plan)
-            if said.plan.steps and name not in state.guests and may_lengthen:
-                fields["sets_length"] = "yes"
-            if said.plan.rows and said.plan.step_rows and name not in state.guests:
-                fields["lease_items"] = str(lease_size(said.plan, self.settings.M))
-                if self.run.share_skipped:  # the earlier run has read the first rows
-                    steps = self.run.share_skipped * (self.run.budget_steps or said.plan.steps)
-                    fields["skipped_rows"] = str(int(steps) * said.plan.step_rows)
+        if said.plan and name not in state.guests:
+            fields |= self._set_by_plan(name, said.plan)
         self.out.record("incarnation", fields, Reason("hello", f"{name} joins"), wait=True)
+
+    def _set_by_plan(self, name: str, plan: SitePlan) -> dict[str, str]:
+        """The fields of a record that say what a trusted site's config decides for the run."""
+        fields = {}
+        may_lengthen = self.state.phase != ENDED or self._has_grown(name, plan)
+        if plan.steps and may_lengthen:
+            fields["sets_length"] = "yes"
+        if plan.rows and plan.step_rows:
+            fields["lease_items"] = str(lease_size(plan, self.settings.M))
+            if self.run.share_skipped:  # the earlier run has read the first rows
+                steps = self.run.share_skipped * (self.run.budget_steps or plan.steps)
+                fields["skipped_rows"] = str(int(steps) * plan.step_rows)
+        return fields
 
     def _has_grown(self, name: str, plan: SitePlan) -> bool:
         """Whether a config is longer than it was for this site or this data. Only that reopens a
@@ -135,8 +138,8 @@ class Members:
         earlier = [old.steps for who, old in plans.items() if who == name or old.data == plan.data]
         return bool(earlier) and plan.steps > max(earlier)
 
-    def _refusal(self, said: msg.Standing) -> Reason:
-        """Why a process can't take part; the code is empty if it can."""
+    def _refusal(self, said: msg.Standing) -> Reason | None:
+        """Why a process can't take part; None if it can."""
         name, state = said.learner, self.state
         present = state.roster.present(name)
         if not is_name(name):
@@ -150,18 +153,18 @@ class Members:
                 f"{name}'s model doesn't match this run's ({said.layout}, {self.run.layout}): "
                 "the architecture or the frozen parameters differ",
             )
-        other = present is not None and present.process != said.process
-        older = present is not None and 0 < said.incarnation < present.incarnation
-        if state.was_replaced(name, said.process) or (older and other):
+        is_member = present is not None and present.process == said.process
+        has_old_life = present is not None and 0 < said.incarnation < present.incarnation
+        if state.was_replaced(name, said.process) or (has_old_life and not is_member):
             return Reason(REPLACED, f"a newer process has joined as {name}")
-        if state.phase == FINISHING and (present is None or other):
+        if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
         if not state.length(self.run) and name in state.guests:
             return NO_LENGTH_YET
         if not state.length(self.run) and not (said.plan and said.plan.steps):
             return NO_LENGTH
-        return Reason("")
+        return None
 
     def _keeps_its_name(self, member: Member, said: msg.Standing) -> bool:
         """Whether the member keeps its name when another process asks for it.
@@ -174,7 +177,8 @@ class Members:
             return False
         rival = state.rivals.get(member.name)
         if rival is None or rival.process != said.process:
-            rival = state.rivals[member.name] = Rival(said.process, state.now_s)
+            rival = Rival(said.process, asked_s=state.now_s)
+            state.rivals[member.name] = rival
         is_alive = member.heard_s >= rival.asked_s + beat_s
         if not is_alive and state.now_s > rival.asked_s + BEATS_OF_LIFE * beat_s:
             return False
@@ -195,8 +199,17 @@ class Members:
     ) -> None:
         """Tell a process that it doesn't take part."""
         state = self.state
-        run = (state.epoch, state.number, name, process, life, state.phase)
-        news = msg.News(*run, why=reason.sentence, refused=reason.code, final=final)
+        news = msg.News(
+            epoch=state.epoch,
+            number=state.number,
+            learner=name,
+            process=process,
+            incarnation=life,
+            phase=state.phase,
+            why=reason.sentence,
+            refused=reason.code,
+            final=final,
+        )
         self.out.add(fx.Send(news, reason))
 
     def begin_life(self, record: Record) -> None:
@@ -206,14 +219,7 @@ class Members:
         incarnation = int(fields["incarnation"])
         old = state.roster.members.get(name)
         if old is not None and old.incarnation < incarnation:
-            if old.state == LEFT and name not in state.guests:
-                # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
-                # which could close every round early by leaving and rejoining.
-                self._rounds.merge_work_of([name])
-            self.state.rivals.pop(name, None)
-            reason = self._end(old, REPLACED, f"process {process} joined under its name")
-            self._tell_refused(name, old.process, old.incarnation, reason)
-            self.out.add(fx.Close(name, old.process, reason))
+            self._replace(old, process)
         plan_before, length_before = state.plans.get(name), state.length(self.run)
         is_new, had_shares = name not in state.processes, bool(shares.sharing(state, self.run))
         self.out.apply(record.kind, fields)
@@ -226,7 +232,10 @@ class Members:
         self.out.note("joined", f"{name} joined{place}")
         self._let_in(member)
         scaling.update(state, self.settings, self.run, self.out)  # in time for its first step
-        if (length := state.length(self.run)) != length_before:
+
+        # Its config and its data may change the run.
+        length = state.length(self.run)
+        if length != length_before:
             self.out.note("length", f"with {name}'s config and data, the run has {length:,} steps")
         if length > length_before and state.phase == ENDED:
             self._phases.reopen(f"{name}'s config has become longer")
@@ -235,14 +244,30 @@ class Members:
         is_expected = is_new and not member.in_place_of and len(state.processes) <= self.settings.M
         if is_expected and shares.are_in_force(state, self.run):
             self._rounds.make_up_for_shares(state.unlike_why)
-        if member.plan is None:
-            return
-        if disagreement := state.disagreement():
-            for each in state.roster.everybody():
-                each.warning = disagreement
-        elif change := plan_before and difference({"now": member.plan, "before": plan_before}):
+        if member.plan is not None:
+            self._warn_about_config(member, member.plan, plan_before)
+
+    def _replace(self, old: Member, process: str) -> None:
+        """End a life, because another process has joined under its name."""
+        if old.state == LEFT and old.name not in self.state.guests:
+            # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
+            # which could close every round early by leaving and rejoining.
+            self._rounds.merge_work_of([old.name])
+        self.state.rivals.pop(old.name, None)
+        reason = self._end(old, REPLACED, f"process {process} joined under its name")
+        self._tell_refused(old.name, old.process, old.incarnation, reason)
+        self.out.add(fx.Close(old.name, old.process, reason))
+
+    def _warn_about_config(self, member: Member, plan: SitePlan, before: SitePlan | None) -> None:
+        """Warn if a new member's config differs from the other sites', or from its earlier one."""
+        disagreement = self.state.disagreement()
+        change = difference({"now": plan, "before": before}) if before else ""
+        if disagreement:
+            for anybody in self.state.roster.everybody():
+                anybody.warning = disagreement
+        elif change:
             member.warning = f"its config has changed: {change}"
-        self.out.notify(state.roster.members)
+        self.out.notify(self.state.roster.members)
 
     def _let_in(self, member: Member) -> None:
         """Tell a process that it has joined. It may have been told before."""
@@ -267,10 +292,10 @@ class Members:
             # Everybody was away. That time doesn't count against anyone.
             self.state.held_since_s = NEVER
             members = self.state.roster.members.values()
-            silent_s = self.state.now_s - max(each.since_s for each in members)
-            for each in members:
-                if each.state == AWAY:
-                    self._life_ends_later(each, each.since_s + silent_s)
+            silent_s = self.state.now_s - max(other.since_s for other in members)
+            for other in members:
+                if other.state == AWAY:
+                    self._life_ends_later(other, other.since_s + silent_s)
         self.state.roster.connect(member, self.state.now_s, self.settings)
         return True
 
@@ -308,14 +333,14 @@ class Members:
         # Unlike data is still needed, even if its site thinks that it is done.
         has_share = shares.are_in_force(self.state, self.run) and member.name in self.state.sites
         is_missed = not member.said.is_done or (has_share and self.state.phase == TRAINING)
-        self._depart(member, LEFT, why, why if is_missed else "", self.state.now_s)
+        self._depart(member, LEFT, why, self.state.now_s, missing=why if is_missed else "")
         self._life_ends_later(member, self.state.now_s)
-        staying = [each.name for each in self.state.roster.everybody()]
+        staying = [other.name for other in self.state.roster.everybody()]
         if not has_trusted(self.state, staying):  # there won't be another round
             self._rounds.merge_work_of(self.state.roster.names(LEFT))
         self.release_settled()
 
-    def _depart(self, member: Member, code: str, why: str, missing: str, since_s: float) -> None:
+    def _depart(self, member: Member, code: str, why: str, since_s: float, missing: str) -> None:
         """End a life without starting a new one. If the site is expected back, `missing` says why
         it is missing.
         """
@@ -340,11 +365,11 @@ class Members:
 
     def _heir_of(self, lost: Member) -> str:
         """The site that replaces a lost one, if any: a new site that joined while it was away."""
-        for each in self.state.roster.everybody():
-            is_free = each.came_s > lost.since_s and not each.in_place_of
-            if is_free and self.state.may_replace(each.name, lost.name):
-                self.out.note("heir", f"{each.name} replaces {lost.name}")
-                return each.name
+        for candidate in self.state.roster.everybody():
+            is_free = candidate.came_s > lost.since_s and not candidate.in_place_of
+            if is_free and self.state.may_replace(candidate.name, lost.name):
+                self.out.note("heir", f"{candidate.name} replaces {lost.name}")
+                return candidate.name
         return ""
 
     def retire(self, name: str) -> None:
@@ -361,7 +386,7 @@ class Members:
         else:
             why = "it was retired"
             if member is not None:
-                self._depart(member, LOST, why, why, member.since_s)
+                self._depart(member, LOST, why, member.since_s, missing=why)
             self.out.record("retired", {"learner": name}, Reason("retired", why), wait=True)
 
     def _end(self, member: Member, code: str, why: str) -> Reason:
@@ -402,7 +427,7 @@ class Members:
                 state.leases.give_back(incarnation, state.guests)
             elif member.state == AWAY and (state.roster.is_anybody_here or state.phase == ENDED):
                 why = f"it was away for {max_away_s:g} s"
-                self._depart(member, LOST, why, LOST_LINK, member.since_s)
+                self._depart(member, LOST, why, member.since_s, missing=LOST_LINK)
             elif member.state == AWAY:
                 heapq.heappush(state.life_ends, (state.now_s + max_away_s, incarnation, name))
 
@@ -416,7 +441,7 @@ class Members:
                 self.state.roster.disconnect(member)
             member.was_away = True
             self._life_ends_later(member, self.state.now_s)
+        lives = {member.incarnation for member in self.state.roster.members.values()}
         for incarnation in list(self.state.leases.held):
-            lives = [member.incarnation for member in self.state.roster.members.values()]
             if incarnation not in lives:
                 self.state.leases.give_back(incarnation, self.state.guests)

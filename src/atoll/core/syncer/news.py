@@ -37,6 +37,7 @@ from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import link_warnings
+from atoll.core.syncer.leases import Lease
 from atoll.core.syncer.roster import Member
 from atoll.core.syncer.scaling import too_short
 from atoll.core.syncer.state import Fragment, SyncerState
@@ -51,39 +52,33 @@ def news_for(
     state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
 ) -> msg.News:
     """Everything that this learner hasn't heard yet."""
-    heard, life = member.heard(state.epoch), member.incarnation
+    heard = member.heard(state.epoch)
     fates = fates_of(state, settings, member)
     # If a cut was refused, its round may still want another one: repeat the call.
     again = {fate.fragment for fate in fates}
+    fragments = [
+        _fragment_news(fragment, member, settings)
+        for fragment in state.fragments
+        if fragment.version >= 0 and (fragment.changed > heard or fragment.number in again)
+    ]
+    unused = state.leases.waiting(member.incarnation)
+    leases = [_granted(lease) for lease in unused if lease.changed > heard]
     skipped = state.skipped(run)
     return msg.News(
-        state.epoch,
-        state.number,
-        member.name,
-        member.process,
-        life,
-        state.phase,
+        epoch=state.epoch,
+        number=state.number,
+        learner=member.name,
+        process=member.process,
+        incarnation=member.incarnation,
+        phase=state.phase,
         why=state.why,
         merged=skipped + min(state.spent, state.length(run)),
         budget=skipped + state.length(run),
         in_steps=run.unit == "steps",
         initialise=state.is_asked_for_initial(member),
-        fragments=tuple(
-            [
-                _fragment_news(each, member, settings)
-                for each in state.fragments
-                if each.version >= 0 and (each.changed > heard or each.number in again)
-            ]
-        ),
+        fragments=tuple(fragments),
         fates=fates,
-        leases=tuple(
-            [
-                msg.Granted(lease.number, each.turn, each.first, each.stop, each.stream, each.start)
-                for lease in state.leases.waiting(life)
-                if lease.changed > heard
-                for each in [lease.piece]
-            ]
-        ),
+        leases=tuple(leases),
         warning=member.warning or _link_warning(state, member) or too_short(state, settings, run),
         period=state.paced_steps,
         initial_digest=state.initial_digest,
@@ -94,6 +89,11 @@ def news_for(
     )
 
 
+def _granted(lease: Lease) -> msg.Granted:
+    piece = lease.piece
+    return msg.Granted(lease.number, piece.turn, piece.first, piece.stop, piece.stream, piece.start)
+
+
 def _link_warning(state: SyncerState, member: Member) -> str:
     warning = link_warnings(state.pace).get(member.name)
     return warning.sentence if warning else ""
@@ -102,14 +102,16 @@ def _link_warning(state: SyncerState, member: Member) -> str:
 def _fragment_news(
     fragment: Fragment, member: Member, settings: ProtocolSettings
 ) -> msg.FragmentNews:
-    merged, merged_in, call, tau = 0, -1, 0, 1
+    merged_cut, merged_in = 0, -1
+    call, tau = 0, 1
     mark, round = fragment.marks.get(member.name), fragment.round
     if mark is not None and mark.incarnation == member.incarnation:
-        merged, merged_in = mark.cut, mark.version
+        merged_cut, merged_in = mark.cut, mark.version
     if round is not None and round.awaits(member.name):
         call, tau = round.number, min(round.tau, settings.H)  # learners refuse a longer one
-    which = (fragment.number, fragment.version, fragment.digest)
-    return msg.FragmentNews(*which, merged, merged_in, call, tau)
+    return msg.FragmentNews(
+        fragment.number, fragment.version, fragment.digest, merged_cut, merged_in, call, tau
+    )
 
 
 def fates_of(
@@ -119,17 +121,19 @@ def fates_of(
 
     Merged cuts aren't included: they are reported with the version that contains them.
     """
-    found, sending = [], member.said.sending
+    fates, sending = [], member.said.sending
     for index, cut in enumerate((*sending, *member.said.sent)):
         fragment = state.fragments[cut.fragment]
         if fragment.has_merged(cut.id) or fragment.has(cut.id):
             continue
         why = refusal(cut, fragment, member, settings)
-        if why.code == "dropped":
-            why = member.dropped_why[cut.fragment]
-        elif not why.code and index >= len(sending):
+        is_sent = index >= len(sending)
+        if why is None and not is_sent:
+            continue  # it is on its way
+        if why is None:
             why = Reason(msg.WANTED, "its bytes are not here")
-        if why.code:
-            text = why.sentence[:LONGEST_SENTENCE]
-            found.append(msg.Fate(cut.id.number, cut.fragment, why.code, text))
-    return tuple(found)
+        elif why.code == "dropped":
+            why = member.dropped_why[cut.fragment]
+        text = why.sentence[:LONGEST_SENTENCE]
+        fates.append(msg.Fate(cut.id.number, cut.fragment, why.code, text))
+    return tuple(fates)

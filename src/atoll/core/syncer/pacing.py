@@ -60,7 +60,8 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     step_s = pacing_step_s(settings, guests.trusted_live(state))
     if not step_s:
         return False
-    state.paced_s, before = state.now_s, state.pace
+    state.paced_s = state.now_s
+    before = state.pace
     members = [member for member in state.roster.everybody() if _has_a_link(member, state)]
     timing = Timing(
         step_s=step_s,
@@ -80,9 +81,11 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
         fragment.paces[-1] = max(fragment.paces[-1], state.pace.steps)
     # A link whose first tiles take longer than the whole run isn't worth a pause.
     may_pause = state.now_s < state.new_site_s + timing.run_steps * step_s
-    state.measuring = [
-        m.name for m in members if may_pause and _is_being_measured(m, state, settings)
-    ]
+    state.measuring = []
+    if may_pause:
+        state.measuring = [
+            member.name for member in members if _is_being_measured(member, state, settings)
+        ]
     return state.call_at_s < NEVER
 
 
@@ -131,7 +134,7 @@ def _is_being_measured(member: Member, state: SyncerState, settings: ProtocolSet
     for cut in said.sending:
         # The report may be older than the cut's arrival.
         fragment = state.fragments[cut.fragment]
-        if not fragment.has(cut.id) and not refusal(cut, fragment, member, settings).code:
+        if not fragment.has(cut.id) and refusal(cut, fragment, member, settings) is None:
             return True
     return False
 
@@ -187,13 +190,17 @@ def last_allowance_s(state: SyncerState, settings: ProtocolSettings, run: RunSet
         for member in (*guests.trusted_live(state), *guests.trusted_pausing(state))
         if _has_a_link(member, state) and member.name not in state.pace.too_slow
     ]
-    return 2 * max((_download_s(m, run) + _upload_s(m, run) for m in members), default=0.0)
+    return 2 * max(
+        (_download_s(member, run) + _upload_s(member, run) for member in members), default=0.0
+    )
 
 
 def _links_of(
     members: list[Member], state: SyncerState, settings: ProtocolSettings, run: RunSettings
 ) -> list[SiteLink]:
-    rates = {m.name: m.tokens / m.step / m.pace_s for m in members if m.step and m.pace_s}
+    rates = {
+        member.name: member.tokens_per_s for member in members if member.step and member.pace_s
+    }
     # A site that is still downloading the model is assumed to train like the others.
     usual_rate = median([rate for name, rate in rates.items() if name not in state.guests])
     links = []
@@ -229,11 +236,15 @@ def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step
 
     Those that pause or are briefly away count too, or each pause could change who is waited for.
     """
-    training = [m for m in members if m.name not in state.guests and m.step and m.pace_s]
+    training = [
+        member
+        for member in members
+        if member.name not in state.guests and member.step and member.pace_s
+    ]
     if run.unit == "steps":
         per_s = math.fsum(1 / member.pace_s for member in training)
     else:
-        per_s = math.fsum(member.tokens / member.step / member.pace_s for member in training)
+        per_s = math.fsum(member.tokens_per_s for member in training)
     return max(1.0, state.length(run) / per_s / step_s) if per_s else math.inf
 
 

@@ -65,8 +65,7 @@ class Phases:
         elif state.phase == INITIAL and state.stop_why:
             self._propose(ENDED, state.stop_why)
         elif state.phase == INITIAL and all(fragment.version >= 0 for fragment in fragments):
-            text = "the initial weights are saved"
-            self._propose(TRAINING, text)
+            self._propose(TRAINING, "the initial weights are saved")
         elif state.phase == INITIAL:
             if state.initialise_at_s == NEVER:
                 self._name_initialiser()
@@ -86,7 +85,8 @@ class Phases:
     def entered(self) -> None:
         """Start the phase whose record is now on disk, and notify the learners."""
         state = self.state
-        self.out.note(state.phase, "ending the run: " * (state.phase == FINISHING) + state.why)
+        text = f"ending the run: {state.why}" if state.phase == FINISHING else state.why
+        self.out.note(state.phase, text)
         self.out.notify(state.roster.members)
         state.initialise_at_s, state.helpers = NEVER, []
         if state.phase == TRAINING and any(member.step for member in state.roster.live()):
@@ -144,10 +144,11 @@ class Phases:
         if state.now_s < state.restarted_s + RETURN_S and len(here) < len(trusted):
             return []  # the first to come back may have other weights than the saved fragments
         # With other weights than theirs, all who have begun to train would lose their work.
-        alike = [m for m in here if m.step or m.incarnation in state.helpers]
+        alike = [member for member in here if member.step or member.incarnation in state.helpers]
         alike = [member for member in alike if member.name != state.initialiser]  # it has failed
         live = [member for member in here if member.state == LIVE]
-        return sorted(member.name for member in alike or live or here)
+        best = alike or live or here
+        return sorted(member.name for member in best)
 
     def _name_helpers(self) -> None:
         """Announce the digest of the initialiser's weights, and ask the learners that have them."""
@@ -158,11 +159,12 @@ class Phases:
         if state.initial_digest != initialiser.said.initial_digest:
             state.initial_digest = initialiser.said.initial_digest
             self.out.notify(state.roster.members)
-        others = [m for m in state.roster.everybody() if m is not initialiser]
+        others = [member for member in state.roster.everybody() if member is not initialiser]
         alike = [
-            m
-            for m in others
-            if m.said.initial_digest == state.initial_digest and m.name not in state.guests
+            member
+            for member in others
+            if member.said.initial_digest == state.initial_digest
+            and member.name not in state.guests
         ]
         # More helpers than fragments would only send the same ones.
         helpers = [member.incarnation for member in alike[: len(state.fragments)]]

@@ -95,7 +95,9 @@ class Round:
         # Count what was expected, not what the cut has. A cut may carry the work of several rounds,
         # and would then complete the quorum alone.
         self.arrived_tokens += self.expected[name]
-        if self.missing.pop(name, None) is None:
+        if name in self.missing:
+            del self.missing[name]
+        else:  # the round wasn't waiting for it, so its tokens weren't among the expected ones
             self.expected_tokens += self.expected[name]
 
     def wait_for(self, names: Container[str]) -> None:
@@ -117,10 +119,10 @@ class Round:
     def update_quorum(self, needed: int, min_share: float, now_s: float) -> None:
         """Note when enough learners were in, and when the quorum was complete."""
         self.needed = needed
-        enough = len(self.arrived) >= needed
-        full = enough and self.arrived_tokens >= min_share * self.expected_tokens
-        self.enough_s = min(self.enough_s, now_s) if enough else NEVER
-        self.quorum_s = min(self.quorum_s, now_s) if full else NEVER
+        are_enough = len(self.arrived) >= needed
+        is_quorum = are_enough and self.arrived_tokens >= min_share * self.expected_tokens
+        self.enough_s = min(self.enough_s, now_s) if are_enough else NEVER
+        self.quorum_s = min(self.quorum_s, now_s) if is_quorum else NEVER
 
     def over_s(self) -> float:
         """When the round will close if nothing changes; 0 means immediately."""
@@ -128,21 +130,21 @@ class Round:
             return self.deadline_s
         if not self.missing:
             return 0.0
-        full = self.quorum_s < NEVER
-        until_s = self.quorum_s + self.grace_s if full else self.enough_s + self.longest_grace_s
-        return min(until_s, self.deadline_s)
+        if self.quorum_s < NEVER:
+            return min(self.quorum_s + self.grace_s, self.deadline_s)
+        return min(self.enough_s + self.longest_grace_s, self.deadline_s)
 
     def why(self, now_s: float) -> Reason:
         """What the round is waiting for, or why it is closing."""
-        here, is_over = len(self.arrived), now_s >= self.over_s()
+        num_arrived, is_over = len(self.arrived), now_s >= self.over_s()
         if self.enough_s == NEVER:
-            text = f"{here} of {self.needed} required learners have sent their work"
+            text = f"{num_arrived} of {self.needed} required learners have sent their work"
             if is_over:
                 return Reason(ABANDONED, f"a round ended without a merge: {text}")
             return Reason("below_quorum", text)
         if not self.missing:
-            return Reason("all_in", f"all {here} learners have sent their work")
-        sent = f"{here} of {len(self.expected)} learners have sent their work"
+            return Reason("all_in", f"all {num_arrived} learners have sent their work")
+        sent = f"{num_arrived} of {len(self.expected)} learners have sent their work"
         if is_over:
             code = THIN if self.quorum_s == NEVER else "grace_over"
             return Reason(code, f"{sent}, and the others ran out of time")
@@ -177,13 +179,14 @@ def new_round(
     if tau == "auto":
         needed_s = worth_waiting_s(settings, live, paced_steps)
         limit_steps = settings.tau_limit_steps(paced_steps)
-        tau = fewest_steps(step_s if needed_s else 0.0, needed_s + sync_s, limit_steps)
+        known_step_s = step_s if needed_s else 0.0  # it is of no use until arrivals are measured
+        tau = fewest_steps(known_step_s, needed_s + sync_s, limit_steps)
     limit_s = settings.first_round_s
     if live and all(member.arrive_s > 0 for member in live):
         # This limit is for learners that hang; a round usually closes long before it. Each learner
         # is allowed twice its usual time, because links vary, plus one step, because a call may
         # just miss a boundary. The step time is only a claim, so it is capped at `first_round_s`.
-        needs_s = [2 * each.arrive_s + min(each.pace_s, limit_s) for each in live]
+        needs_s = [2 * member.arrive_s + min(member.pace_s, limit_s) for member in live]
         limit_s = max(settings.min_round_s, *needs_s)
     grace = grace_s(settings, tau, step_s, to_quorum_s + sync_s)
     longest = grace_s(settings, tau, step_s, 0.0)
@@ -200,19 +203,19 @@ def worth_waiting_s(settings: ProtocolSettings, live: list[Member], paced_steps:
     changed the merged total by at most two percentage points.
     """
     period_s = max(settings.H, paced_steps) * pacing_step_s(settings, live)
-    known = [each for each in live if each.arrive_s > 0 and each.pace_s > 0]
+    known = [member for member in live if member.arrive_s > 0 and member.pace_s > 0]
     # A cut has to wait for the current step to end. The average wait, half a step, is already in
     # `arrive_s`. Add another half step for the worst case.
     arrivals = sorted(
-        (each.arrive_s + each.pace_s / 2, each.tokens / each.step / each.pace_s) for each in known
+        (member.arrive_s + member.pace_s / 2, member.tokens_per_s) for member in known
     )
-    late, inside = math.fsum(rate for _, rate in arrivals), 0.0
-    most, best_s = 0.0, 0.0
-    for index, (at_s, rate) in enumerate(arrivals, 1):
-        inside, late = inside + rate, late - rate
-        merged = (period_s - at_s) * inside + LATE_SHARE * period_s * late
-        if index <= settings.quorum or merged > most:
-            most, best_s = merged, at_s
+    late_rate, merged_rate = math.fsum(rate for _, rate in arrivals), 0.0
+    most_merged, best_s = 0.0, 0.0
+    for num_arrived, (at_s, rate) in enumerate(arrivals, 1):
+        merged_rate, late_rate = merged_rate + rate, late_rate - rate
+        merged = (period_s - at_s) * merged_rate + LATE_SHARE * period_s * late_rate
+        if num_arrived <= settings.quorum or merged > most_merged:
+            most_merged, best_s = merged, at_s
     return best_s
 
 

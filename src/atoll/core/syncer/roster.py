@@ -88,6 +88,11 @@ class Member:
     merged_tokens: int = 0
     """The tokens of its merged cuts, added up over all fragments."""
 
+    @property
+    def tokens_per_s(self) -> float:
+        """How fast it trains. Only ask once it has reported a step and its time."""
+        return self.tokens / self.step / self.pace_s
+
     def heard(self, epoch: int) -> int:
         """The number of the last news the learner got from this syncer. 0 means send everything."""
         return self.said.heard if self.said.epoch == epoch else 0
@@ -127,7 +132,7 @@ class Roster:
 
     def everybody(self) -> list[Member]:
         """All members that haven't left, sorted by name."""
-        return [each for _, each in sorted(self.members.items()) if each.state != LEFT]
+        return [member for _, member in sorted(self.members.items()) if member.state != LEFT]
 
     def connect(self, member: Member, now_s: float, settings: ProtocolSettings) -> None:
         """Mark a member as connected. It counts as live until it stops taking steps."""
@@ -150,14 +155,16 @@ class Roster:
             return True
         return False
 
-    def idle(self, member: Member, now_s: float, step_age_s: float, s: ProtocolSettings) -> bool:
+    def idle(
+        self, member: Member, now_s: float, step_age_s: float, settings: ProtocolSettings
+    ) -> bool:
         """Record the age of a member's last step. Returns whether it became busy, or live again.
 
         A learner resets that age when an announced pause ends, so it is live again right after an
         evaluation.
         """
         member.stepped_s = max(member.stepped_s, now_s - step_age_s)
-        if step_age_s > _busy_after_s(member, s):
+        if step_age_s > _busy_after_s(member, settings):
             return self.busy(member)
         if member.state == LIVE:
             return False
@@ -198,7 +205,7 @@ class Roster:
 
     def count(self, state: str) -> int:
         """How many members are in this state."""
-        return len([1 for member in self.members.values() if member.state == state])
+        return len([member for member in self.members.values() if member.state == state])
 
     def live(self) -> list[Member]:
         """The live members, sorted by name."""
@@ -210,7 +217,7 @@ class Roster:
 
     def names(self, state: str) -> tuple[str, ...]:
         """The members in this state, sorted."""
-        return tuple(sorted(n for n, member in self.members.items() if member.state == state))
+        return tuple(sorted(name for name, member in self.members.items() if member.state == state))
 
     def _watch(self, member: Member, settings: ProtocolSettings) -> None:
         due_s = member.heard_s + settings.silence_s

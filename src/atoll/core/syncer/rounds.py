@@ -30,6 +30,7 @@ from collections.abc import Iterable
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.arithmetic import median, smooth
+from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
 from atoll.core.ids import Cut, Mark
 from atoll.core.messages import WANTED
@@ -58,7 +59,6 @@ CALLS_REMEMBERED = 8
 PACES_REMEMBERED = 3
 """A fragment's limits use the longest of this many periods, because a cut may be a round late."""
 MERGES_REMEMBERED = 3
-LONGEST_RETRY_S = 60.0
 RECENT_VERSIONS = 3
 """A learner whose last merge is more than this many versions ago isn't expected to send work."""
 
@@ -111,8 +111,10 @@ class Rounds:
         self.state.call_at_s = NEVER
         if self.state.phase != TRAINING:
             return
-        blocked = [not f.at_rest or f.version < 0 for f in self.state.fragments]
-        while (index := self.state.schedule.pick(self._needed(), blocked)) >= 0:
+        blocked = [
+            not fragment.at_rest or fragment.version < 0 for fragment in self.state.fragments
+        ]
+        while (index := self.state.schedule.pick(self._needed(), blocked)) is not None:
             call_at_s = pacing.next_call_s(self.state, self.settings)
             if self._now < call_at_s:
                 self.state.call_at_s = call_at_s
@@ -162,9 +164,10 @@ class Rounds:
         """Call this learner, and expect all the tokens that it has trained since the last call."""
         # Expect at least 1. Before the first reports every count is 0, and a single cut would
         # complete the quorum.
-        round.expected[member.name] = max(1, member.tokens - member.called_tokens[index])
+        tokens = max(1, member.tokens - member.called_tokens[index])
         if member.name in self.state.guests:
-            round.expected[member.name] = 0  # the quorum's tokens are those of trusted learners
+            tokens = 0  # the quorum's tokens are those of trusted learners
+        round.expected[member.name] = tokens
         member.called_tokens[index] = member.tokens
 
     def _needed(self) -> int:
@@ -178,7 +181,7 @@ class Rounds:
         is also so if there are enough trusted learners, but the work of some keeps being refused.
         """
         trusted = guests.trusted_live(self.state)
-        num_able = len([each for each in trusted if _is_waited_for(fragment, each)])
+        num_able = len([member for member in trusted if _is_waited_for(fragment, member)])
         are_enough = trusted and max(1, num_able) >= self._needed()
         return trusted if are_enough else self.state.roster.live()
 
@@ -197,16 +200,19 @@ class Rounds:
 
     def presence_changed(self, member: Member) -> None:
         """A member became live or stopped being live, so update which learners rounds wait for."""
-        live = member.state == LIVE
-        self.state.schedule.set_counts(member.name, live)
-        for fragment in self.state.fragments if live and member.step > 0 else ():
-            # If a round is short of learners, also call one that wasn't live when the round began,
-            # provided that it has work to send.
+        is_live = member.state == LIVE
+        self.state.schedule.set_counts(member.name, is_live)
+        if is_live and member.step > 0:
+            self._call_late(member)
+        self.recount(member)
+
+    def _call_late(self, member: Member) -> None:
+        """Add a learner to the open rounds that began without it, and are short of learners."""
+        for fragment in self.state.fragments:
             round = fragment.round
             if round and member.name not in round.expected and round.enough_s == NEVER:
                 self._expect(round, fragment.number, member)
                 self.mark_changed(fragment, [member.name])
-        self.recount(member)
 
     def drop_cuts_of(self, name: str, code: str, sentence: str) -> None:
         """A life was lost or replaced: drop its cuts."""
@@ -242,10 +248,10 @@ class Rounds:
             others = round.missing.keys() - {changed.name}
             round.wait_for({*others, changed.name} if is_waited(changed) else others)
         else:
-            waited = [each for each in state.roster.live() if is_waited(each)]
+            waited = [member for member in state.roster.live() if is_waited(member)]
             if fragment.in_last_round:  # there is no later one for their work
                 waited += guests.trusted_pausing(state)
-            round.wait_for({each.name for each in waited})
+            round.wait_for({member.name for member in waited})
         self._update_quorum(round)
 
     def _watch_quorum(self) -> None:
@@ -256,27 +262,28 @@ class Rounds:
         quorum changes how work is merged.
         """
         state, needed = self.state, self.settings.quorum
-        live, since_s = state.schedule.num_counted, state.below_quorum_since_s
+        num_live, since_s = state.schedule.num_counted, state.below_quorum_since_s
         if all(fragment.final for fragment in state.fragments):
             state.tell_quorum_at_s = NEVER  # the run is over, so learners may leave
             return
-        lowered = self.settings.on_quorum_loss == "degrade"
-        if live < needed and not lowered:
-            live += len(state.roster.pausing())  # all sites may evaluate at the same step
-        if live >= needed:
+        may_lower = self.settings.on_quorum_loss == "degrade"
+        if num_live < needed and not may_lower:
+            num_live += len(state.roster.pausing())  # all sites may evaluate at the same step
+        if num_live >= needed:
             if since_s >= 0 and state.tell_quorum_at_s == NEVER:
-                text = f"enough learners are live again ({live}), after {self._now - since_s:.0f} s"
+                took_s = self._now - since_s
+                text = f"enough learners are live again ({num_live}), after {took_s:.0f} s"
                 self.out.note("quorum_back", text)
             state.below_quorum_since_s, state.tell_quorum_at_s = -1.0, NEVER
             return
         if since_s < 0:
             state.below_quorum_since_s = self._now
-            state.tell_quorum_at_s = self._now + (0.0 if lowered else self.settings.silence_s)
+            state.tell_quorum_at_s = self._now + (0.0 if may_lower else self.settings.silence_s)
         if self._now >= state.tell_quorum_at_s:
             state.tell_quorum_at_s = NEVER
-            what = "merging their work anyway" if lowered else "merging is paused"
-            text = f"{live} of {needed} required learners are live: {what}"
-            self.out.note("quorum_lowered" if lowered else "quorum_lost", text)
+            what = "merging their work anyway" if may_lower else "merging is paused"
+            text = f"{num_live} of {needed} required learners are live: {what}"
+            self.out.note("quorum_lowered" if may_lower else "quorum_lost", text)
 
     # ------------------------------------------------------------ what arrives
 
@@ -303,13 +310,13 @@ class Rounds:
             kept = open_round.arrived
         other = kept.get(name)
         reason = self._refusal(cut, fragment)
-        if not reason.code:
+        if reason is None:
             reason = why_implausible(cut, member, self.state.usual_step, self._now)
-        if defect and not reason.code:
+        if reason is None and defect:
             reason = Reason(defect, f"the data in {cut.id} was rejected: {defect}")
-        elif other is not None and other.id.number > cut.id.number and not reason.code:
+        if reason is None and other is not None and other.id.number > cut.id.number:
             reason = _replaced_by(other)
-        if reason.code:
+        if reason is not None:
             self._drop(cut, reason)
             return
         if other is not None:
@@ -334,7 +341,7 @@ class Rounds:
             if member.called_tokens[index] > 0:
                 member.arrive_s = smooth(member.arrive_s, took_s)
 
-    def _refusal(self, cut: Cut, fragment: Fragment) -> Reason:
+    def _refusal(self, cut: Cut, fragment: Fragment) -> Reason | None:
         member = self.state.roster.members.get(cut.id.learner)
         if member is None:
             return Reason(LIFE_OVER, f"{cut.id.learner} is no longer in the run")
@@ -365,18 +372,23 @@ class Rounds:
         if not had_quorum and round.quorum_s < NEVER:
             waited_s = self._now - round.called_s
             self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
-        if self._now >= round.over_s():
-            reason = round.why(self._now)
-            fragment.round = None
-            if reason.code == ABANDONED:
-                fragment.fallback.update(round.arrived)  # they wait for the next round
-                self.state.tally.abandoned += 1
-                late = awaited(round)
-                self.out.note(reason.code, reason.sentence + f"; missing: {late}" * bool(late))
-                if fragment.in_last_round:
-                    self._finalize(fragment)
-            else:
-                self._close(fragment, round, reason)
+        if self._now < round.over_s():
+            return
+        reason = round.why(self._now)
+        fragment.round = None
+        if reason.code == ABANDONED:
+            self._abandon(fragment, round, reason)
+        else:
+            self._close(fragment, round, reason)
+
+    def _abandon(self, fragment: Fragment, round: Round, reason: Reason) -> None:
+        """End a round without a merge. Its cuts wait for the next round."""
+        fragment.fallback.update(round.arrived)
+        self.state.tally.abandoned += 1
+        missing = f"; missing: {awaited(round)}" if round.missing else ""
+        self.out.note(reason.code, reason.sentence + missing)
+        if fragment.in_last_round:
+            self._finalize(fragment)
 
     def _close(self, fragment: Fragment, round: Round, reason: Reason) -> None:
         """Order the merge of a round's cuts and the fragment's fallbacks."""
@@ -392,18 +404,19 @@ class Rounds:
                 self.state, self.settings, self.run, fragment, contributions
             )
         else:
-            scaled, leads = with_room_left(contributions, self._weight_to_come(fragment, cuts)), ()
+            scaled = with_room_left(contributions, self._weight_to_come(fragment, cuts))
+            leads = ()
         tokens, spent = self._totals_with(fragment, counted, scaled)
         fragment.merge = fx.Merge(
-            fragment.number,
-            fragment.version + 1,
-            round.number,
-            scaled,
-            tokens,
-            reason.code == THIN,
-            reason,
-            spent,
-            leads,
+            fragment=fragment.number,
+            version=fragment.version + 1,
+            round=round.number,
+            contributions=scaled,
+            merged_tokens=tokens,
+            thin=reason.code == THIN,
+            reason=reason,
+            spent=spent,
+            leads=leads,
             coding=self.state.pace.down_coding,
             skipped_rounds=pacing.skipped_rounds(fragment, counted.values(), self.settings),
         )
@@ -422,11 +435,11 @@ class Rounds:
         self, fragment: Fragment, cuts: dict[str, Cut], contributions: Iterable[fx.Contribution]
     ) -> tuple[int, int]:
         """The fragment's merged tokens and spent budget, once these cuts are merged."""
-        tokens, spent, usual = fragment.merged_tokens, fragment.spent, self.state.usual_step[0]
-        length = self.state.length(self.run)
-        for each in contributions:
-            name = each.cut.id.learner
-            member, cut, num_tokens = self.state.roster.members[name], cuts[name], cuts[name].tokens
+        tokens, spent = fragment.merged_tokens, fragment.spent
+        usual, length = self.state.usual_step.tokens, self.state.length(self.run)
+        for contribution in contributions:
+            name = contribution.cut.id.learner
+            member, cut = self.state.roster.members[name], cuts[name]
             # Bad work is only detected during the merge, after its tokens have been counted. To
             # make up for that, the learner's next cut isn't counted. Otherwise one broken or lying
             # learner out of eight would use up an eighth of the budget.
@@ -434,11 +447,14 @@ class Rounds:
                 continue
             # Until a learner has had work merged that agrees with the others' work, its tokens per
             # step are capped at the usual number. Otherwise it could end the run early.
+            num_tokens = cut.tokens
             if usual and not member.step_tokens:
                 num_tokens = min(num_tokens, round(usual * cut.steps))
-            tokens = capped_sum(tokens, num_tokens if each.counts else 0)
+            if contribution.counts:
+                tokens = capped_sum(tokens, num_tokens)
             if name not in self.state.guests:
-                spent += round(each.counts * budget_spent(num_tokens, cut.steps, self.run, length))
+                cost = budget_spent(num_tokens, cut.steps, self.run, length)
+                spent += round(contribution.counts * cost)
         if spent > length // 2 and shares.keeps_half(self.state, self.settings, self.run):
             spent = max(fragment.spent, length // 2)
             self.out.note("half_kept", shares.HALF_KEPT.format(self.run.max_away_s))
@@ -455,7 +471,7 @@ class Rounds:
         live, weight = guests.trusted_live(self.state), 0.0
         pacing_s = pacing_step_s(self.settings, live)
         trusted = [cut for name, cut in cuts.items() if name not in self.state.guests]
-        usual = self.state.usual_step[0] or median([cut.tokens / cut.steps for cut in trusted])
+        usual = self.state.usual_step.tokens or median([cut.tokens / cut.steps for cut in trusted])
         for member in live:
             if _was_merged_lately(fragment, member) and member.name not in cuts and member.step > 0:
                 # While the pacing learner takes 24 steps, one that is half as fast takes 12.
@@ -476,7 +492,9 @@ class Rounds:
     def _merge_early(self, fragment: Fragment) -> bool:
         """Merge the cuts that have arrived, without waiting. Returns False if there are too few."""
         self._drop_outdated(fragment)
-        round = fragment.round or Round(fragment.round_number, self._now, self._now, 0.0, 0.0)
+        round = fragment.round
+        if round is None:  # only fallbacks are here, so make up a round that ends at once
+            round = Round(fragment.round_number, self._now, self._now, 0.0, 0.0)
         cuts = round.arrived | fragment.fallback
         if len(cuts) < self._needed() or not guests.has_trusted(self.state, cuts):
             return False
@@ -497,8 +515,8 @@ class Rounds:
         self.state.is_new_model = event.is_new_model
         fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
         self._apply(merge, event.digest)
-        for each in merge.contributions:
-            member = self.state.roster.present(each.cut.id.learner)
+        for contribution in merge.contributions:
+            member = self.state.roster.present(contribution.cut.id.learner)
             if member is None:
                 continue
             member.outliers = member.outliers + 1 if member.name in event.outliers else 0
@@ -511,16 +529,18 @@ class Rounds:
         self._drop_outdated(fragment)
         # Forget learners that are gone. Otherwise rented machines with new names would pile up.
         members = self.state.roster.members
-        fragment.marks = {name: m for name, m in fragment.marks.items() if name in members}
+        fragment.marks = {name: mark for name, mark in fragment.marks.items() if name in members}
         self._after_merge(fragment)
 
     def _watch_shares(self, merge: fx.Merge, event: ev.Merged) -> None:
         """Look for signs of unlike data, and end a run whose model has been held for too long."""
         state, run = self.state, self.run
-        if shares.is_open(state, run) and (why := shares.watch(state, run, event.cosines)):
-            self.make_up_for_shares(why)
-            self.out.note("unlike", shares.choice(state, run))
-        is_held = not any(each.counts for each in merge.contributions if not each.is_guest)
+        if shares.is_open(state, run):
+            sign = shares.watch(state, run, event.cosines)
+            if sign:
+                self.make_up_for_shares(sign)
+                self.out.note("unlike", shares.choice(state, run))
+        is_held = not any(work.counts for work in merge.contributions if not work.is_guest)
         state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
         if self._now >= state.held_since_s + run.max_held_s and not state.stop_why:
             behind = shares.behind(state, run, state.fragments[merge.fragment])
@@ -534,7 +554,8 @@ class Rounds:
         if (why, extra) != (state.unlike_why, state.extra):
             fields = {"why": why, "extra": str(extra)}
             self.out.record("unlike", fields, Reason("unlike", why), wait=False)
-        if (length := state.length(self.run)) != before:
+        length = state.length(self.run)
+        if length != before:
             text = f"so that all data gets its share, the run now has {length:,} {self.run.unit}"
             self.out.note("length", text)
 
@@ -554,7 +575,7 @@ class Rounds:
             return
         fragment = self.state.fragments[merge.fragment]
         if not event.final:
-            pause_s = min(LONGEST_RETRY_S, fragment.retry_pause_s * 2 or self.settings.retry_s)
+            pause_s = next_pause_s(fragment.retry_pause_s, self.settings.retry_s)
             fragment.retry_pause_s, fragment.retry_at_s = pause_s, self._now + pause_s
             text = (
                 f"merging fragment {fragment.number} failed, retrying in {pause_s:g} s: "
@@ -562,7 +583,8 @@ class Rounds:
             )
             self.out.note(event.code, text)
             return
-        for cut in (each.cut for each in merge.contributions):
+        for contribution in merge.contributions:
+            cut = contribution.cut
             text = f"merging {cut.id} with others failed: {event.detail}"
             self._drop(cut, Reason(event.code, text))
         fragment.merge = None
@@ -588,10 +610,11 @@ class Rounds:
             fragment.skipped_rounds = merge.skipped_rounds
         spent_before = self.state.spent
         fragments, over_fragments = self.state.fragments, self.run.over_fragments
-        self.state.merged = over_fragments([each.merged_tokens for each in fragments])
-        self.state.spent = over_fragments([each.spent for each in fragments])
+        self.state.merged = over_fragments([other.merged_tokens for other in fragments])
+        self.state.spent = over_fragments([other.spent for other in fragments])
         shares.tally(self.state, self.run, merge, spent_before)
-        for cut in (each.cut for each in merge.contributions):
+        for contribution in merge.contributions:
+            cut = contribution.cut
             name, incarnation = cut.id.learner, cut.id.incarnation
             fragment.marks[name] = Mark(name, incarnation, cut.id.number, merge.version)
             member = self.state.roster.members.get(name)
@@ -625,7 +648,7 @@ class Rounds:
     def _drop(self, cut: Cut, reason: Reason) -> None:
         dropped, fragment = self.state.tally.dropped, self.state.fragments[cut.fragment]
         dropped[reason.code] = dropped.get(reason.code, 0) + 1
-        if not self._refusal(cut, fragment).code:
+        if self._refusal(cut, fragment) is None:
             # Remember the drop, so that the same cut is refused if it is uploaded again.
             member = self.state.roster.members[cut.id.learner]
             member.dropped[cut.fragment], member.dropped_why[cut.fragment] = cut.id.number, reason
@@ -636,10 +659,10 @@ class Rounds:
 
     def make_room(self) -> None:
         """Drop the smallest fallback, a guest's if there is one. The next cut includes its work."""
-        waiting = [cut for each in self.state.fragments for cut in each.fallback.values()]
-        waiting = [cut for cut in waiting if cut.id.learner in self.state.guests] or waiting
+        waiting = [cut for fragment in self.state.fragments for cut in fragment.fallback.values()]
+        of_guests = [cut for cut in waiting if cut.id.learner in self.state.guests]
         if waiting:
-            cut = min(waiting, key=lambda cut: (cut.tokens, cut.id.learner))
+            cut = min(of_guests or waiting, key=lambda cut: (cut.tokens, cut.id.learner))
             del self.state.fragments[cut.fragment].fallback[cut.id.learner]
             self._drop(
                 cut, Reason("memory", f"no memory left for {cut.id}: give the syncer more memory")
@@ -649,7 +672,7 @@ class Rounds:
         """Drop fallbacks that can no longer be merged."""
         for name, cut in sorted(fragment.fallback.items()):
             why = self._refusal(cut, fragment)
-            if why.code:
+            if why is not None:
                 del fragment.fallback[name]
                 self._drop(cut, why)
 
@@ -684,9 +707,11 @@ class Rounds:
 
     def next_deadline_s(self) -> float:
         """When to check again."""
-        fragments = self.state.fragments
-        at_s = min(f.round.over_s() if f.round else f.retry_at_s for f in fragments)
-        return min(at_s, self.state.tell_quorum_at_s, self.state.call_at_s)
+        deadlines_s = [
+            fragment.round.over_s() if fragment.round else fragment.retry_at_s
+            for fragment in self.state.fragments
+        ]
+        return min(*deadlines_s, self.state.tell_quorum_at_s, self.state.call_at_s)
 
     def tick(self) -> None:
         """Retry failed merges, and close rounds that have timed out."""

@@ -78,7 +78,9 @@ def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
 
 def _has_loss_risen(state: SyncerState) -> bool:
     """A single site may have a fault of its own, or a stretch of hard data."""
-    watches = [state.sites[m.name].losses for m in _trusted(state) if m.state != AWAY]
+    watches = [
+        state.sites[member.name].losses for member in _trusted(state) if member.state != AWAY
+    ]
     reporting = [watch for watch in watches if watch.limit < math.inf]
     num_risen = len([watch for watch in reporting if watch.has_risen])
     return 2 * num_risen > len(reporting)
@@ -110,12 +112,10 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
         if member.state != AWAY and member.name not in state.pace.too_slow
     ]
     speeds = [
-        member.tokens / member.step / member.pace_s
-        for member in members
-        if member.tokens and member.step and member.pace_s
+        member.tokens_per_s for member in members if member.tokens and member.step and member.pace_s
     ]
     # A site that is about to take its first steps counts like the average site.
-    starting = [m for m in members if not m.pace_s and not m.said.backlog]
+    starting = [member for member in members if not member.pace_s and not member.said.backlog]
     usual = math.fsum(speeds) / len(speeds) if speeds else 1.0
     speeds += [usual] * len(starting)
     whole = math.fsum(speeds)
@@ -125,7 +125,7 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
 def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A warning if the run is too short for its number of sites."""
     num_sites, length = settings.M, state.length(run)
-    step_size = state.usual_step[0] if run.unit == "tokens" else 1
+    step_size = state.usual_step.tokens if run.unit == "tokens" else 1
     if num_sites == 1 or not (length and step_size):
         return ""
     steps_each = math.ceil(length / step_size / num_sites)

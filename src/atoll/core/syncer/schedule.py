@@ -33,6 +33,7 @@ Reports are by far the most frequent event, and most of them make nothing due. S
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from atoll.core.settings import ProtocolSettings
@@ -79,21 +80,26 @@ class Schedule:
     def of(settings: ProtocolSettings) -> Schedule:
         """A schedule before the first call."""
         # Negative numbers, in the order of the first calls. An offset can be H itself, hence 2 H.
-        order = [settings.first_offset_steps(each) - 2 * settings.H for each in range(settings.P)]
+        order = [
+            settings.first_offset_steps(fragment) - 2 * settings.H for fragment in range(settings.P)
+        ]
         return Schedule([0] * settings.P, order, [settings.period_steps(0)] * settings.P)
 
     def add(self, name: str, step: int, settings: ProtocolSettings) -> None:
         """Add a learner. It counts once it is live."""
         self.remove(name)
-        thresholds = [
-            step + settings.first_offset_steps(fragment) - settings.look_ahead
-            if called < 0
-            else step + period
-            for fragment, (called, period) in enumerate(
-                zip(self.call_order, self.periods, strict=True)
-            )
-        ]
-        self.tracks[name] = Track(step, False, thresholds, [0] * len(thresholds), step)
+        thresholds = []
+        for fragment, period in enumerate(self.periods):
+            if self.call_order[fragment] < 0:  # it hasn't been called yet
+                thresholds.append(
+                    step + settings.first_offset_steps(fragment) - settings.look_ahead
+                )
+            else:
+                thresholds.append(step + period)
+        missed = [0] * len(thresholds)
+        self.tracks[name] = Track(
+            step, counts=False, thresholds=thresholds, missed=missed, apart_at=step
+        )
 
     def remove(self, name: str) -> None:
         """A learner is gone."""
@@ -144,12 +150,16 @@ class Schedule:
             if track.counts and track.step >= max(track.thresholds[index], track.apart_at)
         ]
 
-    def pick(self, quorum: int, blocked: list[bool]) -> int:
-        """The index of the most overdue fragment that may be called now; -1 for none."""
+    def pick(self, quorum: int, blocked: list[bool]) -> int | None:
+        """The index of the most overdue fragment that may be called now, if there is one."""
         if self.num_apart < quorum:
-            return -1
-        due = [i for i, num in enumerate(self.num_due) if num >= quorum and not blocked[i]]
-        return min(due, key=lambda index: self.call_order[index], default=-1)
+            return None
+        due = [
+            index
+            for index, count in enumerate(self.num_due)
+            if count >= quorum and not blocked[index]
+        ]
+        return min(due, key=lambda index: self.call_order[index], default=None)
 
     def called(self, index: int, period: int) -> None:
         """A fragment was called: start counting steps again."""
@@ -167,6 +177,7 @@ class Schedule:
         count = len(self.periods)
         if period >= count:
             return period // count
+        # Call number n belongs at step n * period / count, rounded down.
         return (self.num_calls + 1) * period // count - self.num_calls * period // count
 
     def recovered(self, index: int, period: int) -> None:
@@ -184,4 +195,4 @@ class Schedule:
         for name, track in self.tracks.items():
             self.set_counts(name, False)
             for rank, index in enumerate(called, start=1):
-                track.missed[index] = -(-self.periods[index] * rank // len(called))
+                track.missed[index] = math.ceil(self.periods[index] * rank / len(called))

@@ -108,12 +108,18 @@ def sharing(state: SyncerState, run: RunSettings) -> dict[str, TrustedSite]:
     sites = {
         member.name: state.sites[member.name]
         for member in state.roster.live()
-        if member.name in state.sites and member.name not in state.pace.too_slow
-        if state.now_s < member.merged_s + run.max_away_s
+        if member.name in state.sites
+        and member.name not in state.pace.too_slow
+        and state.now_s < member.merged_s + run.max_away_s
     }
     counts_epochs = all(name in state.plans and state.plans[name].epochs for name in sites)
     has_own_data = len({site.data for site in sites.values()}) > 1
     return sites if is_open(state, run) and counts_epochs and has_own_data else {}
+
+
+def _sharing_data(state: SyncerState, run: RunSettings) -> dict[str, str]:
+    """`data_of` each site that is `sharing`."""
+    return {name: data_of(name, site, run) for name, site in sharing(state, run).items()}
 
 
 def shares_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> dict[str, float]:
@@ -124,10 +130,10 @@ def shares_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 def _shares_among(
     sites: dict[str, TrustedSite], state: SyncerState, settings: ProtocolSettings, run: RunSettings
 ) -> dict[str, float]:
-    by_size = not run.shares and all(each.rows for each in sites.values())
+    by_size = not run.shares and all(site.rows for site in sites.values())
     sizes = {
-        data_of(name, each, run): each.rows if by_size else run.shares.get(name, 1.0)
-        for name, each in sites.items()
+        data_of(name, site, run): site.rows if by_size else run.shares.get(name, 1.0)
+        for name, site in sites.items()
     }
     if run.likeness == "unlike" and len(state.processes) < settings.M:
         sizes[NOT_JOINED] = max(sizes.values(), default=1.0)
@@ -137,10 +143,12 @@ def _shares_among(
 
 def absent(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     """The sites whose data has a share, although nobody who has that data is here."""
-    data = {name: data_of(name, site, run) for name, site in sharing(state, run).items()}
+    data = _sharing_data(state, run)
     here = {data.get(name) for name in (*state.roster.names(LIVE), *state.roster.names(BUSY))}
     names = [name for name in data if data[name] not in here]
-    return names + ["a site that hasn't joined"] * (NOT_JOINED in shares_of(state, settings, run))
+    if NOT_JOINED in shares_of(state, settings, run):
+        names.append("a site that hasn't joined")
+    return names
 
 
 def counted(
@@ -156,32 +164,33 @@ def counted(
     share. In that unit it stays within a round when sites come and go.
     """
     shares = shares_of(state, settings, run)
-    data = {name: data_of(name, site, run) for name, site in sharing(state, run).items()}
-    ours = [each for each in contributions if each.cut.id.learner in data]
+    data = _sharing_data(state, run)
+    ours = [work for work in contributions if work.cut.id.learner in data]
     if not ours:
         return tuple(contributions), tuple(fragment.leads.items())
-    before = {each: fragment.leads.get(each, 0.0) for each in shares}
+    before = {source: fragment.leads.get(source, 0.0) for source in shares}
     offered, largest = dict.fromkeys(shares, 0.0), max(shares.values())
-    for each in ours:
-        source = data[each.cut.id.learner]
-        offered[source] += each.cut.steps * each.scale * largest / shares[source]
-    last = min(before[each] + offered[each] for each in shares)
+    for work in ours:
+        source = data[work.cut.id.learner]
+        offered[source] += work.cut.steps * work.scale * largest / shares[source]
+    last = min(before[source] + offered[source] for source in shares)
     longest_lead = settings.period_steps(fragment.version, fragment.paced_steps)
     limit = last + (0 if absent(state, settings, run) else longest_lead)
-    gained = {each: min(offered[each], max(0.0, limit - before[each])) for each in shares}
+    gained = {source: min(offered[source], max(0.0, limit - before[source])) for source in shares}
 
     per_step, boosts = step_weight(state, settings, run), _boosts(state, run, shares)
     # Together the trusted ones keep their weight, so the guests' share of the merge is unchanged.
-    weight = math.fsum(each.weight for each in ours) / len(ours)
+    weight = math.fsum(work.weight for work in ours) / len(ours)
 
-    def scaled(each: Contribution) -> Contribution:
-        if (source := data.get(each.cut.id.learner)) is None:
-            return each
+    def scaled(work: Contribution) -> Contribution:
+        source = data.get(work.cut.id.learner)
+        if source is None:  # a guest, or a site without a share for now
+            return work
         counts = gained[source] / offered[source]
-        scale = each.scale * min(1.0, counts * per_step * boosts[source]) * len(ours)
-        return replace(each, weight=weight, scale=scale, counts=counts)
+        scale = work.scale * min(1.0, counts * per_step * boosts[source]) * len(ours)
+        return replace(work, weight=weight, scale=scale, counts=counts)
 
-    leads = tuple((each, max(0.0, before[each] + gained[each] - last)) for each in shares)
+    leads = tuple((source, max(0.0, before[source] + gained[source] - last)) for source in shares)
     return tuple(map(scaled, contributions)), leads
 
 
@@ -206,11 +215,12 @@ def step_weight(state: SyncerState, settings: ProtocolSettings, run: RunSettings
     But no data ever gets more than the mean of its sites' work, which would amplify their noise.
     """
     shares = shares_of(state, settings, run)
-    data = {name: data_of(name, site, run) for name, site in sharing(state, run).items()}
+    data = _sharing_data(state, run)
     speeds = _speeds(state, run)
-    slowest = min(speeds.get(each, 0.0) / share for each, share in shares.items())
+    slowest = min(speeds.get(source, 0.0) / share for source, share in shares.items())
     faster = math.fsum(speeds.values()) / slowest if slowest else 1.0
-    return min(max(shares.values()) * faster, 1 / max(Counter(data.values()).values()))
+    most_sites_with_same_data = max(Counter(data.values()).values())
+    return min(max(shares.values()) * faster, 1 / most_sites_with_same_data)
 
 
 def _speeds(state: SyncerState, run: RunSettings) -> dict[str, float]:
@@ -229,11 +239,14 @@ def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
     if run.likeness != "auto" or state.now_s >= state.new_site_s + run.max_away_s:
         return False
     steps = _by_data(state, run, lambda site: site.steps).values()
-    batches = [each.tokens / each.step for each in state.roster.everybody() if each.step]
+    batches = [member.tokens / member.step for member in state.roster.everybody() if member.step]
     length = state.length(run) / (max([1.0, *batches]) if run.unit == "tokens" else 1)
     enough = min(SHOWN_STEPS, length / (4 * settings.M))  # fewer in a tiny run
     is_too_early = is_open(state, run) and len(steps) > 1 and min(steps) < enough
-    return len(state.processes) < settings.M + is_too_early  # sites beyond M aren't waited for
+    num_joined = len(state.processes)
+    if num_joined < settings.M:
+        return True
+    return num_joined == settings.M and is_too_early  # sites beyond M aren't waited for
 
 
 def extra(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> int:
@@ -263,12 +276,19 @@ def watch(state: SyncerState, run: RunSettings, cosines: Iterable[tuple[str, flo
     """Note how the work in a merge agreed. Returns a sign of unlike data, if there is one."""
     sites = expected(state)
     data = {name: data_of(name, site, run) for name, site in sites.items()}
-    here = {each.name: sites[each.name].signs for each in state.roster.live() if each.name in sites}
+    here = {
+        member.name: sites[member.name].signs
+        for member in state.roster.live()
+        if member.name in sites
+    }
     losses = [(signs.loss, name) for name, signs in here.items()]
     state.lowest_loss, lowest = min(losses, default=(math.inf, ""))
-    for name, cosine in cosines if len({*data.values()}) > 1 else ():
-        if (signs := here.get(name)) is None:
+    if len(set(data.values())) < 2:
+        return ""  # all sites have the same data
+    for name, cosine in cosines:
+        if name not in here:
             continue
+        signs = here[name]
         if signs.opposes(cosine):
             return f"the work of {name} opposes that of the others"
         is_other = data[name] != data[lowest]
@@ -281,14 +301,17 @@ def watch(state: SyncerState, run: RunSettings, cosines: Iterable[tuple[str, flo
 
 def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int) -> None:
     """Count each site's steps in a new version. After a rollback, they are only estimates."""
-    for each in state.sites.values() if merge.is_rollback and spent_before else ():
-        each.steps *= state.spent / spent_before
-        each.counted *= state.spent / spent_before
+    if merge.is_rollback and spent_before:
+        for site in state.sites.values():
+            site.steps *= state.spent / spent_before
+            site.counted *= state.spent / spent_before
     sizes = run.fragment_sizes or (1,) * len(state.fragments)
     for work in merge.contributions:
-        if work.counts and (site := state.sites.get(work.cut.id.learner)):
+        name = work.cut.id.learner
+        if work.counts and name in state.sites:
             steps = work.cut.steps * sizes[merge.fragment] / total(sizes)
-            site.steps, site.counted = site.steps + steps, site.counted + steps * work.counts
+            state.sites[name].steps += steps
+            state.sites[name].counted += steps * work.counts
 
 
 # ---------------------------------------------------------------- for people
@@ -297,17 +320,20 @@ def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int)
 def choice(state: SyncerState, run: RunSettings) -> str:
     """How work counts in this run, and why."""
     if are_in_force(state, run):
-        why = state.unlike_why + ' ([run] data = "alike" overrules this)'
-        why = why if run.likeness == "auto" else "as set in the run file"
+        why = "as set in the run file"
+        if run.likeness == "auto":
+            why = f'{state.unlike_why} ([run] data = "alike" overrules this)'
         return f"the sites' data is unlike, so each counts by its share, whatever its speed: {why}"
     if sharing(state, run):
         return (
             "the config counts epochs over each site's own data, so each counts by its size, "
             'whatever its speed ([run] data = "alike" overrules this)'
         )
+    sites = expected(state)
+    data_sets = {data_of(name, site, run) for name, site in sites.items()}
     if run.likeness == "alike":
         why = "as set in the run file" if run.data == "alike" else "the run hands it out"
-    elif len(expected(state)) > len(_by_data(state, run, lambda site: 0.0)) == 1:
+    elif len(sites) > 1 and len(data_sets) == 1:
         why = "its fingerprints are the same"
     else:
         why = 'nothing shows otherwise ([run] data = "unlike" overrules this)'
@@ -348,7 +374,11 @@ def slowed_by(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 
 def bad_fit(state: SyncerState, run: RunSettings) -> str:
     """A warning if the model fits one site's own data much worse than another's."""
-    sites = {name: s for name, s in expected(state).items() if len(s.losses.losses) == NOISE_LOSSES}
+    sites = {
+        name: site
+        for name, site in expected(state).items()
+        if len(site.losses.losses) == NOISE_LOSSES
+    }
     if run.likeness == "alike" or len({data_of(name, sites[name], run) for name in sites}) < 2:
         return ""
     losses = {name: mean_of(site.losses.losses) for name, site in sites.items()}

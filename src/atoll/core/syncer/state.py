@@ -37,7 +37,12 @@ from atoll.core.pace import Pace
 from atoll.core.plans import SitePlan, difference, length_of
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
-from atoll.core.syncer.contributions import are_steps_credible, capped_sum, credible_tokens
+from atoll.core.syncer.contributions import (
+    UsualStep,
+    are_steps_credible,
+    capped_sum,
+    credible_tokens,
+)
 from atoll.core.syncer.leases import DataPiece, LeaseBook
 from atoll.core.syncer.likeness import Signs
 from atoll.core.syncer.quorum import Round
@@ -109,8 +114,9 @@ class Fragment:
         """When round `number` was called, or infinity if it never was. For a round too old to be in
         `calls`, returns the time of the oldest call there.
         """
-        known = [at_s for each, at_s in self.calls if each >= number > 0]
-        return known[0] if known else NEVER
+        if number <= 0:
+            return NEVER
+        return next((at_s for called, at_s in self.calls if called >= number), NEVER)
 
     @property
     def paced_steps(self) -> int:
@@ -131,7 +137,7 @@ class Fragment:
 
     def has(self, cut: CutId) -> bool:
         """Whether this cut is waiting here or is being merged."""
-        return any(each.id == cut for each in self.cuts_of(cut.learner))
+        return any(kept.id == cut for kept in self.cuts_of(cut.learner))
 
     def has_merged(self, cut: CutId) -> bool:
         """Whether the work of this cut is merged, perhaps as part of a newer one."""
@@ -140,9 +146,14 @@ class Fragment:
 
     def cuts_of(self, name: str) -> list[Cut]:
         """The cuts of this learner that may still be merged."""
-        cuts = [self.fallback.get(name), self.round.arrived.get(name) if self.round else None]
-        cuts += [each.cut for each in self.merge.contributions] if self.merge else []
-        return [cut for cut in cuts if cut is not None and cut.id.learner == name]
+        cuts = []
+        if name in self.fallback:
+            cuts.append(self.fallback[name])
+        if self.round is not None and name in self.round.arrived:
+            cuts.append(self.round.arrived[name])
+        if self.merge is not None:
+            cuts += [work.cut for work in self.merge.contributions if work.cut.id.learner == name]
+        return cuts
 
 
 @dataclass(slots=True)
@@ -260,8 +271,8 @@ class SyncerState:
     merged: int = 0
     spent: int = 0
     """How much of the budget is used up."""
-    usual_step: tuple[float, float] = (0.0, 0.0)
-    """Usual tokens and seconds per step, see `contributions.why_implausible`."""
+    usual_step: UsualStep = field(default_factory=UsualStep)
+    """See `contributions.why_implausible`."""
     quorum_wait_s: float = 0.0
     """Smoothed time from call to quorum. `merge_s` runs from a round's close to its version."""
     merge_s: float = 0.0
@@ -332,9 +343,11 @@ class SyncerState:
 
     def disagreement(self) -> str:
         """How the configs of the learners differ; empty if they don't."""
-        plans = {f"at {each.name}": each.plan for each in self.roster.everybody() if each.plan}
+        plans = {
+            f"at {member.name}": member.plan for member in self.roster.everybody() if member.plan
+        }
         text = difference(plans)
-        return text and f"the sites' configs differ: {text}"
+        return f"the sites' configs differ: {text}" if text else ""
 
     def fragment(self, number: int) -> Fragment | None:
         """A fragment by its number, if there is one."""
@@ -344,8 +357,8 @@ class SyncerState:
         """Count a learner's tokens up to `step`. Old reports change nothing."""
         if tokens > member.tokens:
             steps = max(1, step - member.step)
-            more = credible_tokens(tokens - member.tokens, steps, self.usual_step[0])
-            if are_steps_credible(step, self.now_s - member.began_s, self.usual_step[1]):
+            more = credible_tokens(tokens - member.tokens, steps, self.usual_step.tokens)
+            if are_steps_credible(step, self.now_s - member.began_s, self.usual_step.took_s):
                 self.trained = capped_sum(self.trained, more)
             member.tokens = tokens
 
@@ -353,7 +366,7 @@ class SyncerState:
         """Note whether a learner is a guest."""
         if len(self.guests) >= REMEMBERED:
             known = {*self.roster.members, *self.asking}
-            self.guests = {name: n for name, n in self.guests.items() if name in known}
+            self.guests = {name: tokens for name, tokens in self.guests.items() if name in known}
         self.guests.pop(event.learner, None)
         if event.is_guest:
             self.guests[event.learner] = event.step_tokens
@@ -361,16 +374,14 @@ class SyncerState:
     def may_replace(self, new: str, old: str) -> bool:
         """Whether a new site can stand in for a missing one, as far as anybody can tell."""
         ours, theirs = self.sites.get(new), self.sites.get(old)
-        if theirs is None or not any(each.leads for each in self.fragments):
+        if theirs is None or not any(fragment.leads for fragment in self.fragments):
             return True
         return ours is not None and ours.data == theirs.data
 
     def is_asked_for_initial(self, member: Member) -> bool:
         """Whether this learner should send its weights as version 0."""
-        return self.phase == INITIAL and member.incarnation in (
-            self.initialiser_life,
-            *self.helpers,
-        )
+        asked_lives = (self.initialiser_life, *self.helpers)
+        return self.phase == INITIAL and member.incarnation in asked_lives
 
     def was_replaced(self, name: str, process: str) -> bool:
         """Whether a newer process has taken over this process's name."""
@@ -414,7 +425,8 @@ class SyncerState:
                 piece = DataPiece(turn, stream, int(fields["stop"]), fields["start"])
                 incarnation = int(fields["incarnation"])
                 self.leases.take_again(number, fields["learner"], incarnation, piece)
-                if (lease := self.leases.find(number)) is not None:
+                lease = self.leases.find(number)
+                if lease is not None:
                     lease.changed = self.number
             case "done":
                 self.leases.finish(int(fields["lease"]))
@@ -447,32 +459,48 @@ class SyncerState:
         if old is not None:
             self.forget(old)
             member.came_s, member.in_place_of = old.came_s, old.in_place_of
+        member.began_s = self.now_s
         member.training = fields.get("training", "")
-        if "guest" not in fields and not self.sites:
-            self.first_training = member.training
-        member.plan, site = SitePlan.from_record(fields), self.sites.pop(name, None)
-        if "guest" not in fields:
-            site = site or TrustedSite(signs=Signs(joined_at=self.spent))
-            site.data, site.rows = (member.plan.data, member.plan.rows) if member.plan else ("", 0)
-            remember(self.sites, name, site)
-        if is_new and "guest" not in fields:  # with its data in the model, others' losses may rise
-            for other in self.sites.values():
-                other.losses = LossWatch()
+        member.plan = SitePlan.from_record(fields)
+        if "guest" in fields:
+            self.sites.pop(name, None)  # the name may have been a trusted site's
+        else:
+            self._note_trusted_site(member, is_new)
         if is_new:
             member.came_s = self.new_site_s = self.now_s
-            member.in_place_of = next((e for e in self.missing if self.may_replace(name, e)), "")
-        self.missing.pop(member.in_place_of if is_new else name, None)
-        member.began_s, fresh = self.now_s, (self.leases.next_number, 0)
-        member.first_lease, member.num_leases = self.lease_quotas.pop(name, fresh)
-        if member.plan and "sets_length" in fields:
-            remember(self.plans, name, member.plan)
-            self.planned_steps = length_of(self.plans.values())
-        if member.plan and "lease_items" in fields and not self.leases.offers_data:
-            size = int(fields["lease_items"])
-            self.leases = LeaseBook(member.plan.rows, size, data=member.plan.data)
-            self.leases.num_dealt = int(fields.get("skipped_rows", 0)) // size
+            replaceable = [missing for missing in self.missing if self.may_replace(name, missing)]
+            if replaceable:
+                member.in_place_of = replaceable[0]
+                del self.missing[member.in_place_of]
+        else:
+            self.missing.pop(name, None)
+        fresh_quota = (self.leases.next_number, 0)
+        member.first_lease, member.num_leases = self.lease_quotas.pop(name, fresh_quota)
+        if member.plan is not None:
+            self._follow_plan(name, member.plan, fields)
         self.roster.members[name] = member
         self.schedule.add(name, 0, settings)
+
+    def _note_trusted_site(self, member: Member, is_new: bool) -> None:
+        if not self.sites:
+            self.first_training = member.training
+        site = self.sites.get(member.name) or TrustedSite(signs=Signs(joined_at=self.spent))
+        plan = member.plan or SitePlan()
+        site.data, site.rows = plan.data, plan.rows
+        remember(self.sites, member.name, site)
+        if is_new:  # with its data in the model, others' losses may rise
+            for other in self.sites.values():
+                other.losses = LossWatch()
+
+    def _follow_plan(self, name: str, plan: SitePlan, fields: dict[str, str]) -> None:
+        """Take the run's length and its data from a site's config, as far as the record says so."""
+        if "sets_length" in fields:
+            remember(self.plans, name, plan)
+            self.planned_steps = length_of(self.plans.values())
+        if "lease_items" in fields and not self.leases.offers_data:
+            size = int(fields["lease_items"])
+            self.leases = LeaseBook(plan.rows, size, data=plan.data)
+            self.leases.num_dealt = int(fields.get("skipped_rows", 0)) // size
 
     def _end_life(self, fields: dict[str, str]) -> None:
         member = self.roster.current(fields["learner"], int(fields["incarnation"]))
@@ -482,8 +510,10 @@ class SyncerState:
         heir = self.roster.members.get(fields.get("heir", ""))
         if heir is not None:
             heir.in_place_of = member.name
-        elif why := fields.get("missing", ""):
-            missing = Missing(float(fields["since_s"]), why, is_done="is_done" in fields)
+        elif fields.get("missing"):
+            missing = Missing(
+                float(fields["since_s"]), fields["missing"], is_done="is_done" in fields
+            )
             remember(self.missing, member.name, missing)
         if fields["code"] == LEFT:
             member.state, member.connected = LEFT, False
@@ -510,13 +540,12 @@ class SyncerState:
 
 def new_state(settings: ProtocolSettings, run: RunSettings, epoch: int = 1) -> SyncerState:
     """The state of a new run."""
-    streams = LeaseBook.of_streams(run.num_streams)
-    return SyncerState(
-        epoch,
-        [Fragment(number) for number in range(settings.P)],
-        Schedule.of(settings),
-        streams if run.num_streams else LeaseBook(run.dataset_items, run.lease_items),
-    )
+    if run.num_streams:
+        leases = LeaseBook.of_streams(run.num_streams)
+    else:
+        leases = LeaseBook(run.dataset_items, run.lease_items)
+    fragments = [Fragment(number) for number in range(settings.P)]
+    return SyncerState(epoch, fragments, Schedule.of(settings), leases)
 
 
 def check_restored(settings: ProtocolSettings, run: RunSettings, state: SyncerState) -> None:
@@ -541,7 +570,7 @@ def _key(name: str, process: str) -> str:
 
 def remember(memory: dict[str, _V], key: str, value: _V) -> None:
     """Store a value, and forget the oldest one if there are too many."""
-    memory.pop(key, value)
+    memory.pop(key, value)  # so that the key moves to the end
     memory[key] = value
     if len(memory) > REMEMBERED:
         del memory[next(iter(memory))]

@@ -65,23 +65,20 @@ class CoreStatus(TypedDict, total=False):
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """What a person or a status page wants to know, as plain values."""
     roster, book = state.roster, state.leases
-    pause, pace = _pause(state, settings), pacing.explained(state.pace, settings.H)
-    bad_fit = shares.bad_fit(state, run)
-    # If fewer than M sites have joined, that may be intended, so it is only mentioned.
-    joined, too_few = len(state.processes), ""
-    if joined < settings.M:
-        too_few = f"{joined} of {settings.M} expected sites have joined so far"
-    # For its first seconds away, a site doesn't make the run degraded yet (`RECONNECTS_S`).
-    away = (
-        f"waiting for {enumerated(roster.names(AWAY))} to reconnect" if roster.count(AWAY) else ""
+    pace, bad_fit = pacing.explained(state.pace, settings.H), shares.bad_fit(state, run)
+    pause, waiting = _pause_or_wait(state, settings, run)
+    remark = (  # the most important one
+        pause
+        or _away(state)
+        or state.disagreement()
+        or _limited_guests(state, settings)
+        or scaling.too_short(state, settings, run)
+        or _too_few(state, settings, run)
+        or _downloading(state)
+        or bad_fit
+        or shares.slowed_by(state, settings, run)
+        or pace
     )
-    if state.spent >= state.length(run) // 2 > 0 and shares.keeps_half(state, settings, run):
-        left_s = state.new_site_s + run.max_away_s - state.now_s
-        too_few = shares.HALF_KEPT.format(math.ceil(left_s))
-    waiting = _why_stalled(state, settings, run) or _why_held(state, settings, run)
-    if not (pause or waiting) and pacing.is_paused(state):
-        pause = f"merging pauses until the link of {enumerated(state.measuring)} has been measured"
-    waiting = "" if pause else waiting or _why_delayed(state, settings)
     spent, length = state.skipped(run) + state.spent, state.skipped(run) + state.length(run)
     return {
         "run": run.run,
@@ -90,16 +87,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "why": state.why,
         "waiting": waiting,
         "pause": pause,
-        "remark": pause
-        or away
-        or state.disagreement()
-        or _limited_guests(state, settings)
-        or scaling.too_short(state, settings, run)
-        or too_few
-        or _downloading(state)
-        or bad_fit
-        or shares.slowed_by(state, settings, run)
-        or pace,
+        "remark": remark,
         "period": max(settings.H, state.paced_steps),
         "pace": pace,
         "registered": len(roster.everybody()),
@@ -108,11 +96,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "away": roster.count(AWAY),
         "trained": state.trained,
         "merged": state.merged,
-        # The merged tokens at which the run will end, if it goes on as so far. They differ from the
-        # budget if that counts steps, or if guests add work.
-        "budget": state.length(run) * state.merged // state.spent
-        if state.spent
-        else run.budget_tokens,
+        "budget": _final_tokens(state, run),
         # Both are 0 if the budget is in tokens.
         "merged_steps": 0 if run.budget_tokens else spent,
         "budget_steps": 0 if run.budget_tokens else length,
@@ -132,6 +116,48 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     }
 
 
+def _pause_or_wait(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings
+) -> tuple[str, str]:
+    """Why nothing is merged: a pause that ends by itself, or else what the run is waiting for."""
+    pause = _pause(state, settings)
+    if pause:
+        return pause, ""
+    waiting = _why_stalled(state, settings, run) or _why_held(state, settings, run)
+    if waiting:
+        return "", waiting
+    if pacing.is_paused(state):
+        who = enumerated(state.measuring)
+        return f"merging pauses until the link of {who} has been measured", ""
+    return "", _why_delayed(state, settings)
+
+
+def _final_tokens(state: SyncerState, run: RunSettings) -> int:
+    """The merged tokens at which the run will end, if it goes on as so far. They differ from the
+    budget if that counts steps, or if guests add work.
+    """
+    if not state.spent:
+        return run.budget_tokens
+    return state.length(run) * state.merged // state.spent
+
+
+def _away(state: SyncerState) -> str:
+    """A remark for a site's first seconds away, before it makes the run degraded."""
+    names = state.roster.names(AWAY)
+    return f"waiting for {enumerated(names)} to reconnect" if names else ""
+
+
+def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """A remark if fewer than M sites have joined. That may be intended, so it is no warning."""
+    half = state.length(run) // 2
+    if 0 < half <= state.spent and shares.keeps_half(state, settings, run):
+        left_s = state.new_site_s + run.max_away_s - state.now_s
+        return shares.HALF_KEPT.format(math.ceil(left_s))
+    if len(state.processes) < settings.M:
+        return f"{len(state.processes)} of {settings.M} expected sites have joined so far"
+    return ""
+
+
 def _share_done(state: SyncerState, run: RunSettings) -> float:
     if not state.spent:
         return run.done_before
@@ -143,7 +169,9 @@ def _share_done(state: SyncerState, run: RunSettings) -> float:
 
 def _downloading(state: SyncerState) -> str:
     """A remark if sites have joined, but don't train yet because they are far behind."""
-    names = [m.name for m in state.roster.live() if m.said.backlog and not m.step]
+    names = [
+        member.name for member in state.roster.live() if member.said.backlog and not member.step
+    ]
     return f"still downloading the model: {enumerated(names)}" if names else ""
 
 
@@ -174,7 +202,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     if state.phase == ENDED:
         return f"the run has ended: {state.why}"
     if state.phase == FINISHING:
-        final = len([1 for fragment in state.fragments if fragment.final])
+        final = len([fragment for fragment in state.fragments if fragment.final])
         return f"{state.why}; merging the last work, {final} of {len(state.fragments)} parts done"
     if state.roster.count(LIVE) and not trusted_live(state):
         return (
@@ -182,13 +210,15 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
             "start one with run.invite, or with an invite for `--role trusted`"
         )
     if state.phase == INITIAL:
-        durable = len([1 for fragment in state.fragments if fragment.version >= 0])
+        durable = len([fragment for fragment in state.fragments if fragment.version >= 0])
         ready = f"{durable} of {len(state.fragments)} fragments are saved"
         if run.initial == "file":
             return f"reading the initial weights from a file: {ready}"
         if not state.initialiser_life:
             return f"waiting for a learner to send the initial weights: {ready}"
-        names = [m.name for m in state.roster.everybody() if state.is_asked_for_initial(m)]
+        names = [
+            member.name for member in state.roster.everybody() if state.is_asked_for_initial(member)
+        ]
         verb = "are" if len(names) > 1 else "is"
         text = f"{enumerated(names)} {verb} sending the initial weights"
         is_training = any(member.step for member in state.roster.everybody())
@@ -209,12 +239,13 @@ def _why_held(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     """Whose data the model is waiting for, unless that is just a slow site's next contribution."""
     if state.held_since_s == NEVER:
         return ""
-    newest = max(state.fragments, key=lambda each: each.published_s)
+    newest = max(state.fragments, key=lambda fragment: fragment.published_s)
     names, held_s = shares.behind(state, run, newest), state.now_s - state.held_since_s
     gone = shares.absent(state, settings, run)
     if not gone and held_s < run.max_away_s:
         return ""
-    fix = f"; to go on without it: atoll retire RUN {gone[0]}" if {*gone} & {*state.sites} else ""
+    can_retire = any(name in state.sites for name in gone)  # not a site that has never joined
+    fix = f"; to go on without it: atoll retire RUN {gone[0]}" if can_retire else ""
     return (
         f"the model is held, because the data of {enumerated(gone or names)} is missing. In "
         f"{max(0.0, run.max_held_s - held_s):.0f} s the run ends with the model that it has{fix}"
@@ -247,7 +278,7 @@ def doing(fragment: Fragment, state: SyncerState) -> str:
     if merge is not None:
         again_s = fragment.retry_at_s - state.now_s
         late = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
-        who = enumerated([each.cut.id.learner for each in merge.contributions])
+        who = enumerated([work.cut.id.learner for work in merge.contributions])
         return f"merging work from {who}{late}"
     return "finished" if fragment.final else ""
 
