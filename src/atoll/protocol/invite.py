@@ -121,7 +121,8 @@ def read_secret(path: Path) -> Secret:
 
 def _decoded(raw: bytes, path: Path) -> _File:
     with suppress(msgspec.DecodeError):
-        if refused := other_format(_formatted.decode(raw).format):
+        refused = other_format(_formatted.decode(raw).format)
+        if refused:
             raise AccessError(f"{path} {refused}")
         return _file.decode(raw)
     invite = path.with_name(INVITE)

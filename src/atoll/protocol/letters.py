@@ -109,7 +109,10 @@ def folder_of(pass_: Pass) -> str:
 def postbox_in(name: str) -> tuple[Postbox, int] | None:
     """Whose letter or reply this is, and its number. None if it is neither."""
     found = _NAME.fullmatch(name)
-    return found and (Postbox(*found.group(1, 2, 3)), int(found[4]))
+    if found is None:
+        return None
+    folder, learner, token, number = found.groups()
+    return Postbox(folder, learner, token), int(number)
 
 
 def seal(pass_: Pass, name: str, letter: msgspec.Struct) -> bytes:

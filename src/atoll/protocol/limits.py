@@ -74,13 +74,13 @@ def check_limits(message: Any) -> None:
     """Raise ValueError if any field, including a nested one, exceeds its limit. The decoder has
     already checked the types.
     """
-    for each in fields(message):
-        value = getattr(message, each.name)
+    for field in fields(message):
+        value = getattr(message, field.name)
         items = value if isinstance(value, tuple) else (value,)
         if len(items) > MAX_ITEMS:
-            raise ValueError(f"{each.name} has {len(items)} items")
+            raise ValueError(f"{field.name} has {len(items)} items")
         for item in items:
             if is_dataclass(item):
                 check_limits(item)
-            elif not isinstance(item, bool | None) and not _LIMITS[each.name](item):
-                raise ValueError(f"{each.name} is beyond its limit")
+            elif not isinstance(item, bool | None) and not _LIMITS[field.name](item):
+                raise ValueError(f"{field.name} is beyond its limit")

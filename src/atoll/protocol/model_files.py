@@ -33,8 +33,8 @@ CODE = (
     "megatron_core",
     "transformers_weights",
     "trust_remote_code",
-    *[f"{each}_implementation" for each in ("attn", "_attn", "experts", "_experts")],
-    *[f"{each}_implementation_internal" for each in ("_attn", "_experts")],
+    *[f"{part}_implementation" for part in ("attn", "_attn", "experts", "_experts")],
+    *[f"{part}_implementation_internal" for part in ("_attn", "_experts")],
 )
 """Keys under which libraries look for code. An `*_implementation` can name a Hub kernel."""
 PATHS = ("_file", "_files", "_path", "_dir")
@@ -103,14 +103,19 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         tokenizer = _read(self.texts.get("tokenizer.json", ""), _Tokenizer)
         labels = _read(self.texts.get("config.json", ""), _Config).id2label or {}
         adapter = _read(self.texts.get("adapter_config.json", ""), _Adapter)
-        found = {f"token {each.id}": each.content for each in tokenizer.added_tokens}
-        if words := tokenizer.model.vocab:
+        found = {f"token {token.id}": token.content for token in tokenizer.added_tokens}
+        words = tokenizer.model.vocab
+        if words:
             digest = hashlib.sha256()
             for piece in json.JSONEncoder(sort_keys=True).iterencode(words):
                 digest.update(piece.encode())  # in pieces, so that other threads can run
             found["the vocabulary"] = f"{len(words)} tokens, digest {digest.hexdigest()[:16]}"
         # Without names, transformers calls them LABEL_0 and so on.
-        found |= {f"label {n}": str(x) for n, x in labels.items() if x != f"LABEL_{n}"}
+        found |= {
+            f"label {number}": str(label)
+            for number, label in labels.items()
+            if label != f"LABEL_{number}"
+        }
         if adapter.lora_alpha is not None:
             found["lora_alpha"] = f"{adapter.lora_alpha:g}"
         return found
@@ -145,7 +150,7 @@ def _without_code(path: str, text: str) -> str:
         plain = json.loads(text)
         cleaned = _cleaned(plain)
         if name in ARGUMENTS and isinstance(cleaned, dict):
-            cleaned = {
+            cleaned = {  # a value without quotation marks has no text anywhere inside it
                 key: value
                 for key, value in cleaned.items()
                 if _KNOWN_TEXT.fullmatch(key) or '"' not in json.dumps(value)
@@ -169,7 +174,7 @@ def _cleaned(plain: Any) -> Any:
             # If the value is a number, the key is a vocabulary word or a label.
             if type(value) is int or not (key in CODE or key.endswith(PATHS))
         }
-    return [_cleaned(each) for each in plain] if isinstance(plain, list) else plain
+    return [_cleaned(item) for item in plain] if isinstance(plain, list) else plain
 
 
 class _Config(msgspec.Struct):
@@ -224,9 +229,13 @@ def model_files_in(body: bytes) -> ModelFiles:
     places = {(files.folders.get(name), theirs) for name, theirs in files.names.items()}
     if len(places) < len(files.names):
         raise WireError("malformed", "two tensors of the model would have the same name")
-    bad = next((name for name in files.texts if _NAME.match(name) is None), "")
-    if bad or len(files.texts) > MAX_FILES:
-        what = f"{bad[:80]!r} isn't a valid name" if bad else f"{len(files.texts)} files"
+    bad_names = [name for name in files.texts if _NAME.match(name) is None]
+    if bad_names or len(files.texts) > MAX_FILES:
+        what = (
+            f"{bad_names[0][:80]!r} isn't a valid name"
+            if bad_names
+            else f"{len(files.texts)} files"
+        )
         raise WireError(
             "malformed",
             f"{what}: a model can have at most {MAX_FILES} files, with names ending in .json, .txt "

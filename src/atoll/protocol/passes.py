@@ -98,7 +98,7 @@ class Pass:
     tokens: int
     learners: int
     seal: str = field(repr=False)
-    looks: bool = False
+    is_watch_only: bool = False
     """Only allows watching, regardless of the role."""
 
     def admits(self, learner: str) -> bool:
@@ -107,7 +107,7 @@ class Pass:
 
     def allows(self, role: Role) -> bool:
         """Whether the pass grants this role's permissions."""
-        return role <= (Role.OBSERVER if self.looks else self.role)
+        return role <= (Role.OBSERVER if self.is_watch_only else self.role)
 
     @property
     def is_guest(self) -> bool:
@@ -120,12 +120,16 @@ class Pass:
 
     def watch_only(self) -> Pass:
         """A pass that only allows watching, and can be given to others."""
-        return self if self.looks else replace(self, looks=True, seal=_seal(self.seal, _LOOKS))
+        return (
+            self
+            if self.is_watch_only
+            else replace(self, is_watch_only=True, seal=_seal(self.seal, _LOOKS))
+        )
 
     @property
     def claim(self) -> str:
         """The pass without its seal."""
-        return f"{_terms(self)}{'.' + _LOOKS if self.looks else ''}"
+        return f"{_terms(self)}.{_LOOKS}" if self.is_watch_only else _terms(self)
 
     @property
     def text(self) -> str:
@@ -175,11 +179,12 @@ def claimed(claim: str, secret: Secret) -> Pass | None:
 
     Anybody can make a claim, so the caller still has to check that the sender knows the seal.
     """
-    if not _PASS.match(f"{claim}.{'0' * 64}"):
+    with_dummy_seal = f"{claim}.{'0' * 64}"
+    if not _PASS.match(with_dummy_seal):
         return None
-    found = read_pass(f"{claim}.{'0' * 64}")
+    found = read_pass(with_dummy_seal)
     seal = _seal(secret.reveal(), _LABEL + _terms(found))
-    return replace(found, seal=_seal(seal, _LOOKS) if found.looks else seal)
+    return replace(found, seal=_seal(seal, _LOOKS) if found.is_watch_only else seal)
 
 
 def presented(header: str, secret: Secret) -> Pass | None:

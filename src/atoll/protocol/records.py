@@ -23,14 +23,19 @@ class RecordError(ValueError):
     retryable = False
 
 
-RECORDS: dict[str, type] = {"SyncerState": SyncerState, "LearnerState": LearnerState}
+def _record_classes() -> dict[str, type]:
+    classes: dict[str, type] = {"SyncerState": SyncerState, "LearnerState": LearnerState}
+    for module in (messages, events, effects):
+        for name, value in vars(module).items():
+            is_record = isinstance(value, type) and is_dataclass(value)
+            if is_record and value.__module__ == module.__name__:  # and not just imported there
+                assert name not in classes, "two record classes have the same name"
+                classes[name] = value
+    return classes
+
+
+RECORDS = _record_classes()
 """Everything that can be stored, by class name."""
-for _module in (messages, events, effects):
-    for _name, _each in vars(_module).items():
-        is_record = isinstance(_each, type) and is_dataclass(_each)
-        if is_record and _each.__module__ == _module.__name__:
-            assert _name not in RECORDS, "two record classes have the same name"
-            RECORDS[_name] = _each
 
 
 def kind_of(record: object) -> str:
