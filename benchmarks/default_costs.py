@@ -45,7 +45,7 @@ import atoll
 from atoll.runs.run_folder import RunFolder
 from atoll.store.folder import FolderBlobs
 from atoll.store.log.chain import tile_digest
-from atoll.store.log.values import STEPS_AT_ONCE
+from atoll.store.log.values import INCREMENTS_AT_ONCE
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import bytes_of
@@ -284,8 +284,8 @@ def measure_pieces() -> dict[str, Any]:
             "hash_full_copy": cost_of(lambda: tile_digest(full.body)),
             "write_full_copy": cost_of(lambda: blobs.create(next(names), full.body)),
             "hash_increment": cost_of(lambda: tile_digest(increment.body)),
-            "add_increment": cost_of(lambda: fused.add_(shard, STEPS_AT_ONCE * terms))
-            / STEPS_AT_ONCE,
+            "add_increment": cost_of(lambda: fused.add_(shard, INCREMENTS_AT_ONCE * terms))
+            / INCREMENTS_AT_ONCE,
             "learner_kernels": cost_of(kernels_of_a_round),
             "learner_between_steps": cost_of(between_steps),
         }

@@ -45,7 +45,7 @@ RUN, SECRET = "places", new_secret()
 class FarBlobs:
     """A store that answers slowly."""
 
-    look_s = BucketBlobs.look_s
+    poll_s = BucketBlobs.poll_s
 
     def __init__(self, inner: MemoryBlobs, delay_s: float) -> None:
         self._inner, self._delay_s = inner, delay_s

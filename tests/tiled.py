@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from atoll.store.interface import Body
-from atoll.store.log.chain import ALL, STEP, Chain, extended, folded_name, version_name
+from atoll.store.log.chain import ALL, INCREMENT, Chain, extended, folded_name, version_name
 from atoll.store.log.values import Download, Get, TileReader, TileWriter, write_full
 from atoll.tensors.merge import Measured
 from atoll.tensors.published import Published
@@ -69,11 +69,11 @@ class Versions:
 
     def move_to(self, values: Tensor, codec: Codec = "fp32") -> Published:
         """Publish the next version, as close to these values as the codec allows."""
-        name = version_name(self.fragment, self.chain.version + 1, 1, 0, STEP)
+        name = version_name(self.fragment, self.chain.version + 1, 1, 0, INCREMENT)
         writer, change = TileWriter(self, name), values - self.published.values
         for tile in self.tiles:
             sent = packed(tile, values if tile.is_buffer else change)
-            writer.step(tile, Measured(TileFile.of(tile.codec(codec), sent), ()))
+            writer.increment(tile, Measured(TileFile.of(tile.codec(codec), sent), ()))
         chain = extended(self.chain, writer.finish(0).stored(name, 1, self.chain.newest))
         published = copy_of(self.get, self.tiles, chain, self.published)
         for number, body in enumerate(files_of(self.tiles, "fp32", published.values)):

@@ -17,13 +17,13 @@ from pathlib import Path
 
 from atoll.demo.file import read_demo_file
 from atoll.runs.run_file import parse
-from atoll.tensors.settings import OUTER_FOR_RULE, OuterSettings
+from atoll.tensors.settings import DEFAULTS_FOR_RULE, OuterSettings
 from configuration import changed
 from table import markdown, rows
 from training import Look, TrainingResult, TrainingSettings
 from trial import ResultFile, Trial, Workbench
 
-MEAN = OUTER_FOR_RULE["mean"][0]
+MEAN = DEFAULTS_FOR_RULE["mean"].outer
 
 
 def with_merge(run: TrainingSettings, outer: OuterSettings) -> TrainingSettings:

@@ -65,7 +65,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """The real pauses save money in a bucket. Here they would only take time."""
     monkeypatch.setattr(conversation, "GAP_S", 0.05)
     monkeypatch.setattr(mailbox, "RETRY_S", 0.05)
-    monkeypatch.setattr(FolderBlobs, "look_s", 0.02)
+    monkeypatch.setattr(FolderBlobs, "poll_s", 0.02)
 
 
 def model_of(seed: int) -> nn.Module:

@@ -16,6 +16,7 @@ import pytest
 import torch
 
 from atoll.merger import machine, server
+from atoll.protocol.constants import PROTOCOL, PROTOCOL_HEADER
 from atoll.protocol.passes import Role, issue
 from atoll.protocol.tls import (
     client_context,
@@ -71,7 +72,7 @@ def stack(client: Client) -> Iterator[ExitStack]:
 
 def stranger(stack: ExitStack, port: int, said: bytes = b"") -> socket.socket:
     connection = stack.enter_context(socket.create_connection(("127.0.0.1", port), 20.0))
-    connection.sendall(f"GET {FILE} HTTP/1.1\r\n".encode() + said)
+    connection.sendall(f"GET {FILE} HTTP/1.1\r\nHost: x\r\n".encode() + said)
     return connection
 
 
@@ -99,6 +100,28 @@ def test_tile_with_another_codec_or_no_header_is_refused(client: Client) -> None
         reply = client.http.put_tile(place(cut), 0, header + good[8:])
         assert (reply.status, reply.code) == (422, "malformed")
     assert client.http.commit(place(cut), files, cut).plain["missing"] == [0]
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [b"no colon", b"Content-Length: 1\r\nContent-Length: 2", b"Content-Length: -1", b"A\0: b"],
+)
+def test_request_that_is_not_http_is_closed(
+    client: Client, stack: ExitStack, headers: bytes
+) -> None:
+    assert is_closed(stranger(stack, client.port, headers + b"\r\n\r\n"))
+
+
+def test_requests_that_arrive_together_are_all_answered(client: Client, stack: ExitStack) -> None:
+    headers = (
+        f"Authorization: {issue(SECRET).authorization}\r\n{PROTOCOL_HEADER}: {PROTOCOL}\r\n\r\n"
+    )
+    both = f"{headers}GET {FILE} HTTP/1.1\r\nHost: x\r\n{headers}"
+    connection, answers = stranger(stack, client.port, both.encode()), b""
+    while answers.count(b"HTTP/1.1 200 OK") < 2:
+        more = connection.recv(4096)
+        assert more, answers
+        answers += more
 
 
 @pytest.mark.parametrize("is_endless", [False, True])

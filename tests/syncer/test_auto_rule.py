@@ -7,7 +7,7 @@ import pytest
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL
 from atoll.syncer.settings import settings_from
 from atoll.tensors import Layout, TensorSpec
-from atoll.tensors.settings import MAX_ISOTROPIC_NUMEL, OUTER_FOR_RULE
+from atoll.tensors.settings import DEFAULTS_FOR_RULE, MAX_ISOTROPIC_NUMEL
 
 RUN = {"run": {"run": "reef", "budget_tokens": 1}}
 
@@ -45,7 +45,7 @@ def test_large_new_model_becomes_milder_once() -> None:
 
 
 def test_large_new_model_gets_its_outer_settings_unless_the_run_file_has_them() -> None:
-    large, (outer, ramp_steps) = layout_of(10**9), OUTER_FOR_RULE["mean"]
+    large, (_, outer, ramp_steps) = layout_of(10**9), DEFAULTS_FOR_RULE["mean"]
     settings = settings_from(RUN | {"outer": {"lr": 0.25}})
     found = settings.merging(large, ()).settings.outer
     assert (found.lr, found.momentum) == (0.25, outer.momentum)

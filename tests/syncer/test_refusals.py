@@ -428,7 +428,7 @@ def test_unknown_base_is_refused(http: Http, client: Client) -> None:
     reply = http.ask("GET", f"{ROOT}/fragments/0?base=99")
     assert (reply.status, reply.code) == (409, "unknown_base")
     assert http.ask("GET", f"{ROOT}/fragments/0?base=x").status == 422
-    assert client.chain(0, client.chain(0).version).steps == ()
+    assert client.chain(0, client.chain(0).version).increments == ()
 
 
 # ---------------------------------------------------------------- control

@@ -186,7 +186,7 @@ def test_kill_after_any_disk_operation_loses_nothing_and_files_do_not_pile_up(
             versions = {name.rpartition(".")[0] for name in site.blobs.names(f"f/{fragment:02d}")}
             older = oldest.chains[fragment]
             assert versions == {
-                e.name for e in (chain.full, older.full, *chain.steps, *older.steps)
+                e.name for e in (chain.full, older.full, *chain.increments, *older.increments)
             }
     roll_back(blobs_of(tmp_path, RUN, site.disk), kept[-1].entry)
     with site.served():

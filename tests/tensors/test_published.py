@@ -12,7 +12,7 @@ from torch import Tensor
 
 from atoll.store.log import TileDamaged
 from atoll.store.log.chain import ALL, Chain, tile_name, version_name
-from atoll.store.log.values import CopyDiffers, Download, Kept, TileReader, write_full
+from atoll.store.log.values import Arrivals, CopyDiffers, Download, TileReader, write_full
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
 from atoll.tensors.settings import CODECS, Codec
@@ -59,7 +59,7 @@ class History(Versions):
         base: Published | None,
         is_served: bool = False,
         own: Tensor | None = None,
-        kept: Kept | None = None,
+        kept: Arrivals | None = None,
     ) -> Published:
         """As a learner does, which only gets a part of the chain from a syncer."""
         chain = self.chain.for_reader(base.version if base else -1) if is_served else self.chain
@@ -91,7 +91,7 @@ def test_every_holder_has_the_same_bytes(codec: Codec, is_served: bool) -> None:
 
 @pytest.mark.parametrize("is_served", [False, True])
 def test_interrupted_download_resumes_even_if_newer_versions_are_out(is_served: bool) -> None:
-    history, kept = History("int4", 6), Kept()
+    history, kept = History("int4", 6), Arrivals()
     Download(history.chain, TILES, None, None, is_served, kept).read(
         TileReader(history.get, TILES), 0
     )
@@ -227,7 +227,7 @@ def test_reading_does_not_change_the_base() -> None:
 def test_chain_with_a_gap_gives_no_values() -> None:
     history = History("int4", 3)
     with pytest.raises(ValueError, match="aren't listed"):
-        copy_of(history.get, TILES, Chain(history.chain.full, history.chain.steps[1:]))
+        copy_of(history.get, TILES, Chain(history.chain.full, history.chain.increments[1:]))
 
 
 def test_snapshot_keeps_as_many_small_steps_as_are_cheaper_than_its_copy() -> None:
@@ -235,4 +235,4 @@ def test_snapshot_keeps_as_many_small_steps_as_are_cheaper_than_its_copy() -> No
     before = history.chain
     history.fold()
     larger = msgspec.structs.replace(history.chain.full, num_bytes=15 * before.newest.num_bytes)
-    assert (len(history.chain.steps), len(before.folded(larger).steps)) == (8, 15)
+    assert (len(history.chain.increments), len(before.folded(larger).increments)) == (8, 15)

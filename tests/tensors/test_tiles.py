@@ -47,7 +47,8 @@ def test_tiles_cover_every_value_once(given: list, P: int, tile_numel: int) -> N
                 piece, row_numel = span.piece, specs[span.piece.name].row_numel
                 assert not span.at % ALIGN, "no block spans two tensors"
                 assert piece.is_buffer == tile.is_buffer
-                (first, stop), skipped = span.rows
+                first, stop = span.rows.start, span.rows.stop
+                skipped = span.in_tensor.start - first * span.piece.row_numel
                 start = first * row_numel + skipped
                 assert start - piece.row_start * row_numel == span.start - piece.offset
                 assert 0 <= stop * row_numel - start - span.numel < row_numel

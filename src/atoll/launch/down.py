@@ -187,7 +187,7 @@ class Teardown:
         run, until_s, has_said = self.run, time.monotonic() + END_S, False
         sites = {name: on for name, (on, _) in run.parts().items() if name != SYNCER}
         while time.monotonic() < until_s:
-            time.sleep(max(4 * POLL_S, run.places[run.syncer_on].look_s))
+            time.sleep(max(4 * POLL_S, run.places[run.syncer_on].poll_s))
             running = [
                 name for name in sites if run.state_now(name, sites[name]).phase == "running"
             ]

@@ -170,7 +170,7 @@ class ModelSearch:
             if not self.run.state_now(SYNCER, engine.on).is_active or look.silent_s > limit_s:
                 said = engine.logs(SYNCER, NUM_LINES)
                 raise EngineError(f"it doesn't serve the model: {last_line(said)}", said)
-            time.sleep(max(POLL_S, engine.look_s / 3))
+            time.sleep(max(POLL_S, engine.poll_s / 3))
         if look.status["phase"] == ENDED and not self.may_restart:
             time.sleep(LINGER_S)
             if not watcher.look().answers:

@@ -717,7 +717,7 @@ class Launch:
     def _look_at(self, on: str, calm: int = 1) -> bool:
         """Update the states of the parts at a place, if that is due. Returns whether it worked."""
         engine = self.places[on]
-        if time.monotonic() < self._looked_s.get(on, -math.inf) + calm * engine.look_s:
+        if time.monotonic() < self._looked_s.get(on, -math.inf) + calm * engine.poll_s:
             return False
         try:
             found = engine.look()

@@ -26,7 +26,7 @@ from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_
 from atoll.links.transfer_threads import Connection
 from atoll.links.transport import Parcel, Transport
 from atoll.store.log.chain import tile_digest, version_digest
-from atoll.store.log.values import Kept
+from atoll.store.log.values import Arrivals
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.tile_files import TileFile
 
@@ -67,7 +67,7 @@ class Transfers:
         self._jobs, self._layout = jobs, jobs.model.layout
         self._tell = tell
         self._stopped = threading.Event()
-        self._kept: dict[int, tuple[Version | None, Kept]] = {}
+        self._kept: dict[int, tuple[Version | None, Arrivals]] = {}
         """The tiles of each download that failed, and its base."""
         self.saved_fragments: frozenset[int] = frozenset()
         """The fragments whose version 0 the syncer has. The driver keeps this up to date."""

@@ -229,7 +229,7 @@ class Conversation:
                 why = f"no syncer has replied for {SILENT_S:g} s (is `atoll syncer` running?)"
                 self._fail(LinkBrokenError(f"{self.endpoint}: {why}"))
             else:
-                time.sleep(self.store().look_s)
+                time.sleep(self.store().poll_s)
 
     def _take(self, reply: Reply | None) -> None:
         """Handle a reply. None stands for an invalid one, which is skipped."""

@@ -119,7 +119,7 @@ def find_invite(place: str | Path, wait_s: float = 0.0) -> Invite:
         if body is None and wait_s > 0:
             log.warning("waiting up to %.0f s for a run to start in %s", wait_s, address)
         while body is None and time.monotonic() < until_s:
-            time.sleep(store.look_s)
+            time.sleep(store.poll_s)
             body = store.get(INVITE)
     except StoreError as error:
         raise LinkBrokenError(str(error)) from error

@@ -26,7 +26,7 @@ from atoll.protocol.constants import COMMIT, CONTRIBUTION, INITIAL, Commit, Comm
 from atoll.store.interface import Body
 from atoll.store.log import TileDamaged
 from atoll.store.log.chain import Chain, tile_digest
-from atoll.store.log.values import CopyDiffers, Download, Kept, TileReader
+from atoll.store.log.values import Arrivals, CopyDiffers, Download, TileReader
 from atoll.tensors import Layout
 from atoll.tensors.published import Published, Update, Version
 from atoll.tensors.tile_files import TileFile
@@ -228,7 +228,7 @@ class Transport(ABC):
         base: Version | None,
         at_least: int = 0,
         own_files: Callable[[], Sequence[TileFile]] | None = None,
-        kept: Kept | None = None,
+        kept: Arrivals | None = None,
     ) -> Update:
         """Fetch the newest version. `base` is the one that we have; for `own_files` and `kept`, see
         `Download`. Raises LinkBrokenError, RefusedError or BadCopyError.

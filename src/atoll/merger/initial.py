@@ -23,12 +23,14 @@ def store_initial(blobs: Blobs, name: str, path: str, layout: Layout, fragment: 
         with safe_open(path, "pt") as file:
             keys = list(file.keys())
             slices = {
-                n: file.get_slice(k) for n, k in zip(canonical_names(keys), keys, strict=True)
+                canonical: file.get_slice(key)
+                for canonical, key in zip(canonical_names(keys), keys, strict=True)
             }
             for spec in layout.tensors:
                 if spec.name not in slices:
                     raise ValueError(f"{spec.name} is missing")
-                if (shape := tuple(slices[spec.name].get_shape())) != spec.shape:
+                shape = tuple(slices[spec.name].get_shape())
+                if shape != spec.shape:
                     raise ValueError(f"{spec.name} has shape {shape} instead of {spec.shape}")
             saved = write_full(blobs, name, layout.tiles[fragment], partial(tile_values, slices))
     except (OSError, SafetensorError) as error:
@@ -42,7 +44,8 @@ def tile_values(slices: dict[str, Any], tile: Tile) -> Tensor:
     """Read a tile from the slices of safetensors files, which are keyed by canonical name."""
     values = torch.zeros(tile.size)
     for span in tile.spans:
-        tensor, (first, stop), skipped = slices[span.piece.name], *span.rows
-        rows = tensor[first:stop] if tensor.get_shape() else tensor[...]
+        tensor = slices[span.piece.name]
+        rows = tensor[span.rows] if tensor.get_shape() else tensor[...]  # a scalar has no rows
+        skipped = span.in_tensor.start % span.piece.row_numel  # a huge row may span several tiles
         values[span.in_tile] = rows.reshape(-1)[skipped : skipped + span.numel]
     return values

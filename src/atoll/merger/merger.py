@@ -63,7 +63,7 @@ from atoll.threads import thread_pool
 READERS = 16
 """How many files to read from a bucket at once."""
 DROPPED_KEPT = 4096
-KEPT_STEPS = 2
+KEPT_VERSIONS = 2
 
 log = logging.getLogger("atoll.syncer")
 
@@ -79,7 +79,7 @@ class _Held:
     """For version 0, which isn't kept in memory."""
     tiles: dict[int, Measured] = field(default_factory=dict)
     digests: dict[int, str] = field(default_factory=dict)
-    """Of the tiles whose way here didn't protect them."""
+    """Only of tiles that came without TLS, and so may have been damaged on the way."""
     is_finite: bool = True
     stop_receiving: dict[int, Callable[[], None]] = field(default_factory=dict)
 
@@ -100,25 +100,25 @@ class Merger:
         self._uplink = assignment.uplink
         layout = Layout.from_dict(assignment.layout)
         self._tiles = layout.tiles
-        self._mine = [
+        self._own_tiles = [
             [tile for tile in tiles if tile.owner(assignment.num_mergers) == self.number]
             for tiles in layout.tiles
         ]
         FASTEST.expect(layout.numel)
         self._owed = OwedTiles(assignment.state_bytes, assignment.scratch)
         self._threads = thread_pool("tiles", assignment.num_threads)
-        self._folders = thread_pool("fold", assignment.num_threads)
+        self._folding = thread_pool("fold", assignment.num_threads)
         self._readers = thread_pool("read", READERS)
         self._lock = threading.Lock()
         self._uploads: dict[int, _Held] = {}
         self._dropped: OrderedDict[int, None] = OrderedDict()
         """A tile may arrive just after its upload was dropped, and mustn't bring it back."""
-        self._newest: deque[dict[str, TileFile]] = deque(maxlen=KEPT_STEPS)
-        """The files of the last steps. Every learner is about to download them."""
+        self._newest: deque[dict[str, TileFile]] = deque(maxlen=KEPT_VERSIONS)
+        """The files of the newest increments. Every learner is about to download them."""
 
     def close(self) -> None:
         """Finish the work in progress."""
-        for pool in (self._threads, self._folders, self._readers):
+        for pool in (self._threads, self._folding, self._readers):
             pool.shutdown(cancel_futures=True)
         self._owed.close()
 
@@ -141,7 +141,8 @@ class Merger:
         """
         held = self._held(upload)
         with self._lock:
-            earlier, held.stop_receiving[tile] = held.stop_receiving.get(tile), stop
+            earlier = held.stop_receiving.get(tile)
+            held.stop_receiving[tile] = stop
             is_dropped = upload.number in self._dropped
         if earlier is not None:
             earlier()
@@ -172,12 +173,15 @@ class Merger:
         found = measured(FASTEST, tile, file)
         digest = "" if is_protected else tile_digest(file.body)
         with self._lock:
-            if held.tiles.setdefault(number, found) is found and digest:  # a tile is written once
+            if number in held.tiles:
+                return  # the first copy stays
+            held.tiles[number] = found
+            if not is_protected:
                 held.digests[number] = digest
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
         """See `MergerCalls`."""
-        held, mine = self._held(upload), self._mine[upload.fragment]
+        held, mine = self._held(upload), self._own_tiles[upload.fragment]
 
         def missing() -> list[Tile]:
             arrived = held.arrived
@@ -186,25 +190,28 @@ class Merger:
         def read(tile: Tile) -> None:
             name = files[tile.number]
             body = self.blobs.get(name, tile.file_bytes("fp32" if upload.into else self._uplink))
-            if body is not None and tile_digest(body) == digests[tile.number]:
-                with suppress(ValueError):
+            if body is None:
+                return
+            if tile_digest(body) == digests[tile.number]:
+                with suppress(ValueError):  # a malformed tile counts as missing
                     self.keep(upload, tile.number, as_uint8(body), is_protected=True)
-            if body is not None:  # also a bad file, so that its name is free again
-                self.blobs.delete([name])
+            self.blobs.delete([name])  # also a bad file, so that its name is free again
 
         with _failures():
-            _each(self._readers, read, missing() if files else [])
+            if files:
+                _side_by_side(self._readers, read, missing())
             with self._lock:
                 for number, digest in list(held.digests.items()):
                     if digest != digests[number]:  # damaged on the way
                         del held.digests[number], held.tiles[number]
             if not held.is_finite:
                 return Checked(is_finite=False)
-            if absent := missing():
+            absent = missing()
+            if absent:
                 return Checked(tuple(tile.number for tile in absent))
             if held.writer is None:
                 is_finite = all(inf not in tile.squares for tile in held.tiles.values())
-                codecs = {held.tiles[t.number].file.codec for t in mine if not t.is_buffer}
+                codecs = {held.tiles[tile.number].file.codec for tile in mine if not tile.is_buffer}
                 return Checked(is_finite=is_finite, codecs=frozenset(codecs))
             saved = held.writer.finish(self.number)
         if any(digests[number] != digest for number, digest in saved.tiles.items()):
@@ -224,10 +231,11 @@ class Merger:
 
     def _held(self, upload: UploadId) -> _Held:
         with self._lock:
-            if (held := self._uploads.get(upload.number)) is None:
-                held = _Held(TileWriter(self.blobs, upload.into) if upload.into else None)
-                if upload.number not in self._dropped:
-                    self._uploads[upload.number] = held
+            if upload.number in self._uploads:
+                return self._uploads[upload.number]
+            held = _Held(TileWriter(self.blobs, upload.into) if upload.into else None)
+            if upload.number not in self._dropped:
+                self._uploads[upload.number] = held
             return held
 
     # ------------------------------------------------------------ merges
@@ -235,38 +243,47 @@ class Merger:
     def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
         """See `MergerCalls`."""
         held = [self._uploads[number].tiles for number in uploads]
-        tiles = [tile.number for tile in self._mine[fragment] if not tile.is_buffer]
+        tiles = [tile.number for tile in self._own_tiles[fragment] if not tile.is_buffer]
 
         def compare(tile: int) -> list[list[float]]:
-            return products(FASTEST, [each[tile].file for each in held], sample).tolist()
+            return products(FASTEST, [upload[tile].file for upload in held], sample).tolist()
 
-        squares = [[fsum(each[tile].squares) for each in held] for tile in tiles]
-        peaks = [[peak(each[tile].file) for each in held] for tile in tiles if sample is None]
-        return Measures(squares, _each(self._threads, compare, tiles), peaks)
+        squares = [[fsum(upload[tile].squares) for upload in held] for tile in tiles]
+        peaks = [[peak(upload[tile].file) for upload in held] for tile in tiles if sample is None]
+        return Measures(squares, _side_by_side(self._threads, compare, tiles), peaks)
 
     def merge(self, order: MergeOrder) -> Saved:
         """See `MergerCalls`."""
         writer = TileWriter(self.blobs, order.name)
-        self._newest.append(writer.steps)
+        self._newest.append(writer.increments)
         groups = [
-            list(tiles) for _, tiles in groupby(self._mine[order.fragment], lambda t: t.group)
+            list(tiles)
+            for _, tiles in groupby(self._own_tiles[order.fragment], lambda tile: tile.group)
         ]
         with _failures():
-            _each(self._threads, lambda tiles: self._merge_group(order, tiles, writer), groups)
+            _side_by_side(
+                self._threads, lambda tiles: self._merge_group(order, tiles, writer), groups
+            )
             return writer.finish(self.number)
 
     def _merge_group(self, order: MergeOrder, tiles: Sequence[Tile], writer: TileWriter) -> None:
         fragment, chain, settings = order.fragment, order.chain, order.settings
-        held = [(each, self._uploads[each.upload].tiles) for each in order.ingredients]
+        held = [
+            (ingredient, self._uploads[ingredient.upload].tiles) for ingredient in order.ingredients
+        ]
         if tiles[0].is_buffer:
             (tile,) = tiles
-            terms = [(arrived[tile.number].file, each.buffers) for each, arrived in held]
+            terms = [
+                (arrived[tile.number].file, ingredient.buffers) for ingredient, arrived in held
+            ]
             new = merged_buffers(self._reader(fragment).values(chain, tile), terms)
-            writer.step(tile, Measured(new, ()))
+            writer.increment(tile, Measured(new, ()))
             return
         works = [
-            Work([arrived[tile.number] for tile in tiles], each.parameters, each.is_guest)
-            for each, arrived in held
+            Work(
+                [arrived[tile.number] for tile in tiles], ingredient.parameters, ingredient.is_guest
+            )
+            for ingredient, arrived in held
         ]
         merged = MergedWork(FASTEST, settings.rule, tiles, works)
         outer = settings.outer.at(chain.version + 1, order.skipped_rounds)
@@ -274,17 +291,18 @@ class Merger:
             owed, is_valid = self._owed.take(fragment, tile, chain.newest.name)
             if not is_valid:
                 owed[:] = self._rebuilt(order, tile)
-            writer.step(tile, merged.step_(index, owed, outer, settings.downlink_codec))
+            writer.increment(tile, merged.step_(index, owed, outer, settings.downlink_codec))
             self._owed.keep(fragment, tile, order.name)
 
     def _rebuilt(self, order: MergeOrder, tile: Tile) -> Tensor | float:
+        """An estimate of what is owed for a tile, from its last increments."""
         reader, increments = self._reader(order.fragment), []
-        for step in order.chain.steps[-KEPT_INCREMENTS:]:
+        for stored in order.chain.increments[-KEPT_INCREMENTS:]:
             # Assume that the rounds since the first merge were equally long.
-            skipped_rounds = order.skipped_rounds * (step.version - 1) / order.chain.version
-            outer = order.settings.outer.at(step.version, skipped_rounds)
+            skipped_rounds = order.skipped_rounds * (stored.version - 1) / order.chain.version
+            outer = order.settings.outer.at(stored.version, skipped_rounds)
             try:
-                increments.append((reader.file(step, tile), outer))
+                increments.append((reader.file(stored, tile), outer))
             except TileDamaged as error:  # the estimate can do without it, so keep merging
                 log.warning("%s", error)
         return owed_after(FASTEST, tile.size, increments) if increments else 0.0
@@ -299,7 +317,7 @@ class Merger:
             writer.full(tile, TileFile.of("fp32", reader.values(chain, tile)))
 
         with _failures():
-            _each(self._folders, fold_tile, self._mine[fragment])
+            _side_by_side(self._folding, fold_tile, self._own_tiles[fragment])
             return writer.finish(self.number)
 
     def file(self, name: str) -> Body | None:
@@ -308,9 +326,10 @@ class Merger:
         return self.blobs.get(name) if kept is None else kept.body
 
     def folded(self, order: SendFolded) -> TileFile:
-        """A tile's values, for a reader that would otherwise have to download many steps."""
-        full, *steps = order.files
-        chain, tile = Chain(full, tuple(steps)), self._tiles[order.fragment][order.tile]
+        """A tile's values, for a reader that would otherwise have to download many increments."""
+        full, *increments = order.files
+        chain = Chain(full, tuple(increments))
+        tile = self._tiles[order.fragment][order.tile]
         file = TileFile.empty(order.codec, tile.size)
         with _failures():
             values = self._reader(order.fragment).values(chain, tile)
@@ -321,11 +340,11 @@ class Merger:
         return TileReader(self.blobs.get, self._tiles[fragment])
 
 
-def _each(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:
+def _side_by_side(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:
     """Do the work for all items side by side. Even after an error, none is still under way."""
     if len(items) < 2:
-        return [work(each) for each in items]
-    futures = [pool.submit(work, each) for each in items]
+        return [work(item) for item in items]
+    futures = [pool.submit(work, item) for item in items]
     try:
         return [future.result() for future in futures]
     finally:

@@ -70,15 +70,18 @@ class MergerActor:
         return result
 
     def _finished(self, result: Future[Any], started: Future[Any]) -> None:
-        if (error := started.exception()) is not None:
+        error = started.exception()
+        if error is not None:
             why = " ".join(str(error).split())[-400:]
             if "No module named" in str(error) or "pickle.loads" in str(error):
                 why += ": install the same version of Atoll on every machine of the cluster"
             result.set_exception(MergerLost(f"{self._name} is lost: {why}"))
-        elif isinstance(found := started.result(), Failure):
-            result.set_exception(MergerFailed(found.code, f"{self._name}: {found.sentence}"))
+            return
+        answer = started.result()
+        if isinstance(answer, Failure):
+            result.set_exception(MergerFailed(answer.code, f"{self._name}: {answer.sentence}"))
         else:
-            result.set_result(found)
+            result.set_result(answer)
 
     def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
         """Learners don't connect to actors."""
@@ -99,7 +102,8 @@ def connect(address: str) -> None:
         raise ValueError("[service] ray needs Ray: run pip install 'ray[client]'") from error
     on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
-        if (head := urlsplit(f"//{address.rpartition('/')[2]}")).port:  # Ray would try for minutes
+        head = urlsplit(f"//{address.rpartition('/')[2]}")
+        if head.port:  # try it ourselves first, because Ray would keep trying for minutes
             socket.create_connection((head.hostname, head.port), CONNECT_S).close()
         if not ray.is_initialized():
             ray.init(address, logging_level=logging.WARNING)
@@ -117,14 +121,14 @@ def connect(address: str) -> None:
 def _machines() -> list[Any]:
     import ray
 
-    return [each for each in ray.nodes() if each["Alive"] and each["Resources"].get("CPU")]
+    return [node for node in ray.nodes() if node["Alive"] and node["Resources"].get("CPU")]
 
 
 def cluster_memory_bytes() -> int:
     """The memory that all mergers have together. The smallest machine decides, since all get the
     same share of the tiles.
     """
-    sizes = [each["Resources"]["memory"] for each in _machines()]
+    sizes = [node["Resources"]["memory"] for node in _machines()]
     return int(len(sizes) * min(sizes, default=0))
 
 
@@ -133,13 +137,14 @@ def start_actors(assignment: Assignment, blobs: Blobs) -> list[MergerActor]:
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    if not (nodes := _machines()):
+    nodes = _machines()
+    if not nodes:
         raise MergerLost("the Ray cluster has no machine with CPUs left")
     # It reserves no CPUs, so that it can't be left waiting. Don't run other work on these machines.
     kind = ray.remote(num_cpus=0, max_concurrency=MAX_CALLS)(_Actor)
-    keys = {name: each for name, each in os.environ.items() if name.startswith(BUCKET_KEYS)}
+    keys = {name: value for name, value in os.environ.items() if name.startswith(BUCKET_KEYS)}
     actors, last_entry = [], blobs.names(LOG)[-1]
-    for number, node in enumerate(sorted(nodes, key=lambda each: each["NodeID"])):
+    for number, node in enumerate(sorted(nodes, key=lambda node: node["NodeID"])):
         threads = max(assignment.num_threads, int(node["Resources"]["CPU"]))
         own = replace(
             assignment, number=number, num_mergers=len(nodes), num_threads=threads, scratch=""

@@ -101,7 +101,7 @@ class MergerCalls(Protocol):
         """Measure complete uploads. For `sample`, see `merge.products`."""
 
     def merge(self, order: MergeOrder) -> Saved:
-        """Merge, and write the step durably. If the syncer doesn't commit it, the next order's
+        """Merge, and write the increment durably. If the syncer doesn't commit it, the next order's
         chain shows that.
         """
 

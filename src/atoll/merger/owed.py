@@ -1,9 +1,9 @@
 """A merger's only state: for each parameter, one bf16 number that says what the outer optimizer
 still owes the published model (`kernels.Rates`).
 
-It is a cache. Each tile's state is labelled with the step that it belongs to, and is only used if
-the log has that step. Otherwise the merger rebuilds it. This one rule covers a restart, a rollback,
-a merge that failed halfway, and one that was never committed.
+It is a cache. Each tile's state is labelled with the increment that it belongs to, and is only used
+if the log has that increment. Otherwise the merger rebuilds it. This one rule covers a restart, a
+rollback, a merge that failed halfway, and one that was never committed.
 
 Tiles stay in memory until that is used up, and the rest go to a file that has no name.
 """
@@ -22,6 +22,7 @@ from typing import IO
 import torch
 from torch import Tensor
 
+from atoll.core.arithmetic import round_up
 from atoll.tensors.tiles import Tile
 
 PAGE_BYTES = 4096
@@ -34,7 +35,7 @@ class OwedTiles:
     """The state of a merger's tiles. Several threads may use it, each for a different tile."""
 
     def __init__(self, memory_bytes: int, folder: str) -> None:
-        self._room_bytes, self._folder = memory_bytes, folder or tempfile.gettempdir()
+        self._free_bytes, self._folder = memory_bytes, folder or tempfile.gettempdir()
         self._labels: dict[tuple[int, int], str] = {}
         self._homes: dict[tuple[int, int], Tensor | int] = {}
         """Each tile's memory, or its offset in the file."""
@@ -48,21 +49,24 @@ class OwedTiles:
         key = (fragment, tile.number)
         is_valid = self._labels.pop(key, None) == label
         with self._lock:
-            if (home := self._homes.get(key)) is None:
-                home = self._homes[key] = self._new_home(tile)
+            if key not in self._homes:
+                self._homes[key] = self._new_home(tile)
+            home = self._homes[key]
         if isinstance(home, Tensor):
             return home, is_valid
         buffer = self._buffer(tile)
         try:
             is_valid = is_valid and os.preadv(self._descriptor(), [buffer], home) == len(buffer)
         except OSError as error:
-            is_valid = self._warn(error)
+            self._warn(error)
+            is_valid = False
         return torch.frombuffer(buffer, dtype=torch.bfloat16)[: tile.size], is_valid
 
     def keep(self, fragment: int, tile: Tile, label: str) -> None:
         """Keep the state that this thread has taken, under a new label."""
         key = (fragment, tile.number)
-        if not isinstance(home := self._homes[key], Tensor):
+        home = self._homes[key]
+        if not isinstance(home, Tensor):
             buffer = self._buffer(tile)
             try:
                 if os.pwrite(self._descriptor(), buffer, home) < len(buffer):
@@ -78,11 +82,12 @@ class OwedTiles:
             self._file.close()
 
     def _new_home(self, tile: Tile) -> Tensor | int:
-        if 2 * tile.size <= self._room_bytes:
-            self._room_bytes -= 2 * tile.size
+        if 2 * tile.size <= self._free_bytes:
+            self._free_bytes -= 2 * tile.size
             return torch.frombuffer(_pages(2 * tile.size), dtype=torch.bfloat16)
+        offset = self._file_bytes
         self._file_bytes += _pages_bytes(tile)
-        return self._file_bytes - _pages_bytes(tile)
+        return offset
 
     def _buffer(self, tile: Tile) -> memoryview:
         """This thread's memory for a tile from the file."""
@@ -102,7 +107,7 @@ class OwedTiles:
                         fcntl.fcntl(self._file, fcntl.F_SETFL, os.O_DIRECT)
             return self._file.fileno()
 
-    def _warn(self, error: OSError) -> bool:
+    def _warn(self, error: OSError) -> None:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -111,11 +116,10 @@ class OwedTiles:
                 self._folder,
                 error,
             )
-        return False
 
 
 def _pages(num_bytes: int) -> mmap.mmap:
-    """Memory outside the heap, where state that stays would split up the room for uploads."""
+    """Memory outside the heap, where state that stays would fragment the memory for uploads."""
     pages = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE)
     if sys.platform == "linux":
         with suppress(OSError):
@@ -124,4 +128,4 @@ def _pages(num_bytes: int) -> mmap.mmap:
 
 
 def _pages_bytes(tile: Tile) -> int:
-    return -(-2 * tile.size // PAGE_BYTES) * PAGE_BYTES
+    return round_up(2 * tile.size, PAGE_BYTES)

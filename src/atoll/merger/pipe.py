@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache, partial
 from itertools import count
-from typing import Any, get_type_hints
+from typing import Any, NamedTuple, get_type_hints
 
 import msgspec
 
@@ -35,13 +35,18 @@ class _Message(msgspec.Struct, frozen=True, array_like=True):
     failure: Failure | None = None
 
 
+class _Decoders(NamedTuple):
+    arguments: msgspec.msgpack.Decoder[Any]
+    result: msgspec.msgpack.Decoder[Any]
+
+
 @cache
-def _decoders(protocol: type, method: str) -> tuple[Any, Any]:
-    """For a method's arguments, and for its result."""
+def _decoders(protocol: type, method: str) -> _Decoders:
+    """The decoders for the types in a method's signature."""
     hints = get_type_hints(getattr(protocol, method))
     result = hints.pop("return")
     arguments: Any = tuple[tuple(hints.values())]  # type: ignore[misc]
-    return msgspec.msgpack.Decoder(arguments), msgspec.msgpack.Decoder(result)
+    return _Decoders(msgspec.msgpack.Decoder(arguments), msgspec.msgpack.Decoder(result))
 
 
 class Pipe:
@@ -59,8 +64,9 @@ class Pipe:
         self._unsent: queue.SimpleQueue[object] = queue.SimpleQueue()
         """Sent by a thread, so that a frozen process can't block a caller."""
         for protocol in (ours, theirs):  # msgspec may crash if threads race to first use a class
-            for method in (each for each in vars(protocol) if not each.startswith("_")):
-                _decoders(protocol, method)
+            for method in vars(protocol):
+                if not method.startswith("_"):
+                    _decoders(protocol, method)
 
     def open(self, first: object = None) -> None:
         """Start the threads. The other end reads `first`, if given, with `read_first`."""
@@ -98,7 +104,8 @@ class Pipe:
     def _read(self) -> None:
         with self._sock, self._sock.makefile("rb") as file, suppress(OSError):
             while size := int.from_bytes(file.read(4), "big"):
-                if len(body := file.read(size)) == size:
+                body = file.read(size)
+                if len(body) == size:  # otherwise the other end died in the middle
                     self._handle(msgspec.msgpack.decode(body, type=_Message))
         self._end(MergerLost("a merger's process has ended"))
 
@@ -106,15 +113,17 @@ class Pipe:
         """Fail all calls, now and later."""
         self._unsent.put(None)
         with self._lock:
-            self._lost, waiting, self._waiting = lost, self._waiting, {}
+            self._lost = lost
+            waiting, self._waiting = self._waiting, {}
         self._on_lost(lost)
         for _, future in waiting.values():
             future.set_exception(lost)
 
     def _handle(self, message: _Message) -> None:
         if message.method:
-            arguments = _decoders(self._ours, message.method)[0].decode(message.body)
-            if (started := self._start(message.method, arguments)) is not None:
+            arguments = _decoders(self._ours, message.method).arguments.decode(message.body)
+            started = self._start(message.method, arguments)
+            if started is not None:
                 started.add_done_callback(partial(self._answer, message.number))
             return
         with self._lock:
@@ -122,7 +131,7 @@ class Pipe:
         if message.failure is not None:
             future.set_exception(MergerFailed(message.failure.code, message.failure.sentence))
         else:
-            future.set_result(_decoders(self._theirs, method)[1].decode(message.body))
+            future.set_result(_decoders(self._theirs, method).result.decode(message.body))
 
     def _answer(self, number: int, done: Future[Any]) -> None:
         error = MergerLost("the syncer is stopping") if done.cancelled() else done.exception()

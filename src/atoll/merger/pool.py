@@ -79,7 +79,8 @@ def num_processes(layout: Layout, num_learners: int, num_cores: int) -> int:
     num_expected = max(2, num_learners)  # a lone learner is rarely meant to stay alone
     if num_expected * layout.numel < OWN_PROCESS_TILES * layout.tile_numel:
         return 0
-    return min(layout.num_lanes, 1 << (num_cores.bit_length() - 1))
+    power_of_two = 1 << (num_cores.bit_length() - 1)  # so that each gets the same number of lanes
+    return min(layout.num_lanes, power_of_two)
 
 
 class MergerPool:
@@ -97,15 +98,15 @@ class MergerPool:
         num_mergers = num_own or 1
         assignments = [
             Assignment(
-                layout.to_dict(),
-                options.uplink,
-                number,
-                num_mergers,
-                options.store,
-                str(options.scratch or ""),
-                int(machine.STATE_SHARE * machine.memory_bytes() / num_mergers),
-                max(MIN_THREADS, cores // num_mergers),
-                options.tls.files if options.tls else None,
+                layout=layout.to_dict(),
+                uplink=options.uplink,
+                number=number,
+                num_mergers=num_mergers,
+                store=options.store,
+                scratch=str(options.scratch or ""),
+                state_bytes=int(machine.STATE_SHARE * machine.memory_bytes() / num_mergers),
+                num_threads=max(MIN_THREADS, cores // num_mergers),
+                tls=options.tls.files if options.tls else None,
             )
             for number in range(num_mergers)
         ]
@@ -119,7 +120,9 @@ class MergerPool:
             self.mergers = start_actors(assignments[0], options.blobs)
         else:
             start = options.start_gate_call
-            self.mergers = [MergerProcess(each, start, self._lost) for each in assignments]
+            self.mergers = [
+                MergerProcess(assignment, start, self._lost) for assignment in assignments
+            ]
         new_thread("mergers", self._watch, on_crash=self._lost).start()
 
     @property
@@ -149,10 +152,10 @@ class MergerPool:
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
         """See `MergerCalls`."""
         found: list[Checked] = self._call("check", upload, digests, files)
-        missing = tuple(sorted(tile for each in found for tile in each.missing))
-        saved = sum((each.saved for each in found), Saved())
+        missing = tuple(sorted(tile for checked in found for tile in checked.missing))
+        saved = sum((checked.saved for checked in found), Saved())
         codecs = frozenset(codec for checked in found for codec in checked.codecs)
-        return Checked(missing, all(each.is_finite for each in found), saved, codecs)
+        return Checked(missing, all(checked.is_finite for checked in found), saved, codecs)
 
     def measure(
         self, fragment: int, chain: Chain, uploads: tuple[int, ...], sample: int | None, lr: float
@@ -160,16 +163,18 @@ class MergerPool:
         """See `MergerCalls`. `lr` is the outer learning rate."""
         found: list[Measures] = self._call("measure", fragment, uploads, sample)
         zeros = [0.0] * len(uploads)  # a fragment may have only buffers
-        squares = [row for each in found for row in each.squares] or [zeros]
-        peaks = [row for each in found for row in each.peaks] or [zeros]
-        products = [rows for each in found for rows in each.products] or [[zeros] * len(uploads)]
+        squares = [row for measures in found for row in measures.squares] or [zeros]
+        peaks = [row for measures in found for row in measures.peaks] or [zeros]
+        products = [rows for measures in found for rows in measures.products] or [
+            [zeros] * len(uploads)
+        ]
         return Sums(
-            _added(squares),
-            tuple(map(_added, zip(*products, strict=True))),
-            tuple(map(max, zip(*peaks, strict=True))),
-            chain.full.squares,
-            # While work keeps its direction, each step is lr times the momentum.
-            chain.steps[-1].squares / lr**2 if chain.steps else 0.0,
+            squares=_added(squares),
+            products=tuple(_added(rows) for rows in zip(*products, strict=True)),
+            peaks=tuple(max(of_tiles) for of_tiles in zip(*peaks, strict=True)),
+            parameter_squares=chain.full.squares,
+            # While work keeps its direction, each increment is lr times the momentum.
+            momentum_squares=chain.increments[-1].squares / lr**2 if chain.increments else 0.0,
         )
 
     def merge(self, order: MergeOrder) -> Stored:

@@ -127,7 +127,8 @@ def main(calls: socket.socket, connections: socket.socket) -> None:
     from atoll.protocol.tls import server_context
     from atoll.store.places import store_at
 
-    if not (body := read_first(calls)):
+    body = read_first(calls)
+    if not body:
         return
     assignment = msgspec.msgpack.decode(body, type=Assignment)
     logging.basicConfig(format=f"%(asctime)s %(levelname)s merger {assignment.number}: %(message)s")
@@ -156,4 +157,4 @@ def _exit(error: Exception) -> None:
 
 
 if __name__ == "__main__":
-    main(*(socket.socket(fileno=int(each)) for each in sys.argv[1:]))
+    main(*(socket.socket(fileno=int(descriptor)) for descriptor in sys.argv[1:]))

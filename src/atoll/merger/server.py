@@ -17,6 +17,9 @@ from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
+from typing import NamedTuple
+
+import h11
 
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.merger import Merger
@@ -43,8 +46,8 @@ PROGRESS_S = 10.0
 """How often a sender hears that its tile is still arriving. A tunnel or proxy may swallow a whole
 tile at once and pass it on slowly, and the sender would then give up waiting for the answer."""
 HEAD_BYTES = 4096
-SLICE_BYTES = 1 << 18
-"""The most to send in one call, which has to finish within `STALL_S`. Slow readers get less."""
+FIRST_SLICE_BYTES, SLICE_BYTES = 1 << 14, 1 << 18
+"""How much to send in one call, which has to finish within `STALL_S`. Quick readers get more."""
 MAX_NEW = 2048
 """Beyond this many connections without a pass, the oldest is closed. Each has a thread."""
 GUEST_DOWNLOADS = 32
@@ -52,6 +55,17 @@ GUEST_DOWNLOADS = 32
 HEADERS = ("authorization", "atoll-protocol", LEARNER_HEADER.lower(), "content-length")
 
 log = logging.getLogger("atoll.syncer")
+
+
+class _Group(NamedTuple):
+    """Connections that share a limit: those of a guest in one lane."""
+
+    guest: str
+    lane: int
+
+
+STRANGERS = _Group("", 0)
+"""The connections that haven't shown a pass yet."""
 
 
 @dataclass(eq=False)
@@ -62,8 +76,8 @@ class _Client:
     until_s: float = field(default_factory=lambda: time.monotonic() + HEAD_S)
     """The deadline for the next request's head."""
     unread: bytes = b""
-    circle: tuple[str, int] | None = None
-    """The connections with which it shares a limit: those without a pass, or a guest's lane."""
+    group: _Group | None = None
+    """None for a trusted learner, whose connections have no limit."""
     received: int = 0
     sent: int = 0
     """The bytes of this request's bodies. A transfer that breaks off costs money too."""
@@ -81,7 +95,8 @@ class _Client:
         self.sock.settimeout(STALL_S)
         self.received += filled
         while filled < len(view):
-            if not (count := self.sock.recv_into(view[filled:])):
+            count = self.sock.recv_into(view[filled:])
+            if not count:
                 raise ConnectionError("the request broke off")
             filled += count
             self.received += count
@@ -89,28 +104,34 @@ class _Client:
                 self.progress_at_s = time.monotonic() + PROGRESS_S
                 self.sock.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
 
-    def read_head(self) -> list[str]:
-        while b"\r\n\r\n" not in self.unread:
-            self.sock.settimeout(max(1e-3, self.until_s - time.monotonic()))
-            more = self.sock.recv(HEAD_BYTES)
-            if not more or len(self.unread) > HEAD_BYTES or time.monotonic() > self.until_s:
-                raise ConnectionError("no request")
-            self.unread += more
-        head, _, self.unread = self.unread.partition(b"\r\n\r\n")
-        return head.decode("latin-1").split("\r\n")
+    def read_head(self) -> h11.Request:
+        """Read a request up to its body. h11 only sees the head, because it would copy the body."""
+        parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES)
+        if self.unread:  # to h11, empty data would mean that the connection has ended
+            parser.receive_data(self.unread)
+        while (event := parser.next_event()) is h11.NEED_DATA:
+            left_s = self.until_s - time.monotonic()
+            if left_s <= 0:
+                raise TimeoutError("no request in time")
+            self.sock.settimeout(left_s)
+            parser.receive_data(self.sock.recv(HEAD_BYTES))
+        if not isinstance(event, h11.Request):
+            raise ConnectionError("no request")
+        self.unread, _ = parser.trailing_data
+        return event
 
     def answer(self, status: int, body: Body = b"", headers: str = "") -> None:
         line = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n"
         head = f"{line}Content-Length: {len(body)}\r\n{headers}\r\n".encode()
         self.sock.settimeout(STALL_S)
-        view, slice_bytes = memoryview(body), 1 << 14
+        view, slice_bytes = memoryview(body), FIRST_SLICE_BYTES
         self.sock.sendall(head + view[:slice_bytes])
         self.sent = min(len(view), slice_bytes)
         while self.sent < len(view):
             began_s = time.monotonic()
             self.sent += self.sock.send(view[self.sent : self.sent + slice_bytes])
             is_quick = time.monotonic() < began_s + 1
-            slice_bytes = min(SLICE_BYTES, 2 * slice_bytes) if is_quick else 1 << 14
+            slice_bytes = min(SLICE_BYTES, 2 * slice_bytes) if is_quick else FIRST_SLICE_BYTES
 
 
 class TileServer:
@@ -122,7 +143,7 @@ class TileServer:
         self._merger, self._gate, self._tls, self._on_bug = merger, gate, tls, on_bug
         self._lock = threading.Lock()
         self._threads: dict[_Client, threading.Thread] = {}
-        self._circles: dict[tuple[str, int], dict[_Client, None]] = {}
+        self._groups: dict[_Group, dict[_Client, None]] = {}
         self._downloads = defaultdict[str, threading.Semaphore](
             lambda: threading.Semaphore(GUEST_DOWNLOADS)
         )
@@ -131,7 +152,7 @@ class TileServer:
         """Serve a connection in a new thread."""
         client = _Client(sock, number, lane)
         thread = new_thread("serve", lambda: self._run(client), on_crash=self._on_bug)
-        self._enter(client, ("", 0), MAX_NEW)
+        self._enter(client, STRANGERS, MAX_NEW)
         with self._lock:
             self._threads[client] = thread
         try:
@@ -148,21 +169,22 @@ class TileServer:
         for thread in threads.values():
             thread.join(HEAD_S)
 
-    def _enter(self, client: _Client, circle: tuple[str, int] | None, most: int) -> None:
-        """Move a client to another circle. If that is full, close its oldest connection: after a
+    def _enter(self, client: _Client, group: _Group | None, most: int) -> None:
+        """Move a client to another group. If that is full, close its oldest connection: after a
         link failure, dead connections would otherwise lock a learner out.
         """
-        if client.circle == circle:
+        if client.group == group:
             return
         with self._lock:
-            if client.circle is not None:
-                self._circles[client.circle].pop(client, None)
-            client.circle = circle
-            if circle is not None:
-                members = self._circles.setdefault(circle, {})
+            if client.group is not None:
+                self._groups[client.group].pop(client, None)
+            client.group = group
+            if group is not None:
+                members = self._groups.setdefault(group, {})
                 members[client] = None
                 if len(members) > most:
-                    del members[oldest := next(iter(members))]
+                    oldest = next(iter(members))
+                    del members[oldest]
                     oldest.stop()
 
     def _leave(self, client: _Client) -> None:
@@ -176,49 +198,65 @@ class TileServer:
             client.sock.settimeout(HEAD_S)
             if self._tls is not None:
                 client.sock = self._tls.wrap_socket(
-                    client.sock, True, do_handshake_on_connect=False
+                    client.sock, server_side=True, do_handshake_on_connect=False
                 )
                 client.sock.do_handshake()
             while self._handle(client):
                 client.until_s = time.monotonic() + STALL_S
-        except (OSError, MergerLost) as error:
+        except (OSError, h11.RemoteProtocolError, MergerLost) as error:
             log.debug("a connection for tiles has ended: %s", error)
         finally:
             self._leave(client)
 
     def _handle(self, client: _Client) -> bool:
         """Handle one request. Returns whether the connection can be used for another."""
-        first, *lines = client.read_head()
-        method, path, *_ = (*first.split(" "), "")
-        pairs = (line.partition(":") for line in lines)
-        headers = {n.lower(): value.strip() for n, _, value in pairs if n.lower() in HEADERS}
-        request = TileRequest(client.number, self._merger.number, method, path, headers)
+        request = self._request_of(client)
         permit = self._gate.admit(request)
         if permit.has_pass:
-            circle = (permit.guest, client.lane) if permit.guest else None
-            self._enter(client, circle, permit.max_connections)
-        learner, action = headers.get(LEARNER_HEADER.lower(), ""), permit.action
-        denied = action if isinstance(action, Denied) else None
-        client.received = client.sent = upload = 0
+            group = _Group(permit.guest, client.lane) if permit.guest else None
+            self._enter(client, group, permit.max_connections)
+        action = permit.action
+        if isinstance(action, Denied):
+            self._refuse(client, action, permit)
+            return False
+
+        client.received = client.sent = 0
         client.progress_at_s = time.monotonic() + PROGRESS_S
+        upload = action.upload if isinstance(action, Receive) else None
         try:
             if isinstance(action, Receive):
-                upload = action.upload.number if action.upload else 0
                 denied = self._receive(client, action)
-            elif not isinstance(action, Denied):
+            else:
                 denied = self._send(client, action, permit)
         finally:
-            if not isinstance(action, Denied):
-                self._gate.done(learner, upload, client.received, client.sent)
+            learner = request.headers.get(LEARNER_HEADER.lower(), "")
+            self._gate.done(learner, upload.number if upload else 0, client.received, client.sent)
         if denied is not None:
-            body = json.dumps({"code": denied.code, "sentence": denied.sentence}).encode()
-            retry = f"Retry-After: {denied.retry_s}\r\n" if denied.retry_s else ""
-            more = f"{retry}Content-Type: application/json\r\nConnection: close\r\n"
-            client.answer(denied.status, body, more)
-            self._linger(client, permit)
-        elif isinstance(action, Receive):
+            self._refuse(client, denied, permit)
+            return False
+        if isinstance(action, Receive):
             client.answer(204)
-        return denied is None
+        return True
+
+    def _request_of(self, client: _Client) -> TileRequest:
+        """Read the head of a client's next request, with the headers that the syncer needs."""
+        head = client.read_head()
+        headers = {name.decode(): value.decode("latin-1") for name, value in head.headers}
+        return TileRequest(
+            connection=client.number,
+            merger=self._merger.number,
+            method=head.method.decode(),
+            path=head.target.decode("latin-1"),
+            headers={name: headers[name] for name in HEADERS if name in headers},
+        )
+
+    def _refuse(self, client: _Client, denied: Denied, permit: Permit) -> None:
+        body = json.dumps({"code": denied.code, "sentence": denied.sentence}).encode()
+        headers = "Content-Type: application/json\r\nConnection: close\r\n"
+        if denied.retry_s:
+            headers += f"Retry-After: {denied.retry_s}\r\n"
+        client.answer(denied.status, body, headers)
+        self._linger(client, permit)
 
     def _linger(self, client: _Client, permit: Permit) -> None:
         """Read what the client still sends. Closing at once could reset the connection before the
@@ -244,12 +282,12 @@ class TileServer:
         except ValueError as error:
             return Denied(422, "malformed", str(error))
         except MergerFailed as error:
-            return Denied(507, "disk", str(error), 5)
+            return Denied(507, "disk", str(error), retry_s=5)
         return None
 
     def _send(self, client: _Client, order: SendFile | SendFolded, permit: Permit) -> Denied | None:
         if permit.guest and not self._downloads[permit.guest].acquire(timeout=HEAD_S):
-            return Denied(503, "busy", "too many downloads with this invite: try again", 1)
+            return Denied(503, "busy", "too many downloads with this invite: try again", retry_s=1)
         try:
             if isinstance(order, SendFile):
                 body = self._merger.file(order.name)
@@ -263,7 +301,7 @@ class TileServer:
             log.warning("%s", error)
             return Denied(410, "gone", "the store can't read this file")
         except (StoreError, MergerFailed) as error:
-            return Denied(503, "store", str(error), 5)
+            return Denied(503, "store", str(error), retry_s=5)
         finally:
             if permit.guest:
                 self._downloads[permit.guest].release()

@@ -6,6 +6,7 @@ against the results in `benchmarks/results/`.
 
 from __future__ import annotations
 
+from atoll.core.arithmetic import ceil_div
 from atoll.tensors.settings import Codec, Rule
 from atoll.tensors.sizes import Needs, process_needs
 
@@ -57,6 +58,6 @@ def merge_s(params: int, num_learners: int, rule: Rule) -> float:
 
 def needs_per_gpu(params: int, P: int, num_gpus: int, value_bytes: int, codec: Codec) -> Needs:
     """For a model that is sharded over the GPUs, with this many bytes per trained value."""
-    owned = -(-params // num_gpus)
-    room_bytes = value_bytes * -(-owned // P)
+    owned = ceil_div(params, num_gpus)
+    room_bytes = value_bytes * ceil_div(owned, P)
     return process_needs(owned, value_bytes * owned, room_bytes, owned, has_gpu=True, codec=codec)

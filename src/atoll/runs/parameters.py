@@ -251,21 +251,17 @@ class _LazyTensors(Mapping[str, Tensor]):
         flat = torch.empty(spec.numel, dtype=dtype, device="cpu")
         try:
             for fragment, spans in self._spans[name].items():
-                self._read(fragment, spans, flat, spec.row_numel)
+                self._read(fragment, spans, flat)
         except (LinkError, TileDamaged) as error:
             fix = "; export again, from the run's own folder if its syncer has exited"
             text = f"can't read {name} of run {self._run!r}: {error}"
             raise NotPublishedError(text + fix * isinstance(error, LinkError)) from error
         return flat.view(spec.shape)
 
-    def _read(
-        self, fragment: int, spans: Mapping[int, list[TileSpan]], flat: Tensor, row_numel: int
-    ) -> None:
+    def _read(self, fragment: int, spans: Mapping[int, list[TileSpan]], flat: Tensor) -> None:
         def take(tile: Tile, values: Tensor) -> None:
             for span in spans[tile.number]:
-                (first_row, _), skipped = span.rows
-                start = first_row * row_numel + skipped
-                flat.narrow(0, start, span.numel).copy_(values[span.in_tile])
+                flat[span.in_tensor] = values[span.in_tile]
             if len(tile.spans) > 1:
                 self._shared[fragment] = (tile, values)
 

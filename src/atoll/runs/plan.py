@@ -184,7 +184,7 @@ class Plan:
     @property
     def rule(self) -> Rule:
         """The merge rule that `auto` will take."""
-        return FINE_TUNING[0] if self.setup.pretrained else rule_for_new(self.setup.params)
+        return FINE_TUNING.rule if self.setup.pretrained else rule_for_new(self.setup.params)
 
     @property
     def at_first(self) -> Plan:

@@ -11,7 +11,7 @@ from atoll.store.interface import ANY, Body
 class MemoryBlobs:
     """Keeps everything in one dictionary. Threads may share it."""
 
-    look_s = 0.002
+    poll_s = 0.002
 
     def __init__(self) -> None:
         self._bodies: dict[str, bytes] = {}

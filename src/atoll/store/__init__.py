@@ -73,33 +73,41 @@ class BucketFailed(StoreError):
 
     def __init__(self, address: str, error: Exception) -> None:
         said = " ".join(str(error).split())
+        is_denied = "403 Forbidden" in said or type(error).__name__ in DENIED
         self.retryable = True
         if "169.254.169.254" in said:  # with no keys, the client tries this metadata service
             why = (
                 "this machine has no credentials for this bucket: log in with the provider's CLI, "
                 "or set environment variables such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
-        elif "403 Forbidden" in said or type(error).__name__ in DENIED:
+        elif is_denied and "Skewed" in said:
+            why = "this machine's clock is wrong, so its requests are rejected: set the clock"
+        elif is_denied:
             why = (
                 "this machine's credentials need permission to create, read, list and delete files "
                 "in this bucket"
             )
-            if "Skewed" in said:
-                why = "this machine's clock is wrong, so its requests are rejected: set the clock"
-            else:
-                self.retryable = False
+            self.retryable = False
         elif "404 Not Found" in said:
             why = "there is no such bucket: create it, or check its name and the endpoint"
             self.retryable = False
-        elif status := re.search(r"status code: (\d+[A-Za-z ]*)(?:.*?<Code>(\w+)<)?", said):
-            why = f"the store answered {status[1].strip()}" + (
-                f" ({status[2]})" if status[2] else ""
-            )
-            if status[1].startswith(("5", "429")):
-                why += ": it is down or overloaded. Check your provider's status page"
-        elif "HTTP error" in said:
-            cause = re.findall(r'(?:message|error): "(.*?)"', said) or ["no answer"]
-            why = f"the store can't be reached ({cause[-1]}): check the network and the endpoint"
         else:
-            why = said.partition(" Debug source")[0][:300]
+            why = _passing_failure(said)
         super().__init__(f"{address}: {why}")
+
+
+def _passing_failure(said: str) -> str:
+    """The gist of the client's long message about a request that may work later."""
+    answer = re.search(r"status code: (\d+[A-Za-z ]*)(?:.*?<Code>(\w+)<)?", said)
+    if answer:
+        status, code = answer.groups()
+        why = f"the store answered {status.strip()}"
+        if code:
+            why += f" ({code})"
+        if status.startswith(("5", "429")):
+            why += ": it is down or overloaded. Check your provider's status page"
+        return why
+    if "HTTP error" in said:
+        causes = re.findall(r'(?:message|error): "(.*?)"', said) or ["no answer"]
+        return f"the store can't be reached ({causes[-1]}): check the network and the endpoint"
+    return said.partition(" Debug source")[0][:300]

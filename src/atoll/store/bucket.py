@@ -45,7 +45,7 @@ log = logging.getLogger("atoll.store")
 class BucketBlobs:
     """A store in a bucket. It is thread-safe, but must be opened after a fork, not before."""
 
-    look_s = 0.5
+    poll_s = 0.5
 
     def __init__(self, address: str, store: ObjectStore | None = None) -> None:
         self.address = address
@@ -56,30 +56,38 @@ class BucketBlobs:
 
     def create(self, name: str, body: Body) -> bool:
         """See `Blobs`."""
-        from obstore.exceptions import AlreadyExistsError
-
         data, limit_s = bytes(body), STALL_S
         while limit_s * self._bytes_per_s < len(data):
             limit_s *= MARGIN
         while True:
             began_s = time.monotonic()
             try:
-                with self._errors():
-                    try:
-                        self._client(limit_s).put(name, data, mode="create", use_multipart=False)
-                    except AlreadyExistsError:
-                        return False
+                return self._put(name, data, limit_s)
             except BucketFailed:
-                if time.monotonic() < began_s + limit_s or len(data) < limit_s * LEAST_BYTES_PER_S:
+                has_timed_out = time.monotonic() >= began_s + limit_s
+                is_stalled = len(data) < limit_s * LEAST_BYTES_PER_S
+                if is_stalled or not has_timed_out:
                     raise
-            else:
-                speed = len(data) / (time.monotonic() - began_s)
-                self._bytes_per_s = max(self._bytes_per_s, speed / MARGIN)
-                return True
-            if (found := self.get(name, len(data))) is not None:  # raises if the store is down
+            # Perhaps only the answer was late. If the store is down, this raises.
+            found = self.get(name, len(data))
+            if found is not None:
                 return found == data
             limit_s *= MARGIN
             self._bytes_per_s = len(data) / limit_s
+
+    def _put(self, name: str, data: bytes, limit_s: float) -> bool:
+        """One attempt to `create` a file. A success raises the speed that is expected."""
+        from obstore.exceptions import AlreadyExistsError
+
+        began_s = time.monotonic()
+        with self._errors():
+            try:
+                self._client(limit_s).put(name, data, mode="create", use_multipart=False)
+            except AlreadyExistsError:
+                return False
+        speed = len(data) / (time.monotonic() - began_s)
+        self._bytes_per_s = max(self._bytes_per_s, speed / MARGIN)
+        return True
 
     def _client(self, limit_s: float) -> ObjectStore:
         if limit_s not in self._clients:
@@ -102,7 +110,7 @@ class BucketBlobs:
         with self._errors():
             try:
                 pages = self._store.list(folder, offset=after or None)
-                return sorted(islice((each["path"] for page in pages for each in page), most))
+                return sorted(islice((file["path"] for page in pages for file in page), most))
             except BaseError as error:
                 if "Error performing" in str(error):  # the request failed, not its content
                     raise
@@ -112,18 +120,20 @@ class BucketBlobs:
                 _warn_of_odd_name(f"{self.address}/{folder}")
                 return []
             level = self._store.list_with_delimiter(folder)
-        below = [each for each in level["common_prefixes"] if f"{each}0" > after]
+        # "0" is the character after "/", so this keeps the folders that may have later names.
+        below = [prefix for prefix in level["common_prefixes"] if f"{prefix}0" > after]
         with thread_pool("list", LISTING_THREADS) as pool:
-            lists = pool.map(lambda each: self.names(each, after, most), below)
-            names = chain((each["path"] for each in level["objects"]), *lists)
+            lists = pool.map(lambda prefix: self.names(prefix, after, most), below)
+            names = chain((file["path"] for file in level["objects"]), *lists)
             return sorted(name for name in names if name > after)[:most]
 
     def delete(self, names: Iterable[str]) -> None:
         """See `Blobs`."""
-        if all_ := list(names):
+        names = list(names)
+        if names:
             # Some providers report files that are already gone.
             with self._errors(), suppress(FileNotFoundError):
-                self._store.delete(all_)
+                self._store.delete(names)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

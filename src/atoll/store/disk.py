@@ -145,7 +145,9 @@ def append_line(path: Path, line: str) -> None:
     with path.open("a+b", buffering=0) as file:
         end = file.seek(0, os.SEEK_END)
         is_torn = end > 0 and os.pread(file.fileno(), 1, end - 1) != b"\n"
-        data = b"\n" * is_torn + line.encode() + b"\n"
+        data = line.encode() + b"\n"
+        if is_torn:
+            data = b"\n" + data
         if file.write(data) < len(data):
             file.truncate(end)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))

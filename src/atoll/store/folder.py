@@ -31,7 +31,7 @@ _NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSY
 class FolderBlobs:
     """A store in a folder. Several threads and processes may use it at once."""
 
-    look_s = 0.1
+    poll_s = 0.1
 
     def __init__(self, root: Path, disk: Disk | None = None) -> None:
         self.root = root
@@ -112,8 +112,8 @@ class FolderBlobs:
         if self._known and not self.root.exists():
             # Perhaps a share was unmounted. A new folder in its place would look like an empty run.
             raise FileNotFoundError(errno.ENOENT, "the run's folder has disappeared", self.root)
-        missing = [each for each in (folder, *folder.parents) if not each.exists()]
+        missing = [path for path in (folder, *folder.parents) if not path.exists()]
         self._disk.mkdir(folder)
-        for each in reversed(missing):
-            self._disk.fsync_dir(each.parent)
+        for created in reversed(missing):
+            self._disk.fsync_dir(created.parent)
         self._known.add(folder)

@@ -18,8 +18,8 @@ class Blobs(Protocol):
     response was lost. To find out, read the file.
     """
 
-    look_s: float
-    """How often to look for new files."""
+    poll_s: float
+    """How often to poll for new files."""
 
     def create(self, name: str, body: Body) -> bool:
         """Write a new file durably: it survives a power loss. False if the name is taken."""

@@ -57,7 +57,7 @@ def remove_empty_folders(address: str) -> None:
 def copy_folder(folder: Path, address: str) -> None:
     """Copy a folder's files into a bucket. Raises StoreError if one exists there already."""
     blobs = store_at(address)
-    for path in sorted(each for each in folder.rglob("*") if each.is_file()):
+    for path in sorted(filter(Path.is_file, folder.rglob("*"))):
         name = path.relative_to(folder).as_posix()
         if not blobs.create(name, path.read_bytes()):
             raise UnsuitableStore(f"{address}/{name} already exists: use another location")

@@ -40,7 +40,7 @@ def layout_refusal(settings: SyncerSettings, layout: Layout) -> str:
         return f"it has {layout.num_fragments} fragments, but this run has P = {P}"
     if layout.tile_numel != settings.tile_numel:
         return "its tiles have another size: use the same version of Atoll everywhere"
-    largest = max(encoded_bytes(settings.uplink, each.numel) for each in layout.fragments)
+    largest = max(encoded_bytes(settings.uplink, fragment.numel) for fragment in layout.fragments)
     needed, limit = settings.protocol.quorum * largest, upload_limit_bytes(settings)
     if needed > limit:
         return (

@@ -32,15 +32,15 @@ from atoll.tensors import Layout, Strategy
 from atoll.tensors.pieces import STRATEGIES
 from atoll.tensors.settings import (
     CODECS,
+    DEFAULTS_FOR_RULE,
     FINE_TUNING,
     MAX_ISOTROPIC_NUMEL,
-    OUTER_FOR_RULE,
     STEADY_STEPS,
     Codec,
+    MergeDefaults,
     MergeSettings,
     Merging,
     OuterSettings,
-    Rule,
     defaults_for_new,
     rule_for_new,
 )
@@ -112,7 +112,7 @@ class ServiceSettings:
         for name in ("max_hours", "price_per_gb", "price_per_hour", "max_cost"):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise SettingsError(f"{name} = {getattr(self, name)!r}: set it to 0 or more")
-        if not all(0 <= each < float("inf") for each in self.site_prices.values()):
+        if not all(0 <= price < float("inf") for price in self.site_prices.values()):
             raise SettingsError("site_prices: set each to 0 or more")
         if self.max_cost and not (self.price_per_gb or self.price_per_hour or self.site_prices):
             raise SettingsError("max_cost needs price_per_gb, or a price_per_hour for the sites")
@@ -286,7 +286,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     if auto_keys:
         defaults = defaults_for_new(merging.rule, protocol.M)
     else:
-        defaults = (merging.rule, *OUTER_FOR_RULE[merging.rule])
+        defaults = DEFAULTS_FOR_RULE[merging.rule]
     return SyncerSettings(
         _build(RunSettings, run),
         protocol,
@@ -303,7 +303,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
 
 def _with_defaults(
     merge: MergeSettings,
-    defaults: tuple[Rule, OuterSettings, int],
+    defaults: MergeDefaults,
     given: Mapping[str, Any],
     protocol: ProtocolSettings,
 ) -> MergeSettings:

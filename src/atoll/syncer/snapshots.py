@@ -4,10 +4,10 @@ A snapshot is the state after a given log entry. The control thread applies the 
 right after each one, the core is in exactly that state. The state is copied at that point, and a
 worker writes the copy while the run continues.
 
-Before that, the mergers *fold* each fragment: they add its steps to its last full copy, and write a
-new one. Then the old steps can be deleted. A snapshot is valid without this, since it lists each
-fragment's files. So nothing is folded until that pays (`FOLD_AT`), when the syncer stops, or when
-the disk has no room.
+Before that, the mergers *fold* each fragment: they add its increments to its last full copy, and
+write a new one. Then the old increments can be deleted. A snapshot is valid without this, since it
+lists each fragment's files. So nothing is folded until that pays (`FOLD_AT`), when the syncer
+stops, or when the disk has no room.
 
 The log gets the full copies before the snapshot is written. Otherwise a syncer that has just been
 replaced could delete the old copies, while the new owner has never heard of any others.
@@ -50,9 +50,10 @@ MAX_ENTRIES = 2000
 """The maximum number of log entries between snapshots. A restart reads them all, and even an idle
 syncer writes one per second."""
 LEAST_COPIES = 5
-"""What a long run needs on a crowded disk, in full copies: two kept, a new one, and the steps."""
+"""What a long run needs on a crowded disk, in full copies: two kept, a new one, and the increments.
+"""
 BUCKET_S = 30.0
-"""In a bucket, nobody adds up steps for a late learner. So a snapshot is due after
+"""In a bucket, nobody adds up increments for a late learner. So a snapshot is due after
 `KEPT_INCREMENTS` rounds, if that took this long: readers need time before old files are deleted."""
 LEFT_S = 3600.0
 """An uploaded tile that has been in a bucket for this long will never be committed."""
@@ -105,7 +106,7 @@ class Snapshots:
         """Start tracking a run."""
         self._run, self._mergers, self._last_s = run, mergers, run.state.now_s
         # Otherwise a syncer that is restarted often would never fold.
-        self._num_merges = sum(len(each.needed) - 1 for each in run.parameters.chains.values())
+        self._num_merges = sum(len(chain.needed) - 1 for chain in run.parameters.chains.values())
         if isinstance(self._blobs, FolderBlobs):
             self._check_disk(run, self._blobs.root)
 
@@ -180,8 +181,8 @@ class Snapshots:
     # ------------------------------------------------------------ on a worker
 
     def _fold_all(self, taken: _Taken) -> None:
-        """Fold all fragments, if that pays for one of them. The fragment with the most steps goes
-        first, because the disk may not have room for all copies.
+        """Fold all fragments, if that pays for one of them. The fragment with the most increments
+        goes first, because the disk may not have room for all copies.
         """
         chains, folded, trouble = dict(taken.snapshot.chains), list[Stored](), ""
         due = []
@@ -204,13 +205,15 @@ class Snapshots:
     def _is_worth_folding(self, chains: dict[int, Chain]) -> bool:
         assert self._run is not None, "a snapshot is of a run"
         tiles = self._run.parameters.layout.tiles
-        steps_bytes = {p: sum(step.num_bytes for step in chains[p].needed[1:]) for p in chains}
-        is_crowded = sum(steps_bytes.values()) > DISK_SHARE * self._free_bytes()
+        increments_bytes = {
+            p: sum(increment.num_bytes for increment in chains[p].needed[1:]) for p in chains
+        }
+        is_crowded = sum(increments_bytes.values()) > DISK_SHARE * self._free_bytes()
         ratio = 1 if is_crowded or self._context.in_bucket else FOLD_AT
-        return any(steps_bytes[p] >= ratio * bytes_of(tiles[p], "fp32") for p in chains)
+        return any(increments_bytes[p] >= ratio * bytes_of(tiles[p], "fp32") for p in chains)
 
     def _fold(self, fragment: int, chains: dict[int, Chain]) -> Stored:
-        """Raises DiskFull if the copy would take the room that the next steps need."""
+        """Raises DiskFull if the copy would take the room that the next increments need."""
         chain = chains[fragment]
         if not self._has_room([fragment], chains):
             self.make_room()
@@ -255,7 +258,9 @@ class Snapshots:
         assert self._run is not None, "a snapshot is of a run"
         tiles, num_spares = self._run.parameters.layout.tiles, len(self._mergers.mergers)
         copies = sum(bytes_of([*tiles[p], *tiles[p][:num_spares]], "fp32") for p in copied)
-        return copies + sum(step.num_bytes for each in chains.values() for step in each.steps[-2:])
+        return copies + sum(
+            increment.num_bytes for chain in chains.values() for increment in chain.increments[-2:]
+        )
 
     def _has_room(self, copied: list[int], chains: dict[int, Chain]) -> bool:
         return self._room_bytes(copied, chains) <= self._free_bytes()

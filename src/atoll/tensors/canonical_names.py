@@ -18,7 +18,9 @@ def canonical_names(names: Sequence[str]) -> list[str]:
     A leading `module.` (DDP) is removed only if every name has it. In that case it is either a
     wrapper or the model's only child, so it carries no information.
     """
-    stripped = [".".join(p for p in name.split(".") if p not in WRAPPER_PARTS) for name in names]
+    stripped = [
+        ".".join(part for part in name.split(".") if part not in WRAPPER_PARTS) for name in names
+    ]
     while stripped and all(name.startswith(DATA_PARALLEL_PREFIX) for name in stripped):
         stripped = [name.removeprefix(DATA_PARALLEL_PREFIX) for name in stripped]
     seen: dict[str, str] = {}

@@ -26,6 +26,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from atoll.core.arithmetic import ceil_div, round_up
 from atoll.tensors.settings import BITS, Codec
 from atoll.tensors.sizes import (
     BLOCK_NUMEL,
@@ -68,9 +69,11 @@ def encode_range(codec: Codec, values: Tensor, arrays: tuple[Tensor, ...], start
     if codec in ("fp32", "bf16"):
         arrays[0][start : start + len(values)] = values
         return
-    block, (scales, codes) = BLOCK_NUMEL[codec], arrays
+    block = BLOCK_NUMEL[codec]
+    scales, codes = arrays
     if len(values) % block:
-        values = torch.nn.functional.pad(values, (0, -len(values) % block))
+        num_zeros = round_up(len(values), block) - len(values)
+        values = torch.nn.functional.pad(values, (0, num_zeros))
     values = values.reshape(-1, block)
     if codec == "int2":
         scale, quantised = _four_levels(values)
@@ -140,10 +143,12 @@ def decode_range(
     """
     block = BLOCK_NUMEL[codec]
     first = start // block
-    blocks = [part[first : -(-stop // block)] for part in arrays]
+    blocks = [part[first : ceil_div(stop, block)] for part in arrays]
     if codec in ("fp32", "bf16"):
         return blocks[0].float() if factor == 1.0 else blocks[0].float() * factor
-    scales, codes = blocks[0] if factor == 1.0 else blocks[0] * factor, blocks[1]
+    scales, codes = blocks
+    if factor != 1.0:
+        scales = scales * factor
     values = unpacked_codes(codec, codes).to(torch.float32).mul_(scales.unsqueeze(-1))
     return values.reshape(-1)[start - first * block : stop - first * block]
 

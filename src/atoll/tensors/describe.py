@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from math import prod
@@ -45,13 +45,12 @@ class ModelDescription:
 def describe(model: nn.Module) -> ModelDescription:
     """Describe a model, keeping its tensors in model order."""
     # Parameters, then persistent floating-point buffers, each under its first name.
-    once: dict[object, tuple[str, Tensor]] = {}
-    for own_name, tensor in (*model.named_parameters(), *_floating_persistent_buffers(model)):
-        once.setdefault(_identity(tensor), (own_name, tensor))
-    named = list(once.values())
+    named = _once([*model.named_parameters(), *_floating_persistent_buffers(model)])
     names = canonical_names(_without_data_parallel(model, [name for name, _ in named]))
     tables = (nn.Embedding, nn.EmbeddingBag)
-    embeddings = {_identity(each.weight) for each in model.modules() if isinstance(each, tables)}
+    embeddings = {
+        _identity(module.weight) for module in model.modules() if isinstance(module, tables)
+    }
     specs: list[TensorSpec] = []
     tensors: dict[str, Tensor] = {}
     frozen: dict[str, Tensor] = {}
@@ -75,12 +74,17 @@ def tensors_of(model: nn.Module) -> dict[str, Tensor]:
 
 def canonical_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """These tensors by canonical name. Tied ones appear once, under their first name."""
-    once: dict[object, tuple[str, Tensor]] = {}
-    for name, tensor in tensors.items():
-        once.setdefault(_identity(tensor), (name, tensor))
-    kept = [(name, tensor) for name, tensor in once.values() if prod(shape_of(tensor))]
+    kept = [(name, tensor) for name, tensor in _once(tensors.items()) if prod(shape_of(tensor))]
     names = canonical_names([name for name, _ in kept])
     return {name: tensor for name, (_, tensor) in zip(names, kept, strict=True)}
+
+
+def _once(named: Iterable[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
+    """Each of several tied tensors only once, under its first name."""
+    first: dict[object, tuple[str, Tensor]] = {}
+    for name, tensor in named:
+        first.setdefault(_identity(tensor), (name, tensor))
+    return list(first.values())
 
 
 def specs_of_tensors(
@@ -92,7 +96,7 @@ def specs_of_tensors(
         raise ValueError(f"embeddings has {unknown[0]!r}, which isn't one of the tensors")
     tables = {_identity(tensors[name]) for name in embeddings}
     return [
-        _spec(name, tensor, _identity(tensor) in tables, False)
+        _spec(name, tensor, _identity(tensor) in tables, is_buffer=False)
         for name, tensor in canonical_tensors(tensors).items()
     ]
 
@@ -101,8 +105,8 @@ def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
     """sha256 over shape and values. The same values have the same digest in bf16 and in fp32.
 
     A base model may have 70 billion frozen values, so several threads hash slices of the tensor.
-    If it is sharded, all processes have to call this. Those that say that it isn't wanted only help
-    to gather it.
+    If it is sharded, all processes have to call this. Without `is_wanted`, a process only helps to
+    gather the tensor, and gets an empty digest.
     """
     if tensor.is_meta:
         raise ValueError(f"{name} is frozen and has no values yet: load the model first")
@@ -142,7 +146,10 @@ def _without_data_parallel(model: nn.Module, names: list[str]) -> list[str]:
         if isinstance(wrapper, DistributedDataParallel):
             outside = f"{path}." if path else ""
             inside = f"{outside}module."
-            names = [outside + n.removeprefix(inside) if n.startswith(inside) else n for n in names]
+            names = [
+                outside + name.removeprefix(inside) if name.startswith(inside) else name
+                for name in names
+            ]
     return names
 
 
@@ -184,7 +191,8 @@ def shape_of(tensor: Tensor) -> tuple[int, ...]:
 
 def place_of(tensor: Tensor) -> int:
     """A tensor's address, which tied ones share. Empty ones have none, so they get their id."""
-    return (tensor.numel() and local_shard(tensor).data_ptr()) or id(tensor)
+    address = local_shard(tensor).data_ptr() if tensor.numel() else 0
+    return address or id(tensor)
 
 
 def is_sharded(tensor: Tensor) -> bool:

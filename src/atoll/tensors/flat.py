@@ -21,7 +21,8 @@ def gather(
     layout: Layout, fragment_index: int, tensors: Mapping[str, Tensor], out: Tensor | None = None
 ) -> Tensor:
     """The fragment as one flat fp32 tensor, written to `out` if given."""
-    fragment, rows = layout.fragments[fragment_index], rows_of(layout, fragment_index, tensors)
+    fragment = layout.fragments[fragment_index]
+    rows = rows_of(layout, fragment_index, tensors)
     if out is None:
         out = torch.empty(fragment.numel, dtype=torch.float32, device=rows[0][1].device)
     _check(fragment, out)

@@ -62,24 +62,28 @@ def install_(
 def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:
     """See `Kernels`."""
     assert len(owed) == out.size
-    state, target = owed.view(torch.uint16).numpy(), np.array(_file(out, span.start, len(span)))
+    state = owed.view(torch.uint16).numpy()  # numpy has no bf16
+    target = np.array(_file(out, span.start, len(span)))
     files, factors = _terms(terms, span.start, len(span))
     in_fp32 = np.array(rates, np.float32)
     fused_loops.step(state, files, factors, in_fp32, target, span.start, span.stop)
 
 
 def _file(file: TileFile, start: int, numel: int) -> tuple[int, int, int]:
+    """A file as the loops take it: its address, bits per value and number of values."""
     assert start + numel <= file.size
     assert start % ALIGN == numel % ALIGN == 0
     return file.raw.data_ptr() + HEADER_BYTES, BITS[file.codec], file.size
 
 
 def _terms(terms: Sequence[Term], start: int, numel: int) -> tuple[Any, Any]:
+    """An array with a row for each `_file`, and one with the factors."""
     files = np.array([_file(file, start, numel) for file, _ in terms], np.int64)
     return files.reshape(-1, 3), np.array([factor for _, factor in terms], np.float32)
 
 
 def _weights(values: Tensor, numel: int) -> Any:
+    """A model's values, in the form of a `_file`."""
     assert values.is_cpu and values.is_contiguous()
     assert len(values) == numel and numel % ALIGN == 0
     return np.array([values.data_ptr(), 8 * values.element_size(), numel])

@@ -23,6 +23,8 @@ if config.DISABLE_JIT:
 
 f32, i32, u32 = np.float32, np.int32, np.uint32
 TINY, BF16_NAN = f32(SMALLEST_SCALE), np.uint16(0x7FC0)
+ADDRESS, NUM_BITS, NUMEL = 0, 1, 2
+"""The places in the array that stands for a file."""
 assert ALIGN == 256, "the loops below take two blocks of int4, or one of the other codecs"
 
 
@@ -43,6 +45,7 @@ def _kernel(signature: str) -> Any:
 
 @_inline
 def _widened(half: Any) -> Any:
+    """The fp32 value for the bits of a bf16 value."""
     return u32(u32(half) << u32(16)).view(f32)
 
 
@@ -55,13 +58,14 @@ def _to_bf16(value: Any) -> Any:
 
 @_inline
 def _rounded(value: Any) -> Any:
+    """The nearest value that bf16 has, in fp32."""
     return _widened(_to_bf16(value))
 
 
 @_inline
 def _blocks(file: Any, at: Any) -> Any:
     """The scales and the codes of the `ALIGN` values from `at` on."""
-    address, bits, size = file[0], file[1], file[2]
+    address, bits, size = file[ADDRESS], file[NUM_BITS], file[NUMEL]
     block = 128 if bits == 4 else 256
     scales = carray(_pointer(address + at // block * 4), ALIGN // block, f32)
     codes = carray(_pointer(address + size // block * 4 + at * bits // 8), 32 * bits, np.int8)
@@ -76,34 +80,36 @@ def _two_bits(byte: Any, quarter: Any) -> Any:
 
 @_inline
 def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
+    """Add the `ALIGN` values from `at` on of each file, times its factor."""
     for index in range(len(factors)):
         file, factor = files[index], factors[index]
-        if file[1] == 4:
+        if file[NUM_BITS] == 4:
             scales, codes = _blocks(file, at)
             for block in range(2):
                 scale = scales[block] * factor
                 for j in range(64):
                     both = i32(codes[64 * block + j])
+                    # Shifting up and down again keeps the sign of the low half.
                     low, high = f32(i32(i32(both << 28) >> 28)), f32(i32(both >> 4))
                     total[128 * block + j] += low * scale
                     total[128 * block + 64 + j] += high * scale
-        elif file[1] == 2:
+        elif file[NUM_BITS] == 2:
             scales, codes = _blocks(file, at)
             scale = scales[0] * factor
             for quarter in range(4):
                 for j in range(64):
                     total[64 * quarter + j] += f32(_two_bits(codes[j], quarter)) * scale
-        elif file[1] == 8:
+        elif file[NUM_BITS] == 8:
             scales, codes = _blocks(file, at)
             scale = scales[0] * factor
             for j in range(ALIGN):
                 total[j] += f32(codes[j]) * scale
-        elif file[1] == 16:
-            halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
+        elif file[NUM_BITS] == 16:
+            halves = carray(_pointer(file[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
                 total[j] += _widened(halves[j]) * factor
         else:
-            values = carray(_pointer(file[0] + 4 * at), ALIGN, f32)
+            values = carray(_pointer(file[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
                 total[j] += values[j] * factor
 
@@ -147,32 +153,32 @@ def _four_levels(values: Any, codes: Any) -> Any:
 
 @_inline
 def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
-    """Write values to a file, and replace them with what they decode to."""
-    if file[1] == 4:
+    """Write values to a file, and replace them with what they decode to. `wide` is for scratch."""
+    if file[NUM_BITS] == 4:
         scales, codes = _blocks(file, at)
         for block in range(2):
             scales[block] = _quantise(values, 128 * block, 128, 7, wide)
             for j in range(64):
                 low, high = wide[128 * block + j], wide[128 * block + 64 + j]
                 codes[64 * block + j] = (low & 15) | (high << 4)
-    elif file[1] == 2:
+    elif file[NUM_BITS] == 2:
         scales, codes = _blocks(file, at)
         scales[0] = _four_levels(values, wide)
         for j in range(64):
             first, second, third = wide[j] & 3, wide[64 + j] & 3, wide[128 + j] & 3
             codes[j] = first | (second << 2) | (third << 4) | (wide[192 + j] << 6)
-    elif file[1] == 8:
+    elif file[NUM_BITS] == 8:
         scales, codes = _blocks(file, at)
         scales[0] = _quantise(values, 0, ALIGN, 127, wide)
         for j in range(ALIGN):
             codes[j] = wide[j]
-    elif file[1] == 16:
-        halves = carray(_pointer(file[0] + 2 * at), ALIGN, np.uint16)
+    elif file[NUM_BITS] == 16:
+        halves = carray(_pointer(file[ADDRESS] + 2 * at), ALIGN, np.uint16)
         for j in range(ALIGN):
             halves[j] = BF16_NAN if np.isnan(values[j]) else _to_bf16(values[j])
             values[j] = _widened(halves[j])
     else:
-        exact = carray(_pointer(file[0] + 4 * at), ALIGN, f32)
+        exact = carray(_pointer(file[ADDRESS] + 4 * at), ALIGN, f32)
         for j in range(ALIGN):
             exact[j] = values[j]
 
@@ -212,12 +218,12 @@ def cut(model: Any, published: Any, out: Any, start: int) -> None:
     work, wide = np.empty(ALIGN, f32), np.empty(ALIGN, i32)
     for at in range(0, len(published), ALIGN):
         old = carray(_pointer(published.ctypes.data + 4 * at), ALIGN, f32)
-        if model[1] == 16:
-            halves = carray(_pointer(model[0] + 2 * at), ALIGN, np.uint16)
+        if model[NUM_BITS] == 16:
+            halves = carray(_pointer(model[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
                 work[j] = _rounded(_widened(halves[j]) - _rounded(old[j]))
         else:
-            exact = carray(_pointer(model[0] + 4 * at), ALIGN, f32)
+            exact = carray(_pointer(model[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
                 work[j] = exact[j] - old[j]
         _encode_chunk(work, out, start + at, wide)
@@ -234,12 +240,12 @@ def install(out: Any, base: Any, files: Any, factors: Any, start: int, published
         for j in range(ALIGN):
             work[j] = first[j]
         _add_chunk(work, files, factors, start + at)
-        if out[1] == 16:
-            halves = carray(_pointer(out[0] + 2 * at), ALIGN, np.uint16)
+        if out[NUM_BITS] == 16:
+            halves = carray(_pointer(out[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
                 halves[j] = _to_bf16(_rounded(work[j]) - _rounded(old[j]))
         else:
-            exact = carray(_pointer(out[0] + 4 * at), ALIGN, f32)
+            exact = carray(_pointer(out[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
                 exact[j] = work[j] - old[j]
 

@@ -52,21 +52,28 @@ def isotropic(matrix: Tensor, num_leading: int = 0) -> Tensor:
     # Scale by a power of two, which is exact, so that no product can overflow.
     unit = 2.0 ** max(-100, frexp(largest)[1] - 1)
     dtype, matrix = matrix.dtype, matrix.float() / unit
+
+    # The leading directions, and how strong the matrix is in each.
     count = num_leading or min(num_rows, max(CHEAP, num_rows // ONE_IN))
     sample = matrix[torch.arange(count) * num_rows // count]
     basis = torch.linalg.qr(matrix @ sample.T).Q  # [num_rows, count]
     leading = basis.T @ matrix  # [count, num_columns]
     squares, axes = torch.linalg.eigh(leading @ leading.T)
     strengths = squares.clamp(min=0).sqrt()
-    whole = float(torch.linalg.vector_norm(matrix)) ** 2
-    floor = WEAKEST * (whole / num_rows) ** 0.5
+
+    # The mean strength. Of the other directions, only the root mean square is known: `typical`.
+    all_squares = float(torch.linalg.vector_norm(matrix)) ** 2
+    floor = WEAKEST * (all_squares / num_rows) ** 0.5
     num_left = num_rows - count
-    typical = (max(0.0, whole - float(squares.sum())) / max(1, num_left)) ** 0.5
+    typical = (max(0.0, all_squares - float(squares.sum())) / max(1, num_left)) ** 0.5
     num_used = int((strengths > floor).sum()) + (num_left if typical > floor else 0)
-    num_used = num_rows if num_used > NEARLY_ALL * num_rows else num_used
+    if num_used > NEARLY_ALL * num_rows:
+        num_used = num_rows
     mean = (float(strengths.sum()) + FADING * typical * num_left) / num_used
-    rest = mean / typical if typical > floor else 1.0
+
+    # Scale the whole matrix by the gain for the rest, and correct the leading directions.
+    rest_gain = mean / typical if typical > floor else 1.0
     gains = torch.where(strengths > floor, mean / strengths, 1.0)
-    inner = basis @ (axes * (gains / rest - 1) @ axes.T)
-    size = rest * unit
+    inner = basis @ (axes * (gains / rest_gain - 1) @ axes.T)
+    size = rest_gain * unit
     return torch.addmm(matrix, inner, leading, beta=size, alpha=size).to(dtype)

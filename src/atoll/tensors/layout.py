@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 MAX_LANES = 8
+TILES_PER_LANE = 32
+"""A lane has at least this many tiles' worth of values."""
 
 
 @dataclass(frozen=True)
@@ -91,14 +93,21 @@ class Layout:
     @cached_property
     def tiles(self) -> tuple[tuple[Tile, ...], ...]:
         """The tiles of each fragment."""
-        return tuple(tiles_of(each, self.tile_numel, n) for n, each in enumerate(self.fragments))
+        # Each fragment begins with another merger, which evens out their work.
+        return tuple(
+            tiles_of(fragment, self.tile_numel, first_group=number)
+            for number, fragment in enumerate(self.fragments)
+        )
 
     @property
     def num_lanes(self) -> int:
         """How many mergers can share this model on one machine: 1, 2, 4 or 8. A learner sends each
         lane's tiles over separate connections, so it needn't know how many mergers there are.
         """
-        return min(MAX_LANES, 1 << max(0, (self.numel // self.tile_numel // 32).bit_length() - 1))
+        num_tiles, num_lanes = self.numel // self.tile_numel, 1
+        while num_lanes < MAX_LANES and num_tiles >= 2 * num_lanes * TILES_PER_LANE:
+            num_lanes *= 2
+        return num_lanes
 
     def fingerprint(self) -> str:
         """sha256 over names, shapes, kinds, order, fragments and the frozen tensors' digests."""
@@ -107,11 +116,10 @@ class Layout:
 
     def beside(self, run: Layout) -> Layout:
         """This layout, for comparison with the run's: quantized tensors count as equal."""
-        theirs = run.frozen_digests
-        frozen = {
-            name: theirs.get(name, mine) if QUANTIZED in (mine, theirs.get(name)) else mine
-            for name, mine in self.frozen_digests.items()
-        }
+        frozen = dict(self.frozen_digests)
+        for name, digest in run.frozen_digests.items():
+            if name in frozen and QUANTIZED in (digest, frozen[name]):
+                frozen[name] = digest
         return replace(self, frozen_digests=frozen)
 
     def to_dict(self) -> dict[str, Any]:
@@ -119,7 +127,9 @@ class Layout:
         return {
             "strategy": self.strategy,
             "tensors": [asdict(spec) | {"shape": list(spec.shape)} for spec in self.tensors],
-            "fragments": [[asdict(piece) for piece in f.pieces] for f in self.fragments],
+            "fragments": [
+                [asdict(piece) for piece in fragment.pieces] for fragment in self.fragments
+            ],
             "frozen": dict(self.frozen_digests),
             "tile_numel": self.tile_numel,
         }
@@ -128,12 +138,19 @@ class Layout:
     def from_dict(cls, plain: Mapping[str, Any]) -> Layout:
         """Read the result of `to_dict`. Raises ValueError if it isn't a valid layout."""
         try:
+            tensors = [
+                TensorSpec(**{**spec, "shape": tuple(spec["shape"])}) for spec in plain["tensors"]
+            ]
+            fragments = [
+                FragmentLayout(tuple(Piece(**piece) for piece in pieces))
+                for pieces in plain["fragments"]
+            ]
             layout = cls(
-                tuple(TensorSpec(**{**t, "shape": tuple(t["shape"])}) for t in plain["tensors"]),
-                tuple(FragmentLayout(tuple(Piece(**p) for p in f)) for f in plain["fragments"]),
-                cast(Strategy, plain["strategy"]),
-                dict(plain["frozen"]),
-                plain["tile_numel"],
+                tensors=tuple(tensors),
+                fragments=tuple(fragments),
+                strategy=cast(Strategy, plain["strategy"]),
+                frozen_digests=dict(plain["frozen"]),
+                tile_numel=plain["tile_numel"],
             )
             layout.check()
         except (KeyError, TypeError, ValueError) as error:
@@ -148,7 +165,7 @@ class Layout:
         _require(len(specs) == len(self.tensors), "a tensor is named twice")
         next_row = dict.fromkeys(specs, 0)
         pieces = [piece for fragment in self.fragments for piece in fragment.pieces]
-        for piece in sorted(pieces, key=lambda p: p.row_start):
+        for piece in sorted(pieces, key=lambda piece: piece.row_start):
             spec = specs[piece.name]
             num_rows = piece.row_stop - piece.row_start
             _require(
@@ -195,7 +212,7 @@ def first_difference(
             return f"{one.name} has shape {one.shape} in {here} and {other.shape} in {there}"
         if one.kind != other.kind:
             return f"{one.name} is merged as {one.kind} in {here} and as {other.kind} in {there}"
-        first, second = ("a buffer" if s.is_buffer else "a parameter" for s in (one, other))
+        first, second = ("a buffer" if spec.is_buffer else "a parameter" for spec in (one, other))
         return f"{one.name} is {first} in {here} and {second} in {there}"
     for name in sorted({*mine.frozen_digests, *theirs.frozen_digests}):
         if name not in mine.frozen_digests or name not in theirs.frozen_digests:
@@ -204,8 +221,8 @@ def first_difference(
         if mine.frozen_digests[name] != theirs.frozen_digests[name]:
             return f"the frozen tensor {name} differs between {here} and {there}"
     if mine.num_fragments != theirs.num_fragments:
-        counts = mine.num_fragments, theirs.num_fragments
-        return f"there are {counts[0]} fragments in {here} and {counts[1]} in {there}"
+        count, other_count = mine.num_fragments, theirs.num_fragments
+        return f"there are {count} fragments in {here} and {other_count} in {there}"
     if mine.strategy != theirs.strategy:
         return f"the strategy is '{mine.strategy}' in {here} and '{theirs.strategy}' in {there}"
     if mine.tile_numel != theirs.tile_numel:
@@ -219,7 +236,8 @@ def _only_in_one(mine: Layout, theirs: Layout, names: tuple[str, str]) -> str:
     """Describe a tensor that is trained in only one of the two layouts, if there is one."""
     for one, other, (here, there) in ((mine, theirs, names), (theirs, mine, names[::-1])):
         known = {spec.name for spec in other.tensors}
-        for name in (spec.name for spec in one.tensors if spec.name not in known):
-            state = "frozen" if name in other.frozen_digests else "missing"
-            return f"{name} is trained in {here}, but {state} in {there}"
+        for spec in one.tensors:
+            if spec.name not in known:
+                state = "frozen" if spec.name in other.frozen_digests else "missing"
+                return f"{spec.name} is trained in {here}, but {state} in {there}"
     return ""

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import fsum, inf
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -63,15 +64,17 @@ class Work:
     is_guest: bool = False
 
 
-def measured(use: Kernels, tile: Tile, file: TileFile) -> Measured:
+def measured(kernels: Kernels, tile: Tile, file: TileFile) -> Measured:
     """Measure a file. Some squares are infinite if a value is huge, infinite or NaN."""
     if file.codec in LARGEST_CODE:
         # In numpy, because every call of torch makes a busy merger switch threads.
         numel = BLOCK_NUMEL[file.codec]
         scales = np.frombuffer(file.body, np.float32, tile.size // numel, HEADER_BYTES)
-        is_finite = np.abs(scales).max() <= FLOAT32_MAX / (LARGEST_CODE[file.codec] + 1)
-        scales = scales.astype(np.float64) if is_finite else np.full(len(scales), inf)
-        blocks = scales * scales * (use.code_squares(file).numpy() if is_finite else 1)
+        if np.abs(scales).max() <= FLOAT32_MAX / (LARGEST_CODE[file.codec] + 1):
+            scales = scales.astype(np.float64)
+            blocks = scales * scales * kernels.code_squares(file).numpy()
+        else:  # a value would overflow, or a scale is NaN
+            blocks = np.full(len(scales), inf)
     else:
         numel, rows = ALIGN, file.arrays[0].view(-1, ALIGN)
         norms = torch.linalg.vector_norm(rows, dim=1, dtype=torch.float32)
@@ -85,18 +88,28 @@ def peak(file: TileFile) -> float:
     return float(file.arrays[0].abs().max()) * (LARGEST_CODE.get(file.codec, 0) + 1)
 
 
-def products(use: Kernels, files: Sequence[TileFile], sample: int | None) -> Tensor:
+def products(kernels: Kernels, files: Sequence[TileFile], sample: int | None) -> Tensor:
     """The inner product of every pair of files, over one of `SAMPLES` parts or (None) all."""
     first, stop = 0, files[0].size
     if sample is not None:
-        first, stop = (stop // ALIGN * each // SAMPLES * ALIGN for each in (sample, sample + 1))
+        num_blocks = files[0].size // ALIGN
+        first = num_blocks * sample // SAMPLES * ALIGN
+        stop = num_blocks * (sample + 1) // SAMPLES * ALIGN
     found = torch.zeros(len(files), len(files), dtype=torch.float64)
     for start in range(first, stop, STRIP_NUMEL):
         values = torch.zeros(len(files), min(STRIP_NUMEL, stop - start))
         for row, file in zip(values, files, strict=True):
-            use.add_(row, [(file, 1.0)], start)
+            kernels.add_(row, [(file, 1.0)], start)
         found += values @ values.T
     return found
+
+
+class _PlacedSpan(NamedTuple):
+    """A span, with the index of its tile in the group, and its own number in that tile."""
+
+    tile: int
+    number: int
+    span: TileSpan
 
 
 class MergedWork:
@@ -104,23 +117,23 @@ class MergedWork:
     for each of them.
     """
 
-    def __init__(self, use: Kernels, rule: Rule, tiles: Sequence[Tile], works: Sequence[Work]):
-        self._use, self._tiles = use, tiles
-        self._works = [each for each in works if each.coefficient]
+    def __init__(self, kernels: Kernels, rule: Rule, tiles: Sequence[Tile], works: Sequence[Work]):
+        self._kernels, self._tiles = kernels, tiles
+        self._works = [work for work in works if work.coefficient]
         self._factors: dict[Piece, list[float]] = {}
         """With `rda`: the factors that replace the coefficients, for each tensor."""
         self._whole: list[TileFile] = []
         """With `isotropic`: the result for each tile."""
-        self._spans: dict[Piece, list[tuple[int, int, TileSpan]]] = {}
-        """The spans of each piece, with the index of their tile, and their own index in that."""
+        self._spans: dict[Piece, list[_PlacedSpan]] = {}
         for index, tile in enumerate(tiles):
             for number, span in enumerate(tile.spans):
-                self._spans.setdefault(span.piece, []).append((index, number, span))
-        pieces = self._spans.keys()
+                self._spans.setdefault(span.piece, []).append(_PlacedSpan(index, number, span))
         if rule == "rda":
-            self._factors = {p: self._radial(p) for p in pieces if p.kind != "embedding"}
-        elif rule == "isotropic" and (matrices := [p for p in pieces if p.kind == "matrix"]):
-            self._whole = self._isotropic(matrices)
+            pieces = [piece for piece in self._spans if piece.kind != "embedding"]
+            self._factors = {piece: self._radial(piece) for piece in pieces}
+        elif rule == "isotropic":
+            matrices = [piece for piece in self._spans if piece.kind == "matrix"]
+            self._whole = self._isotropic(matrices) if matrices else []
 
     def step_(self, index: int, owed: Tensor, outer: OuterSettings, codec: Codec) -> Measured:
         """Update `owed` for the tile with this index, and return its increment. Raises MergeError,
@@ -131,18 +144,19 @@ class MergedWork:
         if self._factors:
             for span in tile.spans:
                 terms = self._terms(index, self._factors.get(span.piece))
-                self._use.step_(owed, terms, rates, out, range(span.at, span.end))
+                self._kernels.step_(owed, terms, rates, out, range(span.at, span.end))
         else:
             terms = [(self._whole[index], 1.0)] if self._whole else self._terms(index)
-            self._use.step_(owed, terms, rates, out, range(tile.size))
-        found = measured(self._use, tile, out)
-        if not fsum(found.squares) < MAX_SQUARES:
+            self._kernels.step_(owed, terms, rates, out, range(tile.size))
+        found = measured(self._kernels, tile, out)
+        if not fsum(found.squares) < MAX_SQUARES:  # not `>=`, which would let a NaN pass
             raise MergeError("the merged work has huge, infinite or NaN values")
         return found
 
     def _terms(self, index: int, factors: Sequence[float] | None = None) -> list[Term]:
-        factors = factors or [each.coefficient for each in self._works]
-        return [(e.tiles[index].file, f) for e, f in zip(self._works, factors, strict=True) if f]
+        factors = factors or [work.coefficient for work in self._works]
+        pairs = zip(self._works, factors, strict=True)
+        return [(work.tiles[index].file, factor) for work, factor in pairs if factor]
 
     def _radial(self, piece: Piece) -> list[float]:
         """The factors for which the sum of the contributions is their RDA.
@@ -152,16 +166,18 @@ class MergedWork:
         """
         spans, length, factors = self._spans[piece], 0.0, []
         for work in self._works:
-            norm = fsum(work.tiles[index].squares[n] for index, n, _ in spans) ** 0.5
-            counts = norm > 1e-30 and not work.is_guest
-            factors.append(work.coefficient / norm if counts else 0.0)
-            length += work.coefficient * norm if counts else 0.0
+            norm = fsum(work.tiles[at.tile].squares[at.number] for at in spans) ** 0.5
+            if norm > 1e-30 and not work.is_guest:
+                factors.append(work.coefficient / norm)
+                length += work.coefficient * norm
+            else:
+                factors.append(0.0)
         squares = 0.0
         for index, _, span in spans:
             terms = self._terms(index, factors)
             for start, stop in chunk_bounds(span.end - span.at):
                 direction = torch.zeros(stop - start)
-                self._use.add_(direction, terms, span.at + start)
+                self._kernels.add_(direction, terms, span.at + start)
                 squares += float(direction @ direction)
         # Opposite changes have no direction, only rounding errors. They give no change.
         stretch = length / squares**0.5 if squares > 1e-10 else 0.0
@@ -172,14 +188,15 @@ class MergedWork:
         files = [TileFile.empty("fp32", tile.size) for tile in self._tiles]
         means = [file.values().zero_() for file in files]
         for index, mean in enumerate(means):
-            self._use.add_(mean, self._terms(index))
+            self._kernels.add_(mean, self._terms(index))
         if not all(file.is_finite() for file in files):
             return files  # `step_` refuses them
         for piece in matrices:
             parts = [means[index][span.in_tile] for index, _, span in self._spans[piece]]
             whole, num_rows = torch.cat(parts), piece.row_stop - piece.row_start
             columns = piece.stacked_columns  # each matrix in a stack of experts is done separately
-            for matrix in whole.view((num_rows, -1, columns) if columns else (1, num_rows, -1)):
+            stack_shape = (num_rows, -1, columns) if columns else (1, num_rows, -1)
+            for matrix in whole.view(stack_shape):
                 # With values close to underflow, `eigh` may not converge. Then keep the mean.
                 with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
                     matrix.copy_(isotropic(matrix))
@@ -204,7 +221,7 @@ def merged_buffers(old: Tensor, terms: Sequence[Term]) -> TileFile:
 
 
 def owed_after(
-    use: Kernels, size: int, increments: Sequence[tuple[TileFile, OuterSettings]]
+    kernels: Kernels, size: int, increments: Sequence[tuple[TileFile, OuterSettings]]
 ) -> Tensor:
     """Estimate what is owed from a tile's last increments, oldest first, for example after a
     restart.
@@ -222,5 +239,5 @@ def owed_after(
         terms = [(older, factor * mu / (1 + mu)) for older, factor in terms]
         terms.append((file, mu**2 / (1 - mu**2)))
     owed = torch.zeros(size)
-    use.add_(owed, terms)
+    kernels.add_(owed, terms)
     return owed.bfloat16()

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import assert_never
 
+from atoll.core.arithmetic import ceil_div
 from atoll.tensors.pieces import FragmentLayout, Piece, Strategy, TensorSpec
 
 MAX_REFINEMENT = 8
@@ -67,8 +68,16 @@ def partition(
         pieces, offset = [], 0
         for part in sorted(parts):
             spec = tensors[part.tensor_index]
-            rows, columns = (part.row_start, part.row_stop), spec.stacked_columns
-            piece = Piece(spec.name, spec.kind, spec.is_buffer, *rows, offset, part.numel, columns)
+            piece = Piece(
+                name=spec.name,
+                kind=spec.kind,
+                is_buffer=spec.is_buffer,
+                row_start=part.row_start,
+                row_stop=part.row_stop,
+                offset=offset,
+                numel=part.numel,
+                stacked_columns=spec.stacked_columns,
+            )
             pieces.append(piece)
             offset += part.numel
         fragments.append(FragmentLayout(tuple(pieces)))
@@ -111,8 +120,11 @@ def _shares_for_embeddings(tensors: Sequence[TensorSpec], num_fragments: int) ->
     if num_fragments < 2 or embedding_numel in (0, numel):
         return [0]
     share = embedding_numel * num_fragments // numel
-    nearest_first = sorted({max(1, share), share + 1}, key=lambda n: (-(-embedding_numel // n), n))
-    return [n for n in nearest_first if n < num_fragments] + [0]
+    counts = {max(1, share), share + 1}
+    smallest_bins_first = sorted(
+        counts, key=lambda count: (ceil_div(embedding_numel, count), count)
+    )
+    return [count for count in smallest_bins_first if count < num_fragments] + [0]
 
 
 def _pack(
@@ -121,16 +133,18 @@ def _pack(
     embeddings: list[Rows] = []
     others: list[Rows] = []
     for index, spec in enumerate(tensors):
-        is_apart = embedding_bins > 0 and spec.kind == "embedding"
-        (embeddings if is_apart else others).extend(_split(index, spec, limit_numel))
+        if embedding_bins > 0 and spec.kind == "embedding":
+            embeddings += _split(index, spec, limit_numel)
+        else:
+            others += _split(index, spec, limit_numel)
     apart = _largest_first(embeddings, embedding_bins)
     return apart + _largest_first(others, num_fragments - embedding_bins)
 
 
 def _split(index: int, spec: TensorSpec, limit_numel: float) -> list[Rows]:
     """Split into nearly equal row ranges. Rows stay whole, so a range may exceed the limit."""
-    num_parts = min(spec.num_rows, -int(-spec.numel // limit_numel))
-    bounds = [i * spec.num_rows // num_parts for i in range(num_parts + 1)]
+    num_parts = min(spec.num_rows, -int(-spec.numel // limit_numel))  # rounded up
+    bounds = [part * spec.num_rows // num_parts for part in range(num_parts + 1)]
     return [
         Rows(index, start, stop, (stop - start) * spec.row_numel)
         for start, stop in pairwise(bounds)
@@ -143,7 +157,7 @@ def _largest_first(parts: Sequence[Rows], num_bins: int) -> Bins:
     """
     bins: Bins = [[] for _ in range(num_bins)]
     loads = [(0, number) for number in range(num_bins)]
-    for part in sorted(parts, key=lambda p: (-p.numel, p)):
+    for part in sorted(parts, key=lambda part: (-part.numel, part)):
         load, number = loads[0]
         bins[number].append(part)
         heapq.heapreplace(loads, (load + part.numel, number))
@@ -165,9 +179,10 @@ def _by_layer(tensors: Sequence[TensorSpec], num_fragments: int, strategy: Strat
         )
     bins: Bins = [[] for _ in range(num_fragments)]
     for number, parts in enumerate(layers.values()):
-        strided = number % num_fragments
-        neighbours = number * num_fragments // len(layers)
-        bins[strided if strategy == "strided" else neighbours].extend(parts)
+        if strategy == "strided":
+            bins[number % num_fragments] += parts
+        else:
+            bins[number * num_fragments // len(layers)] += parts
     return bins
 
 

@@ -63,6 +63,10 @@ class Piece:
     def stop(self) -> int:
         return self.offset + self.numel
 
+    @property
+    def row_numel(self) -> int:
+        return self.numel // (self.row_stop - self.row_start)
+
 
 @dataclass(frozen=True, slots=True)
 class FragmentLayout:

@@ -30,7 +30,7 @@ class Version:
     version: int
     digest: str
     checksums: dict[int, int] = field(default_factory=dict, kw_only=True)
-    """Those of the reader's own values, by version. Updates that build on each other share it."""
+    """Checksums of the reader's own values, by version. Successive updates share this dict."""
 
     def note_checksum(self, checksum: int) -> None:
         """Record the checksum of the values that the reader has computed for this version."""
@@ -40,14 +40,14 @@ class Version:
 
 
 class TileUpdate(NamedTuple):
-    """A tile's new values: those in `full`, or else the reader's own, plus each of the steps."""
+    """A tile's new values: those in `full`, or else the reader's own, plus the increments."""
 
     full: TileFile | None = None
-    steps: tuple[TileFile, ...] = ()
+    increments: tuple[TileFile, ...] = ()
 
     def then(self, later: TileUpdate) -> TileUpdate:
         """Both updates in one."""
-        return later if later.full else TileUpdate(self.full, self.steps + later.steps)
+        return later if later.full else TileUpdate(self.full, self.increments + later.increments)
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class Update(Version):
 
     tiles: Sequence[TileUpdate]
     checksum: int | None = None
-    """That of its values, if the run has a snapshot of this very version."""
+    """The checksum of its values, if the run has a snapshot of this very version."""
 
     def then(self, later: Update) -> Update:
         """Both updates in one."""
@@ -74,15 +74,16 @@ class Published(Version):
     def after(cls, update: Update, tiles: Sequence[Tile], base: Published | None) -> Published:
         """Apply an update to the copy for which it was downloaded."""
         numel = sum(span.numel for tile in tiles for span in tile.spans)
-        flat, total = torch.empty(numel, dtype=torch.float32, device="cpu"), 0
-        for tile, (full, steps) in zip(tiles, update.tiles, strict=True):
+        flat = torch.empty(numel, dtype=torch.float32, device="cpu")
+        total = 0
+        for tile, (full, increments) in zip(tiles, update.tiles, strict=True):
             values = packed(tile, flat, is_blank=True)
             if full is not None:
                 values.copy_(full.values())
             else:
                 assert base is not None, "steps need a base"
                 values.copy_(packed(tile, base.values))
-            add_(values, [(step, 1.0) for step in steps])
+            add_(values, [(increment, 1.0) for increment in increments])
             unpack_(tile, values, flat)
             total += checksum(tile, values)
         found = cls(update.version, update.digest, flat, checksums=dict(update.checksums))

@@ -17,6 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from atoll.core.arithmetic import round_up
+
 assert sys.byteorder == "little", "payloads and digests are defined over little-endian bytes"
 
 GRAIN_BYTES = 1 << 18
@@ -38,22 +40,28 @@ def fresh_bytes(num_bytes: int, is_common: bool = True) -> Tensor:
     if num_bytes < GRAIN_BYTES or "MALLOC_MMAP_MAX_" in os.environ:
         # From numpy, because glibc rarely reuses the aligned blocks that torch asks for.
         return torch.from_numpy(np.empty(num_bytes, np.uint8))
-    size, memory = -(-num_bytes // GRAIN_BYTES) * GRAIN_BYTES, None
-    with suppress(StopIteration, ValueError):  # another thread may be quicker
-        _unused.remove(found := next(each for each in _unused.copy() if len(each) == size))
-        memory = found
-    memory = _mapped(size) if memory is None else memory
+    size = round_up(num_bytes, GRAIN_BYTES)
+    memory = _unused_or_new(size)
     array = np.frombuffer(memory, np.uint8, num_bytes)
     if is_common and size <= LARGEST_KEPT_BYTES:
         weakref.finalize(array, _unused.append, memory)
     return torch.from_numpy(array)
 
 
+def _unused_or_new(num_bytes: int) -> mmap.mmap:
+    for memory in _unused.copy():
+        if len(memory) == num_bytes:
+            with suppress(ValueError):  # another thread was quicker
+                _unused.remove(memory)
+                return memory
+    return _mapped(num_bytes)
+
+
 def private_floats(numel: int) -> Tensor:
     """Memory for fp32 values that forked processes, such as a loader's workers, don't inherit.
     They would keep the old content of every page that we change.
     """
-    memory = _mapped(4 * numel or 4)
+    memory = _mapped(4 * max(1, numel))  # a mapping can't be empty
     if sys.platform == "linux":
         with suppress(OSError):
             memory.madvise(WIPE_ON_FORK)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
 from atoll.core.ids import Coding
 from atoll.core.settings import INTERNAL
@@ -83,15 +83,21 @@ class OuterSettings:
         return replace(self, lr=lr)
 
 
-OUTER_FOR_RULE: Mapping[Rule, tuple[OuterSettings, int]] = {
-    "isotropic": (OuterSettings(2.4, 0.8), 180),
-    "rda": (OuterSettings(0.7, 0.9), 720),
-    "mean": (OuterSettings(0.7, 0.9), 720),
+class MergeDefaults(NamedTuple):
+    """A merge rule, and the outer optimizer that suits it."""
+
+    rule: Rule
+    outer: OuterSettings
+    ramp_steps: int
+    """The learner steps over which it ramps up. With random weights, early momentum does harm."""
+
+
+DEFAULTS_FOR_RULE: Mapping[Rule, MergeDefaults] = {
+    "isotropic": MergeDefaults("isotropic", OuterSettings(lr=2.4, momentum=0.8), ramp_steps=180),
+    "rda": MergeDefaults("rda", OuterSettings(lr=0.7, momentum=0.9), ramp_steps=720),
+    "mean": MergeDefaults("mean", OuterSettings(lr=0.7, momentum=0.9), ramp_steps=720),
 }
-"""The outer optimizer for each rule, and the number of learner steps over which it ramps up. With
-random weights, momentum does harm at first.
-"""
-FINE_TUNING: tuple[Rule, OuterSettings, int] = ("mean", OuterSettings(1.0, 0.3), 0)
+FINE_TUNING = MergeDefaults("mean", OuterSettings(lr=1.0, momentum=0.3), ramp_steps=0)
 """The defaults for every model that isn't new, unless the run file sets the rule
 (docs/decisions/0026). A new model gets them if larger steps may not be safe (0047)."""
 MAX_ISOTROPIC_NUMEL = 250_000_000
@@ -111,11 +117,11 @@ def rule_for_new(numel: int) -> Rule:
     return "isotropic" if numel <= MAX_ISOTROPIC_NUMEL else "mean"
 
 
-def defaults_for_new(rule: Rule, num_sites: int) -> tuple[Rule, OuterSettings, int]:
-    """What `auto` takes for a new model, in the form of `FINE_TUNING`."""
-    outer, ramp_steps = OUTER_FOR_RULE[rule]
-    lr = min(outer.lr, max(STABLE_LR, round(LR_PER_SITE * num_sites, 1)))
-    return rule, replace(outer, lr=lr), ramp_steps
+def defaults_for_new(rule: Rule, num_sites: int) -> MergeDefaults:
+    """What `auto` takes for a new model."""
+    usual = DEFAULTS_FOR_RULE[rule]
+    lr = min(usual.outer.lr, max(STABLE_LR, round(LR_PER_SITE * num_sites, 1)))
+    return usual._replace(outer=replace(usual.outer, lr=lr))
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,9 +136,9 @@ class MergeSettings:
     """How new versions are sent."""
 
     def __post_init__(self) -> None:
-        if self.rule not in OUTER_FOR_RULE:
+        if self.rule not in DEFAULTS_FOR_RULE:
             raise ValueError(
-                f"rule is {self.rule!r}: use one of {', '.join(OUTER_FOR_RULE)}, or 'auto'"
+                f"rule is {self.rule!r}: use one of {', '.join(DEFAULTS_FOR_RULE)}, or 'auto'"
             )
         if self.downlink_codec not in CODECS:
             known = ", ".join(CODECS)

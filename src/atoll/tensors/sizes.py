@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from atoll.core.arithmetic import ceil_div
 from atoll.core.ids import Coding
 from atoll.tensors.settings import CODECS, Codec
 
@@ -50,7 +51,7 @@ def coding_sizes(model_bytes: Callable[[Codec], int]) -> dict[Coding, float]:
 
 def num_blocks(codec: Codec, numel: int) -> int:
     """The number of blocks. The last one may be partial."""
-    return -(-numel // BLOCK_NUMEL[codec])
+    return ceil_div(numel, BLOCK_NUMEL[codec])
 
 
 def num_rooms(room_bytes: int, num_held: int) -> int:

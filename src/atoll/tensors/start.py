@@ -39,12 +39,16 @@ def start_of(
     """The kind of starting model, and the evidence. `varied` names the tensors for which
     `is_varied` is true.
     """
-    if setting != "auto":
-        return "new" if setting == "new" else "trained", "as set in the run file"
-    parameters = [each for each in layout.tensors if each.numel > 1 and not each.is_buffer]
-    norms = [each.name for each in parameters if is_norm(each)]
+    if setting == "new":
+        return "new", "as set in the run file"
+    if setting == "pretrained":
+        return "trained", "as set in the run file"
+    parameters = [tensor for tensor in layout.tensors if tensor.numel > 1 and not tensor.is_buffer]
+    norms = [parameter.name for parameter in parameters if is_norm(parameter)]
     num_frozen = len(layout.frozen_digests)
-    if num_frozen > FROZEN_TIMES * len(parameters) or (num_frozen and not norms):
+    is_mostly_frozen = num_frozen > FROZEN_TIMES * len(parameters)
+    has_frozen_norms = num_frozen > 0 and not norms
+    if is_mostly_frozen or has_frozen_norms:
         return "adapter", f"{num_frozen} of its tensors are frozen"
     if not norms:
         # The settings for trained models are safe for both: with them, a new model does as well as
@@ -69,7 +73,10 @@ def is_norm(tensor: TensorSpec | Piece) -> bool:
 
 def varied_among(tensors: Mapping[str, Tensor]) -> set[str]:
     """The names of the vectors for which `is_varied` is true."""
-    vectors = {name: each for name, each in tensors.items() if each.dim() == 1 and each.numel()}
-    return {
-        name for name, each in vectors.items() if is_varied(*map(float, each.detach().aminmax()))
-    }
+    varied = set()
+    for name, tensor in tensors.items():
+        if tensor.dim() == 1 and tensor.numel():
+            lowest, highest = tensor.detach().aminmax()
+            if is_varied(float(lowest), float(highest)):
+                varied.add(name)
+    return varied

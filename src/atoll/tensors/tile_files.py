@@ -44,7 +44,8 @@ class TileFile:
     @classmethod
     def exact(cls, values: Tensor) -> TileFile:
         """Encode values without loss: in bf16 if they come from a bf16 model, or else in fp32."""
-        is_bf16 = not (np.bitwise_or.reduce(values.view(torch.int32).numpy()) & 0xFFFF)
+        used_bits = np.bitwise_or.reduce(values.view(torch.int32).numpy())
+        is_bf16 = used_bits & 0xFFFF == 0  # bf16 is the upper half of fp32
         return cls.of("bf16" if is_bf16 else "fp32", values)
 
     @classmethod
@@ -52,7 +53,8 @@ class TileFile:
         """A view of a file's bytes. Raises ValueError if they can't be this tile."""
         raw = as_uint8(body)
         codec = codec_in(bytes(byte_view(raw)[:HEADER_BYTES]))
-        if (expected := file_bytes(codec, tile.size)) != len(raw):
+        expected = file_bytes(codec, tile.size)
+        if len(raw) != expected:
             raise ValueError(f"tile {tile.number} in {codec} has {expected} bytes, not {len(raw)}")
         return cls(codec, tile.size, raw)
 
@@ -89,14 +91,16 @@ def codec_in(header: bytes) -> Codec:
 
 
 def packed(tile: Tile, flat: Tensor, is_blank: bool = False) -> Tensor:
-    """A tile's values in a flat fragment, with zeros between its tensors. May be a view. Say
-    `is_blank` if you only need the room, and `unpack_` what you write there.
+    """A tile's values in a flat fragment, with zeros between its tensors. May be a view.
+
+    With `is_blank`, the result isn't filled in. Write to it, and then call `unpack_`.
     """
     if tile.spans[0].numel == tile.size:
         return flat[tile.spans[0].in_fragment]
     values = flat.new_zeros(tile.size)
-    for span in () if is_blank else tile.spans:
-        values[span.in_tile] = flat[span.in_fragment]
+    if not is_blank:
+        for span in tile.spans:
+            values[span.in_tile] = flat[span.in_fragment]
     return values
 
 

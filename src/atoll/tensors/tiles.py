@@ -20,8 +20,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import count, pairwise
+from itertools import pairwise
 
+from atoll.core.arithmetic import ceil_div, round_up
 from atoll.tensors.pieces import FragmentLayout, Piece
 from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
@@ -58,17 +59,21 @@ class TileSpan:
         return slice(self.at, self.at + self.numel)
 
     @property
-    def rows(self) -> tuple[tuple[int, int], int]:
-        """The rows of the tensor that it touches, and how many values of these come before it."""
-        piece = self.piece
-        row_numel = piece.numel // (piece.row_stop - piece.row_start)
-        first, skipped = divmod(piece.row_start * row_numel + self.start - piece.offset, row_numel)
-        return (first, first - (-(skipped + self.numel) // row_numel)), skipped
+    def rows(self) -> slice:
+        """The rows of the tensor that it touches."""
+        first, stop = self.in_tensor.start, self.in_tensor.stop
+        return slice(first // self.piece.row_numel, ceil_div(stop, self.piece.row_numel))
+
+    @property
+    def in_tensor(self) -> slice:
+        """Its place in the flattened tensor."""
+        first = self.piece.row_start * self.piece.row_numel + self.start - self.piece.offset
+        return slice(first, first + self.numel)
 
     @property
     def end(self) -> int:
         """Where the next span begins in the tile, after the zeros."""
-        return self.at + _aligned(self.numel)
+        return self.at + round_up(self.numel, ALIGN)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,26 +123,34 @@ def tiles_of(
     """Cut a fragment into tiles. The largest groups come first, so that mergers which take groups
     in turn get about the same number of values.
     """
+    parameters = [piece for piece in fragment.pieces if not piece.is_buffer]
+    buffers = [piece for piece in fragment.pieces if piece.is_buffer]
+    groups = _groups_of(parameters, tile_numel) + _groups_of(buffers, tile_numel)
+    groups.sort(key=lambda group: -sum(spans[-1].end for spans in group))
+    tiles: list[Tile] = []
+    for number, group in enumerate(groups, first_group):
+        for spans in group:
+            tiles.append(Tile(number=len(tiles), group=number, spans=tuple(spans)))
+    return tuple(tiles)
+
+
+def _groups_of(pieces: Sequence[Piece], tile_numel: int) -> list[list[list[TileSpan]]]:
+    """Groups of tiles, each as a list of its spans."""
     groups: list[list[list[TileSpan]]] = []
-    for is_buffer in (False, True):
-        small: list[TileSpan] = []
-        for piece in (each for each in fragment.pieces if each.is_buffer == is_buffer):
-            if piece.numel > tile_numel:
-                tiles = [[span] for span in _split(piece, tile_numel)]
-                is_matrix = piece.kind != "embedding" and not is_buffer
-                groups += [tiles] if is_matrix else [[each] for each in tiles]
-                continue
-            if not small or small[-1].end + piece.numel > tile_numel:
-                small = []
-                groups.append([small])
-            small.append(TileSpan(piece, piece.offset, piece.numel, small[-1].end if small else 0))
-    groups.sort(key=lambda tiles: -sum(spans[-1].end for spans in tiles))
-    numbers = count()
-    return tuple(
-        Tile(next(numbers), group, tuple(spans))
-        for group, tiles in enumerate(groups, first_group)
-        for spans in tiles
-    )
+    shared: list[TileSpan] = []  # the tile that is being filled with small pieces
+    for piece in pieces:
+        if piece.numel > tile_numel:
+            tiles = [[span] for span in _split(piece, tile_numel)]
+            if piece.kind == "embedding" or piece.is_buffer:  # no rule needs these in one place
+                groups += [[tile] for tile in tiles]
+            else:
+                groups.append(tiles)
+        elif shared and shared[-1].end + piece.numel <= tile_numel:
+            shared.append(TileSpan(piece, piece.offset, piece.numel, at=shared[-1].end))
+        else:
+            shared = [TileSpan(piece, piece.offset, piece.numel)]
+            groups.append([shared])
+    return groups
 
 
 def file_bytes(codec: Codec, size: int) -> int:
@@ -152,13 +165,9 @@ def bytes_of(tiles: Sequence[Tile], codec: Codec) -> int:
 
 def _split(piece: Piece, tile_numel: int) -> list[TileSpan]:
     """Nearly equal spans of whole rows, unless even one row is too large for a tile."""
-    row_numel = piece.numel // (piece.row_stop - piece.row_start)
-    unit = row_numel if row_numel <= tile_numel else ALIGN
-    num_units = -(-piece.numel // unit)
-    num_spans = -(-num_units // (tile_numel // unit))
-    bounds = [min(piece.numel, i * num_units // num_spans * unit) for i in range(num_spans + 1)]
+    unit = piece.row_numel if piece.row_numel <= tile_numel else ALIGN
+    num_units = ceil_div(piece.numel, unit)
+    num_spans = ceil_div(num_units, tile_numel // unit)
+    starts = [number * num_units // num_spans * unit for number in range(num_spans)]
+    bounds = [*starts, piece.numel]
     return [TileSpan(piece, piece.offset + start, stop - start) for start, stop in pairwise(bounds)]
-
-
-def _aligned(numel: int) -> int:
-    return -(-numel // ALIGN) * ALIGN

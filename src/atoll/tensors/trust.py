@@ -52,6 +52,7 @@ from dataclasses import dataclass, field, replace
 from math import fsum, sqrt
 from operator import mul
 from statistics import median_high, median_low
+from typing import NamedTuple
 
 from atoll.core.ids import USUAL, Coding
 from atoll.tensors.settings import OuterSettings
@@ -148,11 +149,19 @@ class Verdict:
     """For the other trusted learners, the cosine between their work and that of the rest."""
 
 
+class _PastMerge(NamedTuple):
+    """A fragment's size, the usual strength in its last merge, and each learner's after capping."""
+
+    numel: int
+    usual: float
+    sizes: dict[str, float]
+
+
 class WorkHistory:
     """How strong the work was in each fragment's last merge. All fragments share one of these."""
 
     def __init__(self) -> None:
-        self._merges: dict[int, tuple[int, float, dict[str, float]]] = {}
+        self._merges: dict[int, _PastMerge] = {}
         self._agreements: dict[str, list[float]] = {}
 
     def lately(self, guest: str, agreement: float) -> float:
@@ -166,17 +175,18 @@ class WorkHistory:
     def keep(self, fragment: int, numel: int, usual: float, sizes: dict[str, float]) -> None:
         """Remember a merge's usual strength, and each learner's strength after capping."""
         if usual < ABSURD:  # a new dict, because other merges may be reading this one
-            self._merges = {**self._merges, fragment: (numel, usual, sizes)}
+            self._merges = {**self._merges, fragment: _PastMerge(numel, usual, sizes)}
 
     def typical(self, numel: int) -> float:
         """The usual strength in the whole model, for a fragment of this size."""
         merges = self._merges.values()
-        whole, known = fsum(usual**2 for _, usual, _ in merges), sum(n for n, _, _ in merges)
-        return (whole / known * numel) ** 0.5 if known else 0.0
+        squares = fsum(merge.usual**2 for merge in merges)
+        known_numel = sum(merge.numel for merge in merges)
+        return (squares / known_numel * numel) ** 0.5 if known_numel else 0.0
 
     def shortfall(self, learner: str, fragment: int) -> float:
         """How much less than usual a learner changed the other fragments, as a sum of squares."""
-        others = [merge for each, merge in self._merges.items() if each != fragment]
+        others = [merge for number, merge in self._merges.items() if number != fragment]
         shortfall = fsum(usual**2 - sizes.get(learner, usual) ** 2 for _, usual, sizes in others)
         return max(0.0, shortfall)
 
@@ -192,20 +202,25 @@ def judge(
     """Decide how much of each contribution to merge, and note this merge in `history`. `outer` has
     the settings for this version.
     """
-    rows = {each.name: row for row, each in enumerate(claims)}
-    trusted = [each for each in claims if not each.is_guest]
+    rows = {claim.name: row for row, claim in enumerate(claims)}
+    trusted = [claim for claim in claims if not claim.is_guest]
     kept, outliers = _judge_trusted(fragment, numel, trusted, rows, sums, history, outer)
-    total = fsum(each.weight for each in kept)
-    ours = {rows[each.name]: each.weight / total * each.scale for each in kept}
+    kept_weight = fsum(claim.weight for claim in kept)
+    trusted_shares = {rows[claim.name]: claim.weight / kept_weight * claim.scale for claim in kept}
+    coefficients = [trusted_shares.get(row, 0.0) for row in range(len(claims))]
     # Buffers may change by any factor, so they can't be judged. Guests have no say in them.
-    buffers = tuple(ours.get(row, 0.0) for row in range(len(claims)))
-    parameters, whole, given = list(buffers), fsum(each.weight for each in claims), 0.0
-    buffers = tuple(each / max(1.0, fsum(parameters)) for each in parameters)  # they are a mean
-    guests = [each for each in claims if each.is_guest]
+    divisor = max(1.0, fsum(coefficients))  # they are a mean, so they never add up to more than 1
+    buffers = tuple(coefficient / divisor for coefficient in coefficients)
+
+    all_weight = fsum(claim.weight for claim in claims)
+    given_way = 0.0  # the share of the trusted work's strength that the guests add
+    guests = [claim for claim in claims if claim.is_guest]
     # If the trusted learners changed nothing, there is nothing to compare with.
-    ours = {row: share for row, share in ours.items() if share * sums.squares[row]}
-    if guests and ours:
-        standard = _Standard(ours, sums, [FIDELITY[claim.coding] for claim in claims])
+    trusted_shares = {
+        row: share for row, share in trusted_shares.items() if share * sums.squares[row]
+    }
+    if guests and trusted_shares:
+        standard = _Standard(trusted_shares, sums, [FIDELITY[claim.coding] for claim in claims])
         for guest in guests:
             row = rows[guest.name]
             agreement = standard.agreement(row)
@@ -213,26 +228,26 @@ def judge(
             if lately < MIN_AGREEMENT:
                 outliers += (guest.name,)
             elif agreement > 0:
-                share = guest.weight / whole * min(1.0, agreement, lately)
+                share = guest.weight / all_weight * min(1.0, agreement, lately)
                 strength = sqrt(sums.squares[row]) / standard.strength
                 peak = sums.peaks[row] / (PEAK_ROOM * standard.peak)
-                parameters[row] = share * min(guest.scale, 1 / max(strength, peak))
-                given += parameters[row] * strength
-    for row in ours:
-        parameters[row] *= 1 - given
-    cosines = _cosines([each for each in kept if each.name not in outliers], rows, sums)
-    return Verdict(tuple(parameters), buffers, outliers, cosines)
+                coefficients[row] = share * min(guest.scale, 1 / max(strength, peak))
+                given_way += coefficients[row] * strength
+    for row in trusted_shares:
+        coefficients[row] *= 1 - given_way
+    cosines = _cosines([claim for claim in kept if claim.name not in outliers], rows, sums)
+    return Verdict(tuple(coefficients), buffers, outliers, cosines)
 
 
 def _cosines(
     claims: Sequence[Claim], rows: dict[str, int], sums: Sums
 ) -> tuple[tuple[str, float], ...]:
     """For `Verdict.cosines`. Everybody's work counts the same here, whatever its strength."""
-    found = {each.learner: rows[each.name] for each in claims}
+    found = {claim.learner: rows[claim.name] for claim in claims}
     found = {name: row for name, row in found.items() if 0 < sums.products[row][row] < ABSURD**2}
     if len(found) < 2:
         return ()
-    products = [[sums.products[a][b] for b in found.values()] for a in found.values()]
+    products = [[sums.products[row][column] for column in found.values()] for row in found.values()]
     strengths = [sqrt(sums.products[row][row]) for row in found.values()]
     return tuple(zip(found, _agreements(products, strengths, min(strengths)), strict=True))
 
@@ -260,8 +275,8 @@ class _Standard:
     def _cosine(self, row: int) -> float:
         """The weighted mean of the cosines between this work and each other trusted one."""
         norms, products = self._norms, self._sums.products[row]
-        others = {each: share for each, share in self._shares.items() if each != row}
-        along = fsum(share * products[each] / norms[each] for each, share in others.items())
+        others = {other: share for other, share in self._shares.items() if other != row}
+        along = fsum(share * products[other] / norms[other] for other, share in others.items())
         return along / fsum(others.values()) / norms[row]
 
 
@@ -278,54 +293,58 @@ def _judge_trusted(
     if not claims:
         return [], ()
     typical = history.typical(numel)
-    sizes = {each.learner: sums.squares[rows[each.name]] ** 0.5 for each in claims}
+    sizes = {claim.learner: sums.squares[rows[claim.name]] ** 0.5 for claim in claims}
     outliers = _far_too_strong(claims, sizes, sums, typical)  # rule 1
-    kept = [each for each in claims if each.name not in outliers]
+    kept = [claim for claim in claims if claim.name not in outliers]
     if not kept:
         # Scale it to the strength of earlier merges. Noise then cancels out over many merges, while
         # real work adds up.
         before = (1 - outer.momentum**2) * sums.momentum_squares**0.5
         scale = before / sizes[claims[0].learner]
-        return [replace(claims[0], scale=scale)] if scale else [], outliers
+        scaled = [replace(claims[0], scale=scale)] if scale else []
+        return scaled, outliers
 
-    usual_weight = median_low([each.weight for each in kept])
-    sizes = {each.learner: sizes[each.learner] for each in kept}
+    usual_weight = median_low([claim.weight for claim in kept])
+    sizes = {claim.learner: sizes[claim.learner] for claim in kept}
 
     # Rule 2. Idle work is only suspicious if it claims many tokens.
     least = IDLE * median_high(sizes.values())  # with two, use the stronger
-    idle = [each for each in kept if sizes[each.learner] < least]
-    outliers += tuple(each.name for each in idle if each.weight > BOLD * usual_weight)
-    kept = [each for each in kept if each not in idle]
-    strengths = [sizes[each.learner] for each in kept]
+    idle = [claim for claim in kept if sizes[claim.learner] < least]
+    outliers += tuple(claim.name for claim in idle if claim.weight > BOLD * usual_weight)
+    kept = [claim for claim in kept if claim not in idle]
+    strengths = [sizes[claim.learner] for claim in kept]
     usual = median_low(strengths)
     if not (usual or typical):
         history.keep(fragment, numel, usual, sizes)
         return kept, outliers
 
-    are_enough, agreements = len(kept) >= MIN_LEARNERS, [0.0] * len(kept)
+    are_enough = len(kept) >= MIN_LEARNERS
+    agreements = [0.0] * len(kept)
     if are_enough:
-        products = [[sums.products[rows[a.name]][rows[b.name]] for b in kept] for a in kept]
+        products = [
+            [sums.products[rows[one.name]][rows[other.name]] for other in kept] for one in kept
+        ]
         agreements = _agreements(products, strengths, usual)
-    usual_agreement, found = median_low(agreements), []
+    usual_agreement, accepted = median_low(agreements), []
     noise = NOISE * median_low([FIDELITY[claim.coding] for claim in kept]) ** 2
-    for each, size, agreement in zip(kept, strengths, agreements, strict=True):
+    for claim, size, agreement in zip(kept, strengths, agreements, strict=True):
         is_against = usual_agreement > noise and agreement < -AGAINST * usual_agreement
-        if is_against and not each.has_share:  # rule 3
-            outliers += (each.name,)
+        if is_against and not claim.has_share:  # rule 3
+            outliers += (claim.name,)
             continue
-        is_bold = each.weight > BOLD * usual_weight
+        is_bold = claim.weight > BOLD * usual_weight
         if usual_agreement > noise and is_bold and agreement < usual_agreement / 2:  # rule 4
-            outliers += (each.name,)
-            each = replace(each, weight=usual_weight)
+            outliers += (claim.name,)
+            claim = replace(claim, weight=usual_weight)
         earned = usual * (1 + ROOM * max(0.0, agreement)) if are_enough else size  # rule 5
-        shortfall = history.shortfall(each.learner, fragment)
+        shortfall = history.shortfall(claim.learner, fragment)
         limit = max((max(usual, typical) ** 2 + shortfall) ** 0.5, earned)
-        sizes[each.learner] = min(size, limit)
-        strength = size * min(1.0, each.scale) if each.has_share else size
-        scale = each.scale * limit / strength if strength > limit else each.scale
-        found.append(replace(each, scale=scale))
+        sizes[claim.learner] = min(size, limit)
+        strength = size * min(1.0, claim.scale) if claim.has_share else size
+        scale = claim.scale * limit / strength if strength > limit else claim.scale
+        accepted.append(replace(claim, scale=scale))
     history.keep(fragment, numel, usual, sizes)
-    return found, outliers
+    return accepted, outliers
 
 
 def _agreements(products: list[list[float]], strengths: list[float], usual: float) -> list[float]:
@@ -350,10 +369,10 @@ def _far_too_strong(
     """Contributions that break rule 1: they are much stronger than the others and than earlier
     merges, and are also large relative to the parameters.
     """
-    found = {each.name: sizes[each.learner] / max(1.0, each.rounds) for each in claims}
-    usual = max(typical, median_low(found.values()) if len(found) > 1 else 0.0)
-    before, room = sums.momentum_squares**0.5, USUAL_SHARE * sums.parameter_squares**0.5
-    if not usual and not before:
+    per_round = {claim.name: sizes[claim.learner] / max(1.0, claim.rounds) for claim in claims}
+    usual = max(typical, median_low(per_round.values()) if len(per_round) > 1 else 0.0)
+    of_momentum, least = sums.momentum_squares**0.5, USUAL_SHARE * sums.parameter_squares**0.5
+    if not usual and not of_momentum:
         return ()  # the first merge: there is nothing to compare with
-    limit = min(OUTLIER * max(usual, before, room), ABSURD)
-    return tuple(name for name, size in found.items() if size > limit)
+    limit = min(OUTLIER * max(usual, of_momentum, least), ABSURD)
+    return tuple(name for name, size in per_round.items() if size > limit)

@@ -24,7 +24,7 @@ from atoll.store import DiskFailed, StoreError
 from atoll.store.interface import ANY, Body
 from atoll.store.log.chain import (
     ALL,
-    STEP,
+    INCREMENT,
     Chain,
     Saved,
     Stored,
@@ -100,7 +100,7 @@ class Run:
         """Merge, but don't commit."""
         uploads = [self.upload(files_of(TILES, "int8", each))[0] for each in works]
         parts = tuple(Ingredient(each, 1 / len(works), 1 / len(works), False) for each in uploads)
-        name = name or version_name(0, self.chain.version + 1, 1, next(self.numbers), STEP)
+        name = name or version_name(0, self.chain.version + 1, 1, next(self.numbers), INCREMENT)
         order = MergeOrder(0, name, self.chain, parts, self.settings)
         saved = sum((each.merge(order) for each in self.mergers), Saved())
         return saved.stored(name, len(self.mergers), self.chain.newest)

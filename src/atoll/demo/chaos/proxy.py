@@ -31,6 +31,8 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
+from atoll.core.arithmetic import ceil_div
+
 CHUNK_BYTES = 128 << 10
 PACKET_BYTES = 1460
 TURN_S = 0.02
@@ -89,7 +91,7 @@ class Direction:
             self._free_at_s = max(self._free_at_s, now_s - CREDIT_S) + took_s
             wait_s += max(0.0, self._free_at_s - now_s)
         if shape.loss > 0:
-            packets = -(-num_bytes // PACKET_BYTES)
+            packets = ceil_div(num_bytes, PACKET_BYTES)
             lost = sum(self._dice.random() < shape.loss for _ in range(packets))
             wait_s += lost * RESEND_S
         return wait_s

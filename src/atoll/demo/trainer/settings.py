@@ -15,6 +15,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
+from atoll.core.arithmetic import ceil_div
 from atoll.core.settings import INTERNAL, SettingsError
 from atoll.runs.run_file import table_of
 from atoll.syncer.settings import from_table
@@ -170,7 +171,7 @@ class TrainSettings:
     @property
     def num_steps(self) -> int:
         """How many steps the budget takes."""
-        return -(-self.budget_tokens // self.step_tokens)
+        return ceil_div(self.budget_tokens, self.step_tokens)
 
 
 def train_settings_from(table: Mapping[str, Any]) -> TrainSettings:

@@ -46,7 +46,7 @@ USE_BUCKET = 'keep the run in a bucket, with --at s3://NAME or [launch] at = "s3
 class Engine(ABC):
     """One place, and one run's parts there. Methods raise EngineError."""
 
-    look_s: ClassVar[float] = 3.0
+    poll_s: ClassVar[float] = 3.0
     """The least time between two calls of `look`, so that we don't burden a shared cluster."""
     is_always_paid: ClassVar[bool] = False
     """Whether its machines cost money even while no part runs on them."""

@@ -36,7 +36,7 @@ TAIL_BYTES = 1000
 class Here(Engine):
     """See `Engine`."""
 
-    look_s = 0.0
+    poll_s = 0.0
     is_always_paid = True
     loses_files = False
 

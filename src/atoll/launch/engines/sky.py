@@ -39,7 +39,7 @@ _COLOUR = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 class Sky(Engine):
     """See `Engine`."""
 
-    look_s = 15.0
+    poll_s = 15.0
     keys = ("image", "options")
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -146,7 +146,7 @@ class Sky(Engine):
                 raise EngineError(f"job {job['job_id']} is still there: see `sky jobs queue`")
             if job["status"] != "CANCELLING":
                 self._sky("jobs", "cancel", "--yes", str(job["job_id"]))
-            time.sleep(self.look_s / 3)
+            time.sleep(self.poll_s / 3)
 
     def remove(self, name: str) -> None:
         """SkyPilot removes a job's machines and files when the job ends."""

@@ -27,6 +27,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from atoll.core.arithmetic import ceil_div, round_up
 from atoll.learner.island.devices import HOST
 from atoll.tensors.describe import is_sharded
 from atoll.tensors.layout import Layout
@@ -163,10 +164,10 @@ class Division:
         found: list[list[Slice]] = [[] for _ in tiles]
         dealt = Counter[Team]()
         for number, span, start, stop, team in held:
-            each, at = -(-totals[team] // len(team)), start
+            each, at = ceil_div(totals[team], len(team)), start
             while at < stop:
                 turn, has = divmod(dealt[team], each)
-                numel = min(stop - at, -(-(each - has) // ALIGN) * ALIGN)
+                numel = min(stop - at, round_up(each - has, ALIGN))
                 found[number].append(Slice(span, at, at + numel, team[turn], team))
                 at, dealt[team] = at + numel, dealt[team] + numel
         return found

@@ -410,4 +410,4 @@ def _files_of(job: Job | NewLease, portions: Sequence[Sequence[Portion]]) -> lis
         return []
     cut, tiles = job.accepted.files.result() if job.accepted else None, job.update.tiles
     numbers = (portion.tile.number for portion in portions[job.fragment])
-    return [(cut[n] if cut else None, tiles[n].full, *tiles[n].steps) for n in numbers]
+    return [(cut[n] if cut else None, tiles[n].full, *tiles[n].increments) for n in numbers]

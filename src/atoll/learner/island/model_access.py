@@ -23,6 +23,7 @@ from typing import NamedTuple
 import torch
 from torch import Event, Tensor
 
+from atoll.core.arithmetic import round_up
 from atoll.learner.island.devices import HOST, on_stream, side_stream, training_stream
 from atoll.learner.island.division import Division, Slice
 from atoll.learner.island.ranks import Alone, Ranks
@@ -160,7 +161,7 @@ class ModelAccess:
 
     def _offsets(self, fragment: int) -> list[int]:
         sizes = (each.numel * self.dtypes[each.name].itemsize for each in self.slices[fragment])
-        return [0, *accumulate(-(-size // 16) * 16 for size in sizes)]
+        return [0, *accumulate(round_up(size, 16) for size in sizes)]
 
     # ------------------------------------------------------------ in the training thread
 

@@ -28,6 +28,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from atoll.core.arithmetic import round_up
 from atoll.learner.island.devices import HOST
 from atoll.learner.island.division import Placed, Portion, Slice
 from atoll.tensors.codecs import decode_range, encode_range
@@ -220,7 +221,7 @@ def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
     for each in portion.placed:
         dtype = dtypes[each.slice.name]
         for start, stop in _bounds(each):
-            end = -(-stop // ALIGN) * ALIGN
+            end = round_up(stop, ALIGN)
             last = windows[-1] if windows else None
             if last is None or last.dtype != dtype or end - last.at.start > WINDOW_NUMEL:
                 windows.append(_Window(slice(start // ALIGN * ALIGN, end), dtype, []))

@@ -1,8 +1,8 @@
-"""Which files make up a fragment's version: a full copy, and the steps since then.
+"""Which files make up a fragment's version: a full copy, and the increments since then.
 
     f/03/00000016-0002-000028.all.0005      tile 5 of fragment 3: all its values in version 16
     f/03/00000017-0002-000031.step.0005     its change from version 16 to 17
-    f/03/00000017-0002-000031.step.spare0   restores any one of merger 0's tiles of that step
+    f/03/00000017-0002-000031.step.spare0   restores any one of merger 0's tiles of that increment
 
 `0002-000031` is attempt 31 of the run's second owner. A syncer may die before its log entry is
 written, and the next one may merge that version again, so only the log says which files count. It
@@ -21,14 +21,14 @@ from msgspec.structs import replace
 from atoll.protocol.constants import KEPT_INCREMENTS
 
 VERSIONS = "f"
-STEP, ALL = "step", "all"
+INCREMENT, ALL = "step", "all"
 FOLDED, ROUNDED = "folded", "rounded"
-FEW_STEPS = 2
-"""A reader that is at most this far behind always reads the steps, and never a full copy."""
+FEW_INCREMENTS = 2
+"""A reader that is at most this far behind always reads the increments, and never a full copy."""
 
 
 class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The files of one version: a full copy or a step. Their names begin with `name`."""
+    """The files of one version: a full copy or an increment. Their names begin with `name`."""
 
     name: str
     digest: str
@@ -76,75 +76,92 @@ class Saved(msgspec.Struct, frozen=True):
         )
 
     def stored(self, name: str, num_mergers: int, before: Stored | None = None) -> Stored:
-        """The whole version. `before` is the version that a step follows, or the one whose values a
-        full copy has; None for version 0.
+        """The whole version. `before` is the version that an increment follows, or the one whose
+        values a full copy has; None for version 0.
         """
         tiles = tuple(self.tiles[number] for number in range(len(self.tiles)))
-        digest = version_digest(before.digest if before else "", tiles)
-        if before is not None and name.endswith(ALL):
+        if before is None:
+            digest = version_digest("", tiles)
+        elif name.endswith(ALL):  # the same values, in another form
             digest = before.digest
-        varied = () if before else tuple(sorted({*self.varied}))
-        sizes = (num_mergers, self.num_bytes, fsum(self.squares))
-        return Stored(name, digest, tiles, *sizes, self.checksum, varied)
+        else:
+            digest = version_digest(before.digest, tiles)
+        return Stored(
+            name=name,
+            digest=digest,
+            tiles=tiles,
+            num_spares=num_mergers,
+            num_bytes=self.num_bytes,
+            squares=fsum(self.squares),
+            checksum=self.checksum,
+            varied=tuple(sorted(set(self.varied))) if before is None else (),
+        )
 
 
 class Chain(msgspec.Struct, frozen=True):
-    """A fragment's newest full copy, and the steps up to its newest version.
+    """A fragment's newest full copy, and the increments up to its newest version.
 
-    `steps` may begin before the full copy. Learners use these to catch up, and mergers to rebuild
-    their state.
+    `increments` may begin before the full copy. Learners use these to catch up, and mergers to
+    rebuild their state.
     """
 
     full: Stored
-    steps: tuple[Stored, ...] = ()
+    increments: tuple[Stored, ...] = msgspec.field(default=(), name="steps")  # as in version 0.3
 
     @property
     def newest(self) -> Stored:
-        return self.steps[-1] if self.steps else self.full
+        return self.increments[-1] if self.increments else self.full
 
     @property
     def version(self) -> int:
         return self.newest.version
 
     def after(self, version: int) -> tuple[Stored, ...] | None:
-        """The steps from this version to the newest; None if they are gone, or it doesn't exist."""
-        num_steps = self.version - version
-        if not 0 <= num_steps <= len(self.steps):
+        """The increments from this version to the newest; None if not all of them exist."""
+        num_increments = self.version - version
+        if not 0 <= num_increments <= len(self.increments):
             return None
-        return self.steps[len(self.steps) - num_steps :]
+        return self.increments[len(self.increments) - num_increments :]
 
     @property
     def needed(self) -> tuple[Stored, ...]:
-        """What the newest values are made of: the full copy, and the steps after it."""
-        if (steps := self.after(self.full.version)) is None:
-            raise ValueError(f"the steps after version {self.full.version} aren't listed")
-        return (self.full, *steps)
+        """What the newest values are made of: the full copy, and the increments after it."""
+        increments = self.after(self.full.version)
+        if increments is None:
+            raise ValueError(f"the increments after version {self.full.version} aren't listed")
+        return (self.full, *increments)
 
     def until(self, version: int) -> Chain:
         """This chain as it was at a version, which mustn't be older than the full copy."""
-        return Chain(self.full, tuple(each for each in self.steps if each.version <= version))
+        return Chain(
+            self.full,
+            tuple(increment for increment in self.increments if increment.version <= version),
+        )
 
     def for_reader(self, base: int) -> Chain:
         """Without what a reader with version `base` (-1: none) doesn't need, because a small
-        model's chain can be larger than its steps.
+        model's chain can be larger than its increments.
         """
-        steps = self.after(max(0, base))  # a reader's own weights may be version 0
-        if steps is None or len(steps) > FEW_STEPS:  # it may read the full copy
-            steps = max(steps or (), self.needed[1:], key=len)
-        return Chain(replace(self.full, varied=()), steps or self.steps[-1:])
+        increments = self.after(max(0, base))  # a reader's own weights may be version 0
+        if increments is None or len(increments) > FEW_INCREMENTS:  # it may read the full copy
+            increments = max(increments or (), self.needed[1:], key=len)
+        return Chain(replace(self.full, varied=()), increments or self.increments[-1:])
 
     def folded(self, full: Stored) -> Chain:
         """With a newer full copy of a version that this chain already has."""
         if not self.full.version < full.version <= self.version:
             return self  # a rollback came in between, or this copy is known
-        num_cheaper = full.num_bytes // self.newest.num_bytes  # than the full copy, to catch up
+        # A late reader prefers increments, as long as they are smaller than the full copy.
+        num_cheaper = full.num_bytes // self.newest.num_bytes
         num_kept = max(KEPT_INCREMENTS, num_cheaper, self.version - full.version)
-        return Chain(full, self.steps[-num_kept:])
+        return Chain(full, self.increments[-num_kept:])
 
 
 def extended(chain: Chain | None, new: Stored) -> Chain:
     """A chain with its next version. A full one, after a rollback, starts it again."""
-    return Chain(new) if chain is None or new.is_full else Chain(chain.full, (*chain.steps, new))
+    if chain is None or new.is_full:
+        return Chain(new)
+    return Chain(chain.full, (*chain.increments, new))
 
 
 def version_name(fragment: int, version: int, epoch: int, attempt: int, form: str) -> str:
@@ -169,7 +186,7 @@ def spare_name(name: str, merger: int) -> str:
 
 
 def folded_name(name: str, tile: int, in_bf16: bool = False) -> str:
-    """All values of a tile after this step. A merger computes this file when it is asked for it."""
+    """All values of a tile after this increment. A merger computes this file on request."""
     return f"{name}.{ROUNDED if in_bf16 else FOLDED}{tile:04d}"
 
 

@@ -70,7 +70,7 @@ class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
 
 
 class Folded(msgspec.Struct, frozen=True, tag="folded"):
-    """A snapshot has made a full copy of a version, so readers can skip the steps before it."""
+    """A snapshot has made a full copy of a version, so readers can skip earlier increments."""
 
     stored: Stored
 
@@ -156,9 +156,11 @@ def seal(value: msgspec.Struct) -> tuple[str, bytes]:
 
 def unseal(name: str, body: bytes) -> tuple[str, bytes]:
     """The digest and the JSON in a file. Raises LogDamaged or OtherVersion."""
-    digest, text = body[:DIGEST_LENGTH].decode("ascii", "replace"), body[DIGEST_LENGTH + 1 : -1]
+    digest = body[:DIGEST_LENGTH].decode("ascii", "replace")
+    text = body[DIGEST_LENGTH + 1 : -1]  # each of the two ends with a newline
     if hashlib.sha256(text).hexdigest() != digest or len(body) != DIGEST_LENGTH + len(text) + 2:
         raise LogDamaged(name, "its content doesn't match its digest")
-    if refused := other_format(msgspec.json.decode(text, type=Formatted).format):
+    refused = other_format(msgspec.json.decode(text, type=Formatted).format)
+    if refused:
         raise OtherVersion(name, refused)
     return digest, text

@@ -141,11 +141,13 @@ def _read(blobs: Blobs) -> Recovered:
         raise
     if not entries and snapshot is None:
         raise damage or RunNotFound("there is no run here")
-    notes = () if damage is None else (f"{damage.what}; using an older one and the log instead",)
+    notes = []
+    if damage is not None:
+        notes.append(f"{damage.what}; using an older one and the log instead")
     if not entries and not blobs.names(LOG):  # retention never deletes the first entry
         lost = "Later merges and revocations are lost, and running learners must be restarted"
-        notes = (*notes, f"the log is missing; continuing from snapshot {end.number}. {lost}")
-    return Recovered(snapshot, entries, end, owners, notes)
+        notes.append(f"the log is missing; continuing from snapshot {end.number}. {lost}")
+    return Recovered(snapshot, entries, end, owners, tuple(notes))
 
 
 def _read_further(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
@@ -199,7 +201,7 @@ def is_being_written(blobs: Blobs, within_s: float) -> bool:
     while blobs.get(entry_name(last + 1)) is None:
         if not last or time.monotonic() > until_s:
             return False
-        time.sleep(blobs.look_s)
+        time.sleep(blobs.poll_s)
     if not blobs.names(LOG, after=entry_name(last)):
         raise LateListing
     return True

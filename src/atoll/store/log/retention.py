@@ -4,9 +4,9 @@ A restart reads the newest snapshot, or the one before it if that is damaged. Th
 `.step` files are therefore kept from the older of the two onwards. Older snapshots are deleted,
 except for some that the user can roll back to. These don't need the log.
 
-Among them are the last two with a full copy of the model. A snapshot without one only lists
-earlier files, and nobody has read those. If one is damaged, no more full copies can be made, and
-the last two are the only way back.
+Among them are the last two with a full copy of the model. A snapshot without a full copy only
+lists earlier files, which nobody has read. If such a file is damaged, no more full copies can be
+made, and the last two are the only way back.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ from atoll.tensors.sizes import DISK_SHARE
 KEEP_LAST = 2
 """How many of the newest snapshots to keep, along with the log from the oldest of them onwards."""
 FOLD_AT = 2
-"""A fragment gets a new full copy once its steps are this many times as large: after 15 rounds in
-int4. Adding them up for one late site then costs the mergers more than writing the copy. From a
-bucket the site downloads them instead, so there it pays as soon as they are larger."""
+"""A fragment gets a new full copy once its increments are this many times as large: after 15 rounds
+in int4. Adding them up for one late site then costs the mergers more than writing the copy. From a
+bucket the site downloads them instead, so there it pays as soon as they are larger.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,22 +45,27 @@ class Retention:
 
     def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
         """Why a snapshot is kept. Empty if it isn't. `among` lists all snapshots, oldest first."""
-        why = f"the first after {kept.mark} of the budget" if kept.mark else ""
-        if kept in among[-KEEP_LAST:]:
-            why = why or "among the newest"
-        if kept in [each for each in among if each.is_full][-KEEP_LAST:]:
-            why = why or "among the newest full copies"
-        return f"{why}; undone by a rollback" if why and kept.is_undone else why
+        with_full_copy = [other for other in among if other.is_full]
+        if kept.mark:
+            why = f"the first after {kept.mark} of the budget"
+        elif kept in among[-KEEP_LAST:]:
+            why = "among the newest"
+        elif kept in with_full_copy[-KEEP_LAST:]:
+            why = "among the newest full copies"
+        else:
+            return ""
+        return f"{why}; undone by a rollback" if kept.is_undone else why
 
     def kept(self, snapshots: Sequence[Kept]) -> tuple[Kept, ...]:
         """Which of these snapshots to keep, oldest first."""
-        return tuple(each for each in snapshots if self.reason(each, snapshots))
+        return tuple(snapshot for snapshot in snapshots if self.reason(snapshot, snapshots))
 
     def mark(self, spent_before: int, spent: int) -> str:
         """The budget milestone just passed, such as "25%", if it calls for a permanent snapshot."""
         if not self.budget:  # the run's length isn't known yet
             return ""
-        before, now = (self.num_permanent * each // self.budget for each in (spent_before, spent))
+        before = self.num_permanent * spent_before // self.budget
+        now = self.num_permanent * spent // self.budget
         return f"{now / self.num_permanent:.0%}" if now > before else ""
 
 
@@ -72,20 +78,24 @@ def beyond_share(
     """
     needed, sizes = _file_sizes(chains), dict[str, int]()
     totals: dict[Kept, int] = {}  # the bytes of each snapshot together with all better ones
-    marked = [each for each in kept if each.mark]
-    for permanent in sorted(marked, key=lambda each: (each.is_undone, -each.entry)):
+    marked = [candidate for candidate in kept if candidate.mark]
+    for permanent in sorted(marked, key=lambda candidate: (candidate.is_undone, -candidate.entry)):
         with suppress(StoreError):  # that mustn't prevent a new snapshot
             snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
-            sizes |= _file_sizes(snapshot.chains) if snapshot else {}
+            if snapshot is not None:
+                sizes |= _file_sizes(snapshot.chains)
         totals[permanent] = sum(size for name, size in sizes.items() if name not in needed)
     allowed_bytes = DISK_SHARE * (free_bytes + max(totals.values(), default=0))
-    return [each for each in kept if totals.get(each, 0) > allowed_bytes]
+    return [candidate for candidate in kept if totals.get(candidate, 0) > allowed_bytes]
 
 
 def _file_sizes(chains: Mapping[int, Chain]) -> dict[str, int]:
     """The bytes of each version that the chains need. A spare is about as large as a tile."""
     versions = [stored for chain in chains.values() for stored in chain.needed]
-    return {each.name: each.num_bytes * len(each.files) // len(each.tiles) for each in versions}
+    return {
+        version.name: version.num_bytes * len(version.files) // len(version.tiles)
+        for version in versions
+    }
 
 
 def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
@@ -95,7 +105,7 @@ def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
     snapshot is older than the new owner's, so it only deletes what the new owner doesn't need
     either.
     """
-    stays = {snapshot_name(each.entry) for each in newest.kept}
+    stays = {snapshot_name(kept.entry) for kept in newest.kept}
     old = [name for name in blobs.names(SNAPSHOTS) if number_in(name) < newest.entry]
     unneeded = [name for name in old if name not in stays]
     oldest = _oldest_to_recover_from(blobs, newest)
@@ -122,10 +132,12 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
     for kept in newest.kept:
         with suppress(LogDamaged):  # nobody can use that snapshot anyway
             snapshot = read_snapshot(blobs, snapshot_name(kept.entry))
-            for chain in snapshot.chains.values() if snapshot else ():
-                used |= {each.name for each in chain.needed}
+            if snapshot is not None:
+                used |= {
+                    stored.name for chain in snapshot.chains.values() for stored in chain.needed
+                }
     for chain in (*newest.chains.values(), *oldest.chains.values()):
-        used |= {each.name for each in (chain.full, *chain.steps)}
+        used |= {stored.name for stored in (chain.full, *chain.increments)}
     since = {fragment: chain.version for fragment, chain in oldest.chains.items()}
     found = []
     for name in blobs.names(VERSIONS):
@@ -147,8 +159,9 @@ def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
     a restart needs them, but not their model.
     """
     # The last full copy is the way back after damage, and later snapshots need its files anyway.
-    spared = [newest.kept[-1], *[each for each in newest.kept if each.is_full][-1:]]
-    kept = tuple(each for each in newest.kept if each.mark or each in spared)
+    with_full_copy = [candidate for candidate in newest.kept if candidate.is_full]
+    spared = [newest.kept[-1], *with_full_copy[-1:]]
+    kept = tuple(candidate for candidate in newest.kept if candidate.mark or candidate in spared)
     newest = msgspec.structs.replace(newest, kept=kept)
     blobs.delete(_old_versions(blobs, newest, newest))
     return newest

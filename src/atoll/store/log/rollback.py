@@ -62,11 +62,14 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
 
     try:
         for fragment, old in snapshot.chains.items():
-            tiles, following = found.layout.tiles[fragment], found.chains[fragment].version + 1
+            tiles = found.layout.tiles[fragment]
+            following = found.chains[fragment].version + 1
             name = version_name(fragment, following, writer.epoch, 0, ALL)
-            written += files_of(name, len(tiles), 1)
+            written += files_of(name, len(tiles), num_spares=1)
             read = partial(values_of, TileReader(blobs.get, tiles), old)
-            stored = write_full(blobs, name, tiles, read).stored(name, 1, old.newest)
+            stored = write_full(blobs, name, tiles, read).stored(
+                name, num_mergers=1, before=old.newest
+            )
             state = then.fragments[fragment]
             merge = Merge(
                 fragment,

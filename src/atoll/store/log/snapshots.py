@@ -50,7 +50,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     """Stored here because version 0, which determined it, may have been deleted by now."""
     layout: dict[str, Any]
     chains: dict[int, Chain]
-    """Each fragment's files. The mergers' state isn't stored: they rebuild it from the steps."""
+    """Each fragment's files. The mergers' state isn't stored: they rebuild it from increments."""
     core: bytes
     kept: tuple[Kept, ...]
     """The snapshots that are kept, oldest first. The last is this one."""

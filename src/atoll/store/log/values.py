@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from math import fsum
 
@@ -24,7 +23,7 @@ from atoll.store import DiskFailed, StoreError
 from atoll.store.interface import Blobs, Body
 from atoll.store.log import TileDamaged
 from atoll.store.log.chain import (
-    FEW_STEPS,
+    FEW_INCREMENTS,
     Chain,
     Saved,
     Stored,
@@ -43,13 +42,13 @@ from atoll.tensors.start import is_varied
 from atoll.tensors.tile_files import TileFile, checksum, codec_in
 from atoll.tensors.tiles import HEADER_BYTES, Tile, bytes_of, file_bytes
 
-Kept = dict[int, tuple[Version, TileUpdate]]
+Arrivals = dict[int, tuple[Version, TileUpdate]]
 """The tiles of a download that have arrived, each with the version that it leads to."""
 Get = Callable[[str, int], Body | None]
 """Reads a file of at most this many bytes, like `Blobs.get`."""
 
-STEPS_AT_ONCE = 8
-"""How many steps are added in one pass over a tile. In int4 they are as large as its values."""
+INCREMENTS_AT_ONCE = 8
+"""How many increments to add in one pass over a tile. In int4 they are as large as its values."""
 
 log = logging.getLogger("atoll.store")
 
@@ -82,35 +81,45 @@ class TileReader:
 
     def _restored(self, stored: Stored, tile: Tile) -> Body | None:
         merger, spare = tile.owner(stored.num_spares), Spare()
-        others = [e for e in self.tiles if e.owner(stored.num_spares) == merger and e is not tile]
-        names = [tile_name(stored.name, each.number) for each in others]
-        most_bytes = max(each.file_bytes("fp32") for each in self.tiles)
+        others = [
+            other
+            for other in self.tiles
+            if other.owner(stored.num_spares) == merger and other is not tile
+        ]
+        names = [tile_name(stored.name, other.number) for other in others]
+        most_bytes = max(other.file_bytes("fp32") for other in self.tiles)
         for name in (spare_name(stored.name, merger), *names):
-            if not (body := self.get(name, most_bytes)):
+            body = self.get(name, most_bytes)
+            if not body:
                 return None
             spare.add(as_uint8(body))
-        with suppress(ValueError):
-            return spare.body[: file_bytes(codec_in(bytes(spare.body[:HEADER_BYTES])), tile.size)]
-        return None
+        try:
+            codec = codec_in(bytes(spare.body[:HEADER_BYTES]))
+        except ValueError:  # a second file is damaged
+            return None
+        return spare.body[: file_bytes(codec, tile.size)]  # it is as long as the longest file
 
     def values(self, chain: Chain, tile: Tile) -> Tensor:
         """A tile's values in the newest version, zeros included."""
-        full, *steps = chain.needed
-        if tile.is_buffer or not steps:
-            return self.file(chain.newest if steps else full, tile).values()
+        full, *increments = chain.needed
+        if tile.is_buffer and increments:
+            return self.file(chain.newest, tile).values()
         values = self.file(full, tile).values()
-        for first in range(0, len(steps), STEPS_AT_ONCE):
-            files = self.files(steps[first : first + STEPS_AT_ONCE], tile)
+        for first in range(0, len(increments), INCREMENTS_AT_ONCE):
+            files = self.files(increments[first : first + INCREMENTS_AT_ONCE], tile)
             FASTEST.add_(values, [(file, 1.0) for file in files])
         return values
 
-    def files(self, steps: Sequence[Stored], tile: Tile) -> Iterator[TileFile]:
-        """The files that apply these steps. A buffer's hold values, so its last one is enough."""
-        return (self.file(step, tile) for step in (steps[-1:] if tile.is_buffer else steps))
+    def files(self, increments: Sequence[Stored], tile: Tile) -> Iterator[TileFile]:
+        """The files that apply these increments. A buffer's files contain values rather than
+        changes, so only the newest is needed.
+        """
+        needed = increments[-1:] if tile.is_buffer else increments
+        return (self.file(increment, tile) for increment in needed)
 
     def latest(self, chain: Chain, tile: Tile, is_served: bool, in_bf16: bool = False) -> Tensor:
-        """Like `values`. But if the files come from a merger, it adds up the steps for us. With
-        `in_bf16` it also rounds them, which halves the download.
+        """Like `values`. But if the files come from a merger, it adds up the increments for us.
+        With `in_bf16` it also rounds them, which halves the download.
         """
         needs_work = in_bf16 or len(chain.needed) > 1
         if not (is_served and needs_work):
@@ -138,7 +147,7 @@ class Download:
         base: Version | None,
         own: Callable[[], Sequence[TileFile]] | None = None,
         is_served: bool = False,
-        kept: Kept | None = None,
+        kept: Arrivals | None = None,
     ) -> None:
         self._chain, self._tiles, self._is_served = chain, tiles, is_served
         self._checksums = base.checksums if base else {}
@@ -149,11 +158,12 @@ class Download:
                 "it is downloaded again. If this repeats, test this machine's memory"
             )
         if base is not None and chain.after(base.version) is not None:
-            if self._steps_after(base) is None:
+            if self._increments_after(base) is None:
                 raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
             for tile in tiles:
                 self._kept.setdefault(tile.number, (base, TileUpdate()))
-        if own and not (base or self._kept) and self._is_cheap(0):
+        has_nothing = base is None and not self._kept
+        if own is not None and has_nothing and self._is_cheap(0):
             self._start_from(own())
 
     def _start_from(self, own: Sequence[TileFile]) -> None:
@@ -163,46 +173,60 @@ class Download:
         # the newest version's.
         expected = full.tiles if full.version == 0 else digests
         first = Version(0, version_digest("", expected))
-        if self._steps_after(first) is None:
+        if self._increments_after(first) is None:
             return
         for number, file in enumerate(own):
             if digests[number] == expected[number]:
                 self._kept[number] = (first, TileUpdate(file))
 
-    def _steps_after(self, start: Version) -> Sequence[Stored] | None:
-        """The steps from a version to the newest. None if they are gone, or don't lead there."""
-        steps, digest = self._chain.after(start.version), start.digest
-        for step in steps or ():
-            digest = version_digest(digest, step.tiles)
-        return steps if digest == self._chain.newest.digest else None
+    def _increments_after(self, start: Version) -> Sequence[Stored] | None:
+        """The increments up to the newest version. None if they are gone, or don't lead there."""
+        increments = self._chain.after(start.version)
+        if increments is None:
+            return None
+        digest = start.digest
+        for increment in increments:
+            digest = version_digest(digest, increment.tiles)
+        return increments if digest == self._chain.newest.digest else None
 
     def _is_cheap(self, version: int) -> bool:
-        """Whether the steps from a version take fewer bytes than a full copy. A few always count
-        as cheaper: a merger would have to compute that copy.
+        """Whether the increments from a version take fewer bytes than a full copy. A few always
+        count as cheaper: a merger would have to compute that copy.
         """
-        if (steps := self._chain.after(version)) is None or len(steps) <= FEW_STEPS:
-            return steps is not None
-        return sum(each.num_bytes for each in steps) <= self._full_bytes(self._is_served)
+        increments = self._chain.after(version)
+        if increments is None:
+            return False
+        if len(increments) <= FEW_INCREMENTS:
+            return True
+        return sum(increment.num_bytes for increment in increments) <= self._full_bytes(
+            self._is_served
+        )
 
     def _full_bytes(self, may_fold: bool) -> int:
-        stored = sum(each.num_bytes for each in self._chain.needed)
+        """The bytes for all values: as they are stored, or added up in one file for each tile."""
+        stored = sum(stored.num_bytes for stored in self._chain.needed)
         return min(stored, bytes_of(self._tiles, "fp32")) if may_fold else stored
 
     def read(self, reader: TileReader, number: int) -> None:
         """Read one tile."""
-        chain, tile = self._chain, self._tiles[number]
-        start, found = self._kept.get(number, (None, TileUpdate()))
-        steps = self._steps_after(start) if start and self._is_cheap(start.version) else None
-        if steps is None and self._full_bytes(True) < self._full_bytes(False):
-            values = reader.latest(chain, tile, self._is_served)  # one file takes less memory too
-            found = TileUpdate(TileFile.of("fp32", values))
-        else:
-            if steps is None:
-                found, steps = TileUpdate(reader.file(chain.full, tile)), chain.needed[1:]
-            files = tuple(reader.files(steps, tile))
-            are_values = tile.is_buffer and files
-            found = TileUpdate(files[0]) if are_values else found.then(TileUpdate(None, files))
-        self._kept[number] = (Version(chain.version, chain.newest.digest), found)
+        update = self._update_of(reader, self._tiles[number])
+        self._kept[number] = (Version(self._chain.version, self._chain.newest.digest), update)
+
+    def _update_of(self, reader: TileReader, tile: Tile) -> TileUpdate:
+        chain = self._chain
+        start, update = self._kept.get(tile.number, (None, TileUpdate()))
+        increments = None
+        if start is not None and self._is_cheap(start.version):
+            increments = self._increments_after(start)
+        if increments is None:  # start from a full copy
+            if self._full_bytes(may_fold=True) < self._full_bytes(may_fold=False):
+                values = reader.latest(chain, tile, self._is_served)  # that takes less memory too
+                return TileUpdate(TileFile.of("fp32", values))
+            update, increments = TileUpdate(reader.file(chain.full, tile)), chain.needed[1:]
+        files = tuple(reader.files(increments, tile))
+        if tile.is_buffer and files:
+            return TileUpdate(full=files[0])
+        return update.then(TileUpdate(increments=files))
 
     def result(self) -> Update:
         """All tiles."""
@@ -238,8 +262,8 @@ class TileWriter:
         self._blobs, self._name = blobs, name
         self._spare, self._lock = Spare(), threading.Lock()
         self._saved: dict[int, Saved] = {}
-        self.steps: dict[str, TileFile] = {}
-        """The steps that were written, by name."""
+        self.increments: dict[str, TileFile] = {}
+        """The increments that were written, by name."""
 
     @property
     def digests(self) -> Mapping[int, str]:
@@ -247,11 +271,12 @@ class TileWriter:
         with self._lock:
             return {number: saved.tiles[number] for number, saved in self._saved.items()}
 
-    def step(self, tile: Tile, step: Measured) -> None:
-        """Write a tile's step."""
-        self._create(name := tile_name(self._name, tile.number), step.file.body)
-        self.steps[name] = step.file
-        self._note(tile, step)
+    def increment(self, tile: Tile, increment: Measured) -> None:
+        """Write a tile's increment."""
+        name = tile_name(self._name, tile.number)
+        self._create(name, increment.file.body)
+        self.increments[name] = increment.file
+        self._note(tile, increment)
 
     def full(self, tile: Tile, file: TileFile) -> None:
         """Write all values of a tile. If it was written before, the first file stays."""
@@ -259,20 +284,27 @@ class TileWriter:
             return
         self._create(tile_name(self._name, tile.number), file.body)
         values = file.values()
-        bounds = ((span.piece.name, *values[span.in_tile].aminmax()) for span in tile.spans)
-        varied = tuple(name for name, low, high in bounds if is_varied(float(low), float(high)))
-        self._note(tile, measured(FASTEST, tile, file), checksum(tile, values), varied)
+        varied = []
+        for span in tile.spans:
+            lowest, highest = values[span.in_tile].aminmax()
+            if is_varied(float(lowest), float(highest)):
+                varied.append(span.piece.name)
+        self._note(tile, measured(FASTEST, tile, file), checksum(tile, values), tuple(varied))
 
     def _create(self, name: str, body: memoryview) -> None:
         # After a part of the log was lost, the next owner uses the same names as the lost one.
         if not self._blobs.create(name, body) and self._blobs.get(name) != bytes(body):
             raise StoreError(f"{name} is left over from an earlier attempt: try again")
 
-    def _note(self, tile: Tile, new: Measured, sum_: int = 0, varied: tuple[str, ...] = ()) -> None:
-        digest, squares = tile_digest(new.file.body), 0.0 if tile.is_buffer else fsum(new.squares)
-        saved = Saved({tile.number: digest}, len(new.file.raw), (squares,), sum_, varied)
+    def _note(
+        self, tile: Tile, new: Measured, bit_sum: int = 0, varied: tuple[str, ...] = ()
+    ) -> None:
+        digest = tile_digest(new.file.body)
+        squares = 0.0 if tile.is_buffer else fsum(new.squares)
+        saved = Saved({tile.number: digest}, len(new.file.raw), (squares,), bit_sum, varied)
         with self._lock:
-            if self._saved.setdefault(tile.number, saved) is saved:
+            if tile.number not in self._saved:  # adding it twice would remove it from the spare
+                self._saved[tile.number] = saved
                 self._spare.add(new.file.raw)
 
     def finish(self, merger: int) -> Saved:

@@ -71,10 +71,13 @@ class Following:
         listing.
         """
         try:
-            while not (chain := self.model.chains.get(fragment)) or chain.version < version:
-                if (entry := self._end.read()) is None:
-                    return self.poll()
+            while (
+                fragment not in self.model.chains or self.model.chains[fragment].version < version
+            ):
+                entry = self._end.read()
+                if entry is None:  # it exists, so it must have been deleted
+                    self.poll()
+                    return
                 self.model.apply(entry.facts)
         except (Trimmed, LogDamaged):
             self._begin()
-        return None

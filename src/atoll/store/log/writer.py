@@ -54,7 +54,8 @@ class Writer:
         with the same arguments.
         """
         entry = Entry(self.digest, self.epoch, self.owner, tuple(facts), usage=usage)
-        name, (digest, body) = entry_name(self.number + 1), seal(entry)
+        name = entry_name(self.number + 1)
+        digest, body = seal(entry)
         while not self._blobs.create(name, body):
             found = self._blobs.get(name)
             if found == body:

@@ -99,7 +99,8 @@ class SyncerMailbox:
         self.folders = defaultdict[str, _Folder](_Folder)
         self._secret, self._on_fatal = secret, on_fatal
         self._commands = [
-            (re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", each.path)), each) for each in commands
+            (re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", command.path)), command)
+            for command in commands
         ]
         self._pool = thread_pool("mailbox", MAX_THREADS)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -159,7 +160,7 @@ class SyncerMailbox:
                 listing = await self.in_thread(OWN, by_folder, self.store, IN)
                 for folder, names in listing.items():
                     self._start_reading(folder, names)
-            await asyncio.sleep(self.store.look_s)
+            await asyncio.sleep(self.store.poll_s)
 
     def _start_reading(self, folder: str, names: list[str]) -> None:
         by_place = defaultdict[Postbox | None, list[tuple[int, str]]](list)
@@ -402,10 +403,10 @@ class _Sender:
     async def _write(self) -> bool:
         """Write one reply. If that fails, its content stays for the next one."""
         answers, num_bytes = list[Answered](), 0
-        for each in self._answers.values():
+        for answer in self._answers.values():
             if num_bytes < SMALL_BYTES:
-                answers.append(each)
-                num_bytes += len(each.body)
+                answers.append(answer)
+                num_bytes += len(answer.body)
         reply = Reply(self._ticket, self.frame, tuple(answers), self._refused)
         folder, store = self._place.folder, self._mailbox.store
 
@@ -427,8 +428,8 @@ class _Sender:
                 is_written = is_written and number > self._heard
                 if self._written == number - 1:
                     self._written = number
-        for each in answers:
-            self._answers.pop(each.number, None)
+        for answer in answers:
+            self._answers.pop(answer.number, None)
         self.frame = "" if self.frame is reply.frame else self.frame
         self._refused = None if self._refused is reply.refused else self._refused
         if not (self.frame or self._answers or self._refused):

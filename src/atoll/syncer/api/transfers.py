@@ -383,7 +383,7 @@ class TransferDesk:
         newest = self._chain(fragment)
         before_fold = self._driver.open_run().parameters.before_fold.get(fragment, newest)
         for chain in (newest, before_fold):
-            known = chain.needed if kind in _COMPUTED else (chain.full, *chain.steps)
+            known = chain.needed if kind in _COMPUTED else (chain.full, *chain.increments)
             stored = next((each for each in reversed(known) if each.name == name), None)
             if stored is None:
                 continue
