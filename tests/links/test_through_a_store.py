@@ -336,7 +336,7 @@ def test_processes_of_a_guest_are_limited(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_slow_commands_do_not_block_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "LOOK_S", 1000.0)
+    monkeypatch.setattr(handlers, "POLL_S", 1000.0)
     with serving(tmp_path, settings_of(), new=True, letters=True):
         waits = [Asked(number, "GET", f"{HISTORY}?after=1e15") for number in range(MAX_OPEN)]
         post(FolderBlobs(tmp_path / RUN), issue(SECRET), Letter(asked=tuple(waits)))

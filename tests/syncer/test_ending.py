@@ -148,7 +148,7 @@ def test_max_hours_ends_a_run_but_a_clock_that_jumps_does_not(
         until(lambda: "training" in driver.times, "that it trains")
         tomorrow_s = time.time() + 86_400
         monkeypatch.setattr(time, "time", lambda: tomorrow_s)
-        assert driver.over_limit() == ""
+        assert service.spending.over_limit() == ""
         driver.times["training"] -= 3600
         assert client.expect(words.Ended).why == "it reached max_hours = 1"
         client.leave()

@@ -28,7 +28,7 @@ from atoll.protocol.passes import Role, issue
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer import Refusal, allowance
 from atoll.syncer.api.handlers import LARGE_BODIES
-from atoll.syncer.driver import LONGEST_LINE, MAX_LINES
+from atoll.syncer.notes import LONGEST_LINE, MAX_LINES
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.uploads import Uploads
 from syncer.client import (
@@ -196,7 +196,7 @@ def test_log_is_limited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
         client = begun(service.address.port)
         driver = service.driver
         for n in range(2 * MAX_LINES):
-            driver._log_reason("guest", Reason("layout", f"{n}" + 2000 * "x"))
+            driver.context.notes.refused("guest", Reason("layout", f"{n}" + 2000 * "x"))
         assert MAX_LINES - 10 < len(caplog.messages) < MAX_LINES + 10
         assert "more than 300 messages in a minute" in caplog.text
         assert max(map(len, caplog.messages)) <= LONGEST_LINE

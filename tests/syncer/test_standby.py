@@ -39,43 +39,43 @@ def test_standby_waits_until_the_owner_is_silent(tmp_path: Path) -> None:
     watch, clock = watched(tmp_path)
     for _ in range(5):
         owner.append([])
-        turn = watch.look()
+        turn = watch.poll()
         assert (turn.do, turn.entry) == (WAIT, owner.number) and "active syncer" in turn.why
         clock.now_s += 4.9
-    assert watch.look().do == WAIT
+    assert watch.poll().do == WAIT
     clock.now_s += 5.0
-    turn = watch.look()
+    turn = watch.poll()
     assert turn.do == TRY and "has been silent for 10 s" in turn.why
 
 
 def test_standby_that_fell_behind_takes_over_at_the_real_end(tmp_path: Path) -> None:
     owner, blobs = owned(tmp_path), blobs_of(tmp_path, RUN)
     watch, clock = watched(tmp_path)
-    watch.look()
+    watch.poll()
     owner.append([])
     at = (owner.number, owner.digest, owner.epoch, owner.owners)
     write_snapshot(blobs, Snapshot(*at, {}, None, {}, {}, b"", ()))
     blobs.delete([entry_name(2)])
     owner.append([])
     clock.now_s += 3600.0
-    assert watch.look().do == WAIT, "the owner may be alive"
+    assert watch.poll().do == WAIT, "the owner may be alive"
     clock.now_s += 5.0
-    turn = watch.look()
+    turn = watch.poll()
     assert (turn.do, turn.entry) == (TRY, owner.number)
 
 
 def test_new_owner_gets_the_full_time_again(tmp_path: Path) -> None:
     old = owned(tmp_path)
     watch, clock = watched(tmp_path)
-    watch.look()
+    watch.poll()
     clock.now_s += 60.0
     blobs = blobs_of(tmp_path, RUN)
     take_over(blobs, read_run(blobs))
-    assert watch.look().do == WAIT
+    assert watch.poll().do == WAIT
     with pytest.raises(Fenced, match="epoch 2"):
         old.append([])
     clock.now_s += 5.0
-    assert watch.look().do == TRY
+    assert watch.poll().do == TRY
 
 
 @pytest.mark.parametrize(("has_ended", "do"), [(False, TRY), (True, OVER)])
@@ -83,7 +83,7 @@ def test_stopped_owner_tells_whether_the_run_is_over(
     tmp_path: Path, has_ended: bool, do: str
 ) -> None:
     owned(tmp_path).append([Stopped(has_ended)])
-    turn = watched(tmp_path)[0].look()
+    turn = watched(tmp_path)[0].poll()
     assert turn.do == do and "has stopped" in turn.why
 
 
@@ -92,15 +92,15 @@ def test_standby_does_not_interrupt_a_long_rollback(tmp_path: Path) -> None:
     blobs = blobs_of(tmp_path, RUN)
     take_over(blobs, read_run(blobs), is_rollback=True)
     watch, clock = watched(tmp_path)
-    watch.look()
+    watch.poll()
     clock.now_s += 60.0
-    assert watch.look().do == WAIT
+    assert watch.poll().do == WAIT
     clock.now_s += 600.0
-    assert watch.look().do == TRY, "the rollback must have been killed"
+    assert watch.poll().do == TRY, "the rollback must have been killed"
 
 
 def test_standby_waits_for_a_missing_run(tmp_path: Path) -> None:
-    assert watched(tmp_path)[0].look().do == WAIT
+    assert watched(tmp_path)[0].poll().do == WAIT
 
 
 TOO_LONG = "x" * 300
@@ -122,14 +122,14 @@ def out_of_sight(run: Path) -> Iterator[None]:
 def test_unreadable_disk_does_not_count_as_silence(tmp_path: Path) -> None:
     owned(tmp_path)
     watch, clock = watched(tmp_path)
-    assert watch.look().do == WAIT
+    assert watch.poll().do == WAIT
     clock.now_s += 60.0
     with out_of_sight(tmp_path / RUN):
-        turn = watch.look()
+        turn = watch.poll()
     assert turn.do == WAIT and "can't read the run's log" in turn.why
-    assert watch.look().do == WAIT, "nobody could see whether it wrote"
+    assert watch.poll().do == WAIT, "nobody could see whether it wrote"
     clock.now_s += 5.0
-    assert watch.look().do == TRY
+    assert watch.poll().do == TRY
 
 
 def test_standby_does_not_take_over_a_run_that_continued(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from atoll.core.backoff import next_pause_s
 from atoll.core.settings import ProtocolSettings, SettingsError, StartSetting, from_mapping
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Request
@@ -132,7 +133,7 @@ class FirstContact:
                     fix = f"; {CHECK_SYNCER}" if is_port else ""
                     log.warning("waiting for the syncer until %s: %s%s", until, said, fix)
             time.sleep(min(left_s, pause_s * (0.5 + random.random())))
-            pause_s = min(LONGEST_PAUSE_S, 2 * pause_s)
+            pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
     def _json(self, body: bytes) -> object:
         try:

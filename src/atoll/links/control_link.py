@@ -25,6 +25,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketExce
 from websockets.sync.client import ClientConnection, connect
 
 from atoll.core import events as ev
+from atoll.core.backoff import next_pause_s
 from atoll.core.syncer.causes import SMALL_MTU
 from atoll.links import describe_failure
 from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in
@@ -107,7 +108,7 @@ class ControlLink:
                 return
             self._connect_wanted.clear()
             if is_new_round:
-                pause_s = min(LONGEST_PAUSE_S, pause_s * 2 or FIRST_PAUSE_S)
+                pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
             num_failed, place = num_failed + 1, where.place
             self._unanswered_s = math.inf
             try:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from atoll.core.backoff import next_pause_s
 from atoll.protocol.site import MISTAKE
 
 HEALTHY_S = 60.0
@@ -62,7 +63,7 @@ class Restarts:
         if failure.was_killed or self.num_failures == 1:  # waiting cures nothing after a kill
             self.pause_s = FIRST_PAUSE_S
         else:
-            self.pause_s = min(LONGEST_PAUSE_S, 2 * self.pause_s)
+            self.pause_s = next_pause_s(self.pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
     def _exit_code(self, now_s: float) -> int | None:
         if not self._may_work:

@@ -45,8 +45,8 @@ class Caller(Protocol):
         """End it."""
 
 
-class Budget:
-    """A time allowance that refills automatically."""
+class TimeAccount:
+    """An allowance of time that refills by itself."""
 
     def __init__(self, num_learners: int = 1) -> None:
         self._num_learners = num_learners
@@ -65,12 +65,12 @@ class Budget:
 
 
 class Allowance:
-    """The budgets and connections that all users of one invite share."""
+    """The time and connections that all users of one invite share."""
 
     def __init__(self, pass_: Pass) -> None:
         num_learners = pass_.learners or (MANY_LEARNERS if "*" in pass_.name else 1)
-        self.requests = Budget(num_learners)
-        self.messages = Budget(num_learners)
+        self.requests = TimeAccount(num_learners)
+        self.messages = TimeAccount(num_learners)
         """Separate, so that a busy `atoll watch` doesn't make its site look silent."""
         self.max_connections = MAX_CONNECTIONS * num_learners
         self._connections: list[Caller] = []
@@ -80,7 +80,7 @@ class Allowance:
         if self.requests.wait_s > LONGEST_WAIT_S:
             raise Refusal(429, "rate", "too many requests with this invite: try again", 5)
         if connection is not None and connection not in self._connections:
-            self._connections = [each for each in self._connections if not each.is_closing()]
+            self._connections = [known for known in self._connections if not known.is_closing()]
             self._connections.append(connection)
             if len(self._connections) > self.max_connections:
                 # Close the oldest. After a link failure, dead connections would lock the learner

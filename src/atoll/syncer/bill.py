@@ -1,4 +1,4 @@
-"""What a run has cost: its traffic, and its machines by the hour.
+"""What a run has cost: its traffic, and its machines by the hour. And when that ends the run.
 
 Some machines are paid for all the time, others while their learner is in the run. The total is
 saved in the run's log. The time in which no syncer ran is charged at the last known price.
@@ -10,7 +10,9 @@ import time
 from collections.abc import Iterable
 
 from atoll.core.reasons import ENDED
+from atoll.core.syncer.state import TRAINING
 from atoll.store.log.entries import Usage
+from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.settings import ServiceSettings
 
 HOUR_S = 3600.0
@@ -32,13 +34,56 @@ class Bill:
         self._so_far = usage.cost + usage.price_per_hour * down_s / HOUR_S
         self.per_hour, self._at_s = usage.price_per_hour, time.monotonic()
 
-    def look(self, phase: str, learners: Iterable[str]) -> None:
+    def charge(self, phase: str, learners: Iterable[str]) -> None:
         """Charge the time since the last call, and note who costs money from now on."""
         now_s, service = time.monotonic(), self._service
         self._so_far += self.per_hour * (now_s - self._at_s) / HOUR_S
         sites = sum(service.site_prices.get(name, 0.0) for name in learners)
-        self.per_hour, self._at_s = 0.0 if phase == ENDED else service.price_per_hour + sites, now_s
+        self.per_hour = 0.0 if phase == ENDED else service.price_per_hour + sites
+        self._at_s = now_s
 
     def total(self, traffic_bytes: int) -> float:
         """The cost so far, given the traffic of this process."""
         return self._so_far + self._service.price_per_gb * traffic_bytes / 1e9
+
+
+class Spending:
+    """Keeps the bill of a running syncer, and compares it with `max_cost` and `max_hours`.
+
+    `usage` is what earlier syncers have saved. Use it on the control thread.
+    """
+
+    def __init__(self, driver: SyncerDriver, usage: Usage | None) -> None:
+        self._driver, self._context = driver, driver.context
+        self.bill = Bill(self._context.settings.service)
+        if usage is not None:
+            self.bill.resume(usage)
+            self._context.log.usage = usage
+
+    @property
+    def cost(self) -> float:
+        """What the run has cost."""
+        num_bytes = self._context.counts.bytes_out
+        if self._context.in_bucket:  # the syncer's downloads cost money too
+            num_bytes += self._context.counts.bytes_in
+        return self.bill.total(num_bytes)
+
+    def charge(self) -> None:
+        """Bring the bill up to date, and have the log's next entries record it."""
+        driver = self._driver
+        members = [] if driver.run is None else driver.run.state.roster.everybody()
+        self.bill.charge(driver.phase, [member.name for member in members])
+        training_since = driver.times.get(TRAINING)
+        self._context.log.usage = Usage(time.time(), self.cost, self.bill.per_hour, training_since)
+
+    def over_limit(self) -> str:
+        """Why the run has to end because of `max_cost` or `max_hours`; empty if it doesn't."""
+        service = self._context.settings.service
+        if service.max_cost and self.cost >= service.max_cost:
+            return f"its cost ({self.cost:.2f}) reached max_cost = {service.max_cost:g}"
+        began_s = self._driver.times.get(TRAINING)
+        if service.max_hours and began_s is not None:
+            hours = (self._driver.wall_clock_s() - began_s) / HOUR_S
+            if hours >= service.max_hours:
+                return f"it reached max_hours = {service.max_hours:g}"
+        return ""

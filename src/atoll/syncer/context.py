@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.syncer.allowance import Allowance
+from atoll.syncer.notes import Notes
 from atoll.syncer.revocations import Revocations
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.threads import ControlThread, LogThread, Workers
@@ -36,6 +37,7 @@ class Context:
     log: LogThread
     workers: Workers
     counts: Counts
+    notes: Notes
     revocations: Revocations
     control: ControlThread
     ended: threading.Event

@@ -34,7 +34,7 @@ class Link(ABC):
 
     @abstractmethod
     def close(self, code: int, reason: str) -> None:
-        """Send what is waiting, then close with this reason. The driver hears of it in `gone`."""
+        """Send what is waiting, then close with this reason. `Reception.gone` hears of it."""
 
 
 class LinkBook(dict[tuple[str, str], Link]):
@@ -46,22 +46,23 @@ class LinkBook(dict[tuple[str, str], Link]):
         """
         who = (said.learner, said.process)
         if not link.learner:
-            self._check_room(link.pass_, said.learner, members())
+            self._check_capacity(link.pass_, said.learner, members())
             link.learner, link.process = who
-            if before := self.get(who):
-                before.close(GOING_AWAY, "the same process opened a newer connection")
+            if who in self:
+                self[who].close(GOING_AWAY, "the same process opened a newer connection")
             self[who] = link
         elif who != (link.learner, link.process):
             raise Refusal(403, "foreign", f"this connection belongs to {link.learner}")
 
-    def _check_room(self, pass_: Pass, learner: str, members: list[str]) -> None:
+    def _check_capacity(self, pass_: Pass, learner: str, members: list[str]) -> None:
         """Raise Refusal if an invite such as `gpu-*` already has as many learners as it allows.
 
         This counts all names that match, because after a restart the syncer no longer knows which
         pass each learner joined with.
         """
         others = {*members, *(name for name, _ in self)} - {learner}
-        if 0 < pass_.learners <= len([1 for name in others if pass_.admits(name)]):
+        num_others = len([name for name in others if pass_.admits(name)])
+        if pass_.learners and num_others >= pass_.learners:
             raise Refusal(
                 503,
                 "full",

@@ -39,7 +39,7 @@ from atoll.syncer import SyncerError
 from atoll.syncer.api.accept import listen
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.standby import LOOK_S, OVER, TRY, WAIT, OwnerWatch, Turn
+from atoll.syncer.standby import OVER, POLL_S, TRY, WAIT, OwnerWatch, Turn
 from atoll.threads import exit_on_crash, new_thread
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
@@ -60,11 +60,9 @@ def serve_run(
     if process_options.watches_stdin:
         new_thread("parent", process.watch_stdin, on_crash=exit_on_crash).start()
     try:
-        return (
-            process.stand_by()
-            if process_options.takeover_after_s
-            else process.serve_when_possible()
-        )
+        if process_options.takeover_after_s:
+            return process.stand_by()
+        return process.serve_when_possible()
     except Fenced as error:
         print(error, file=sys.stderr)
         return FENCED
@@ -107,7 +105,8 @@ class _Process:
     def stop(self) -> None:
         """Stop the service, or stop waiting to start it. Call it from any thread."""
         self._stopping.set()
-        if service := self._service:
+        service = self._service  # read once, because the main thread may reset it
+        if service is not None:
             service.ask_to_stop()
 
     def stop_on_signals(self) -> None:
@@ -139,7 +138,7 @@ class _Process:
                 if not has_said:
                     log.error("%s", error)
                 has_said = True
-            if self._stopping.wait(LOOK_S):
+            if self._stopping.wait(POLL_S):
                 return STOPPED
 
     def serve(self, options: SyncerOptions) -> int:
@@ -191,13 +190,13 @@ class _Process:
                 "train longer, raise the budget in the run file first"
             )
             while service.ended.is_set():  # a site with a longer config reopens the run
-                if service.wait(LOOK_S):
+                if service.wait(POLL_S):
                     return
         while not service.ended.is_set():
-            if service.wait(LOOK_S) and not service.ended.is_set():
+            if service.wait(POLL_S) and not service.ended.is_set():
                 return
         log.info("the run is over; this syncer will exit when all learners have left")
-        while service.num_learners() and not service.wait(LOOK_S):
+        while service.num_learners() and not service.wait(POLL_S):
             pass  # a learner that is away counts for up to `max_away_s`
         service.wait(self._process_options.linger_s)  # so that an open page can show the end
         until_s = time.monotonic() + LAST_EVALUATION_S
@@ -210,8 +209,8 @@ class _Process:
     def _resume_after_rollback(self) -> int:
         """Take the run back once `atoll rollback` is done. If a standby is faster, wait for it."""
         watch = OwnerWatch(blobs_of(self._options.root, self._settings.run.run))
-        while (turn := watch.look()).do != TRY:
-            if turn.do == OVER or self._stopping.wait(LOOK_S):
+        while (turn := watch.poll()).do != TRY:
+            if turn.do == OVER or self._stopping.wait(POLL_S):
                 return STOPPED
         return self.serve(replace(self._options, after_entry=turn.entry))
 
@@ -223,13 +222,15 @@ class _Process:
             check_run(blobs, run_id(self._options.secret))
         watch = OwnerWatch(blobs, self._process_options.takeover_after_s)
         while not self._stopping.is_set():
-            turn = watch.look()
+            turn = watch.poll()
             self._say(turn)
             if turn.do == OVER:
                 return STOPPED
-            if turn.do == TRY and (code := self._take_over(turn)) != FENCED:
-                return code
-            self._stopping.wait(LOOK_S)
+            if turn.do == TRY:
+                code = self._take_over(turn)
+                if code != FENCED:
+                    return code
+            self._stopping.wait(POLL_S)
         return STOPPED
 
     def _take_over(self, turn: Turn) -> int:

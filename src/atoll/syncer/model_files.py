@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from typing import NamedTuple
 
 import msgspec
 
@@ -21,20 +22,28 @@ def load_model_files(blobs: Blobs) -> ModelFiles:
         return ModelFiles()
 
 
+class EncodedFiles(NamedTuple):
+    """The files as JSON, and their `conventions`, which are None if there are no files."""
+
+    body: bytes
+    conventions: dict[str, str] | None
+
+
 class SavedFiles:
     """The run's model files, cached because a large tokenizer takes seconds. Use on a worker."""
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
         self._lock = threading.RLock()
-        self._kept: tuple[bytes, dict[str, str] | None] = (b"", None)
+        self._kept = EncodedFiles(b"", None)
 
-    def read(self) -> tuple[bytes, dict[str, str] | None]:
-        """The files as JSON, and their `conventions`, which are None if there are no files."""
+    def read(self) -> EncodedFiles:
+        """The saved files."""
         with self._lock:
-            if self._kept[1] is None:
+            if self._kept.conventions is None:
                 files = load_model_files(self._blobs)
-                self._kept = msgspec.json.encode(files), files.conventions if files.texts else None
+                conventions = files.conventions if files.texts else None
+                self._kept = EncodedFiles(msgspec.json.encode(files), conventions)
             return self._kept
 
     def save(self, body: bytes) -> bool:
@@ -44,13 +53,14 @@ class SavedFiles:
         """
         files = model_files_in(body)
         with self._lock:
-            _, conventions = self.read()
+            conventions = self.read().conventions
             if conventions is None:
                 # A library's files replace bare dtypes, but other dtypes don't.
                 is_new = bool(files.texts) or not load_model_files(self._blobs).dtypes
                 if is_new:
                     documents.save(self._blobs, documents.MODEL_FILES, body)
                 return is_new
-        if wrong := files.misfit(conventions):
+        wrong = files.misfit(conventions)
+        if wrong:
             raise Refusal(409, "conventions", wrong)
         return False

@@ -55,7 +55,11 @@ class OpenRun:
     def names_in_use(self) -> list[str]:
         """Learners that are joining, are in the run, or just left and may have unmerged work."""
         since_s, members = self.clock() - self.core.run.max_away_s, self.state.roster.members
-        present = [name for name, m in members.items() if m.state != LEFT or m.since_s > since_s]
+        present = [
+            name
+            for name, member in members.items()
+            if member.state != LEFT or member.since_s > since_s
+        ]
         return [*present, *self.state.asking]
 
     def tell(self, event: ev.SyncerEvent) -> list[fx.Effect]:

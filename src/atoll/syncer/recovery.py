@@ -27,9 +27,9 @@ log = logging.getLogger("atoll.syncer")
 
 def new_run(context: Context, layout: Layout) -> OpenRun:
     """A new run, with nothing but a layout."""
-    s = context.settings
-    parameters = GlobalParameters(layout, s)
-    core = SyncerCore(parameters.settings.protocol, _with_layout(s, layout), context.log.epoch)
+    given = context.settings
+    parameters = GlobalParameters(layout, given)
+    core = SyncerCore(parameters.settings.protocol, _with_layout(given, layout), context.log.epoch)
     return OpenRun(core, parameters, context.control.now_s, context.tapes)
 
 
@@ -67,21 +67,21 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     found = stored_model(recovered)
     for note in recovered.notes:
         log.warning("%s", note)
-    s, snapshot, facts = context.settings, recovered.snapshot, recovered.facts
-    for name, value in s.numbers().items():
-        if (before := recovered.numbers.get(name)) != value:
+    given, snapshot, facts = context.settings, recovered.snapshot, recovered.facts
+    for name, value in given.numbers().items():
+        before = recovered.numbers.get(name)
+        if before != value:
             raise SyncerError(
                 f"{name} = {value}, but this run started with {before}: "
                 "set it back, or start a new run under another name"
             )
     if found is None:
         return None
-    parameters = GlobalParameters(found.layout, s)
+    parameters = GlobalParameters(found.layout, given)
     chosen = (fact.merging for fact in reversed(facts) if isinstance(fact, Chosen))
-    if merging := next(chosen, snapshot.merging if snapshot else None):
-        parameters.merging = merging
+    parameters.merging = next(chosen, snapshot.merging if snapshot else None)
     parameters.chains = found.chains
-    settings = _with_layout(s, found.layout)
+    settings = _with_layout(given, found.layout)
     if snapshot is None:
         core = SyncerCore(parameters.settings.protocol, settings, recovered.end.epoch)
     else:

@@ -16,7 +16,7 @@ from atoll.store.log.moving import moved_to
 from atoll.store.log.reader import Recovered, read_run
 from atoll.store.log.writer import take_over
 from atoll.syncer import Refusal
-from atoll.syncer.standby import LOOK_S, SILENCE_S, WAIT, OwnerWatch
+from atoll.syncer.standby import POLL_S, SILENCE_S, WAIT, OwnerWatch
 
 
 class Revocations(dict[str, int]):
@@ -51,8 +51,11 @@ def revocations_in(recovered: Recovered | None) -> Revocations:
     """The revocations in a run's snapshot and log."""
     found = Revocations()
     if recovered is not None:
-        found.update({} if recovered.snapshot is None else recovered.snapshot.revoked)
-        found.update({e.name: e.at_ms for e in recovered.facts if isinstance(e, Revoked)})
+        if recovered.snapshot is not None:
+            found.update(recovered.snapshot.revoked)
+        found.update(
+            {fact.name: fact.at_ms for fact in recovered.facts if isinstance(fact, Revoked)}
+        )
     return found
 
 
@@ -63,10 +66,10 @@ def revoke_in_log(blobs: Blobs, name: str, issued_ms: int) -> bool:
     take a few seconds.
     """
     watch, until_s = OwnerWatch(blobs), time.monotonic() + 2 * SILENCE_S
-    while (turn := watch.look()).do == WAIT:
+    while (turn := watch.poll()).do == WAIT:
         if not turn.entry or time.monotonic() > until_s:
             return False
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     run = read_run(blobs)
     if moved_to(run):
         return False

@@ -47,17 +47,21 @@ from atoll.syncer.api.authorize import guard, route
 from atoll.syncer.api.control_socket import ControlSocket
 from atoll.syncer.api.handlers import Handlers
 from atoll.syncer.api.mailbox import SyncerMailbox
+from atoll.syncer.api.reception import Reception
 from atoll.syncer.api.transfers import TransferDesk
+from atoll.syncer.bill import Spending
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.notes import Notes
 from atoll.syncer.open_run import check_initial_file
 from atoll.syncer.recovery import recover
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.status import status_of
+from atoll.syncer.status import StatusBoard
 from atoll.syncer.threads import ControlThread, LogThread, Workers
 from atoll.tensors import Layout
 from atoll.threads import log_crash, start_task
+from atoll.throttle import Throttle
 
 log = logging.getLogger("atoll.syncer")
 
@@ -96,9 +100,12 @@ class SyncerService:
     """Call `start()`, then `wait()` for the service to end. Always call `stop()` afterwards."""
 
     address: Address
-    """The listening address. `start` sets this and the next three attributes."""
+    """The listening address. `start` sets this and the following attributes."""
     driver: SyncerDriver
+    spending: Spending
+    _board: StatusBoard
     _history: History
+    _reception: Reception
     _transfers: TransferDesk
 
     def __init__(self, settings: SyncerSettings, options: SyncerOptions) -> None:
@@ -115,8 +122,7 @@ class SyncerService:
         self._mailbox: SyncerMailbox | None = None
         self._mergers: MergerPool | None = None
         self._last_problem = ""
-        self._log_again_s: dict[str, float] = {}
-        """For each problem, when it may be logged again."""
+        self._health_throttle = Throttle(LOG_AGAIN_S)
 
     def start(self) -> Address:
         """Take over the run and listen. Raises SyncerError, StoreError, AccessError or OSError."""
@@ -195,6 +201,7 @@ class SyncerService:
             ),
             workers=workers,
             counts=self.counts,
+            notes=Notes(self.counts.refuse),
             revocations=revocations_in(recovered),
             control=control,
             ended=self.ended,
@@ -216,24 +223,27 @@ class SyncerService:
     def _restore(self, context: Context, recovered: Recovered | None) -> None:
         """Create the driver, with the run's state from its log."""
         options, blobs, control = self.options, context.log.blobs, context.control
-        found = recovered and recover(context, recovered)
+        run = None if recovered is None else recover(context, recovered)
         if documents.load(blobs, documents.RUN_FILE).decode() != options.run_file:
             documents.save(blobs, documents.RUN_FILE, options.run_file.encode())
         self._history = History(blobs)
-        usage = (recovered and recovered.usage) or _usage_on_page(self._history)
+        usage = None if recovered is None else recovered.usage
+        if usage is None:
+            usage = _usage_on_page(self._history)
         times = load_status(blobs).get("times", {})
         if usage is not None and usage.training_since is not None:
             times.setdefault(TRAINING, usage.training_since)  # the saved status may be damaged
         snapshot = recovered.snapshot if recovered else None
-        self.driver = SyncerDriver(context, times, snapshot, self._start_mergers, status_of)
-        if usage is not None:
-            self.driver.bill.resume(usage)
-            context.log.usage = usage
-        self._transfers = TransferDesk(self.driver, options.secret, self._connections)
+        self.driver = SyncerDriver(context, times, snapshot, self._start_mergers)
+        self.spending = Spending(self.driver, usage)
+        wall_times = self._history.past.status.get("wall_times", {})
+        self._board = StatusBoard(self.driver, self.spending, wall_times)
+        self.driver.on_phase = self._board.save
+        self._reception = Reception(self.driver)
+        self._transfers = TransferDesk(self._reception, options.secret, self._connections)
         control.start(self.driver.next_deadline_s, self.driver.tick)
-        if found:
-            self.driver.resume_now(found).result()
-        self.driver.wall_times = self._history.past.status.get("wall_times", {})
+        if run is not None:
+            self.driver.resume_now(run).result()
 
     def _start_mergers(self, layout: Layout) -> MergerPool:
         """Start the mergers. Large ones get ready in the background, while learners connect."""
@@ -290,8 +300,8 @@ class SyncerService:
         root, context, tls = f"{ROOT}/{{run}}", self.driver.context, self.options.tls
         checks: Any = guard(self.options.secret, context, self._connections, is_local=tls is None)
         app = web.Application(middlewares=[checks])
-        app.add_routes(ControlSocket(self.driver).routes(root))
-        handlers = Handlers(self.driver, self._history)
+        app.add_routes(ControlSocket(self._reception).routes(root))
+        handlers = Handlers(self._reception, self._board, self._history)
         commands = [*handlers.commands(root), *self._transfers.commands(root)]
         app.add_routes([*handlers.routes(), *map(route, commands)])
         app.router.add_route("*", "/{anything:.*}", _nothing_here)
@@ -312,7 +322,9 @@ class SyncerService:
         self._enforcing = start_task(self._enforce_limits(), on_crash=self._fail)
         self._sweeping = start_task(self._sweep(), on_crash=log_crash)
         if self.options.letters:
-            self._mailbox = SyncerMailbox(self.driver, self.options.secret, commands, self._fail)
+            self._mailbox = SyncerMailbox(
+                self._reception, self.options.secret, commands, self._fail
+            )
             self._mailbox.open()
 
     # ------------------------------------------------------------ running
@@ -322,10 +334,10 @@ class SyncerService:
         driver, idle_s = self.driver, self.settings.service.upload_idle_s
         while True:
             await asyncio.sleep(min(SWEEP_S, idle_s / 2))
-            driver.charge()
-            why = driver.over_limit()
+            self.spending.charge()
+            why = self.spending.over_limit()
             if why and driver.phase == TRAINING:
-                driver.context.control.ask(driver.stop_asked, why)
+                driver.context.control.ask(driver.stop_run, why)
             elif why and driver.phase in ("starting", INITIAL):
                 self._fail(SyncerError(f"no learner has brought a model yet, and {why}"))
             for place in driver.uploads.forget_idle(time.monotonic() - idle_s):
@@ -337,7 +349,7 @@ class SyncerService:
         while True:
             await asyncio.sleep(SWEEP_S)
             try:
-                status = await context.control.answer(status_of, self.driver)
+                status = await context.control.answer(self._board.status)
             except Refusal:
                 return  # the service is stopping
             self._history.look(status)
@@ -348,16 +360,14 @@ class SyncerService:
     def _log_health(self, health: HealthStatus) -> None:
         """Log a problem if it persists, and again when it ends."""
         state, why = health["state"], health["why"]
-        wrong = state in (DEGRADED, STOPPED)
-        text = f"{state}: {why}".replace("\n", "\n  ") if wrong else ""
+        is_wrong = state in (DEGRADED, STOPPED)
+        text = f"{state}: {why}".replace("\n", "\n  ") if is_wrong else ""
         kind = re.sub(r"\d+", "", text)  # the same problem, even if its numbers change
-        if kind == self._last_problem or (wrong and health["for_s"] < LASTS_S):
+        if kind == self._last_problem or (is_wrong and health["for_s"] < LASTS_S):
             return
         self._last_problem = kind
-        now_s = time.monotonic()
-        if self._log_again_s.get(kind, 0.0) <= now_s:  # a bad link may come and go
-            self._log_again_s[kind] = now_s + LOG_AGAIN_S
-            log.log(logging.WARNING if wrong else logging.INFO, "the run is %s", text or state)
+        if self._health_throttle.allows(kind):  # a bad link may come and go
+            log.log(logging.WARNING if is_wrong else logging.INFO, "the run is %s", text or state)
 
     # ------------------------------------------------------------ stopping
 
@@ -386,8 +396,9 @@ class SyncerService:
         if self._mailbox is not None:
             await self._mailbox.close()
         if snapshot:  # so that open pages show the last status
-            self._history.look(status_of(self.driver))
-        self.driver.close_all("the syncer is stopping")
+            self._history.look(self._board.status())
+        self.driver.is_stopping = True
+        self._reception.close_all("the syncer is stopping")
         await runner.cleanup()
         await self._connections.break_off()
 

@@ -183,7 +183,8 @@ class SyncerSettings:
         """The settings that can't change during a run, because its log depends on them."""
         merge = msgspec.to_builtins(self.merge)
         for name in self.auto_keys:
-            (merge if name == "rule" else merge["outer"])[name] = AUTO
+            table = merge if name == "rule" else merge["outer"]
+            table[name] = AUTO
         return {"merge": merge, "P": self.protocol.P}
 
     def merging(self, layout: Layout, varied: Collection[str], training: str = "") -> Merging:
@@ -265,7 +266,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     (`SyncerSettings.merging`).
     """
     recipe = plain.get("recipe", "default")
-    if recipe not in [*RECIPES]:
+    if not isinstance(recipe, str) or recipe not in RECIPES:
         raise SettingsError(f"recipe = {recipe!r}: use {' or '.join(RECIPES)}")
     usual = RECIPES[recipe]
     protocol = _protocol_from({**usual.get("protocol", {}), **plain.get("protocol", {})})
@@ -277,7 +278,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     auto_keys: tuple[str, ...] = ()
     if merge["rule"] == AUTO:
         del merge["rule"]
-        names = (each.name for each in fields(OuterSettings))
+        names = (setting.name for setting in fields(OuterSettings))
         auto_keys = ("rule", *(name for name in names if name not in outer))
     has_own_outer_step = not auto_keys or bool(outer)
     if has_own_outer_step and run.get("rate_factor", AUTO) == AUTO:
@@ -288,16 +289,16 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     else:
         defaults = DEFAULTS_FOR_RULE[merging.rule]
     return SyncerSettings(
-        _build(RunSettings, run),
-        protocol,
-        _with_defaults(merging, defaults, outer, protocol),
-        service,
-        cast(Codec, plain.get("uplink", usual["uplink"])),
-        cast(Strategy, plain.get("strategy", "balanced")),
-        plain.get("seed", 0),
-        auto_keys,
-        plain.get("tile_numel", TILE_NUMEL),
-        recipe,
+        run=_build(RunSettings, run),
+        protocol=protocol,
+        merge=_with_defaults(merging, defaults, outer, protocol),
+        service=service,
+        uplink=cast(Codec, plain.get("uplink", usual["uplink"])),
+        strategy=cast(Strategy, plain.get("strategy", "balanced")),
+        seed=plain.get("seed", 0),
+        auto_keys=auto_keys,
+        tile_numel=plain.get("tile_numel", TILE_NUMEL),
+        recipe=recipe,
     )
 
 

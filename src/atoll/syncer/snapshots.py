@@ -50,8 +50,7 @@ MAX_ENTRIES = 2000
 """The maximum number of log entries between snapshots. A restart reads them all, and even an idle
 syncer writes one per second."""
 LEAST_COPIES = 5
-"""What a long run needs on a crowded disk, in full copies: two kept, a new one, and the increments.
-"""
+"""What a long run needs on a crowded disk, in full copies: two kept, a new one, and increments."""
 BUCKET_S = 30.0
 """In a bucket, nobody adds up increments for a late learner. So a snapshot is due after
 `KEPT_INCREMENTS` rounds, if that took this long: readers need time before old files are deleted."""
@@ -113,7 +112,7 @@ class Snapshots:
     def _check_disk(self, run: OpenRun, folder: Path) -> None:
         needed_bytes = LEAST_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
         chains, free_bytes = run.parameters.chains.values(), self._free_bytes()
-        own_bytes = sum(each.num_bytes for chain in chains for each in chain.needed)
+        own_bytes = sum(stored.num_bytes for chain in chains for stored in chain.needed)
         if 2 * needed_bytes > free_bytes + own_bytes:
             self._warn(CROWDED.format(decimal(needed_bytes), folder, decimal(free_bytes)))
 
@@ -184,11 +183,13 @@ class Snapshots:
         """Fold all fragments, if that pays for one of them. The fragment with the most increments
         goes first, because the disk may not have room for all copies.
         """
-        chains, folded, trouble = dict(taken.snapshot.chains), list[Stored](), ""
+        chains = dict(taken.snapshot.chains)
+        folded: list[Stored] = []
+        trouble = ""
         due = []
         if self._is_worth_folding(chains):
             due = [fragment for fragment, chain in chains.items() if len(chain.needed) > 1]
-        for fragment in sorted(due, key=lambda each: -len(chains[each].needed)):
+        for fragment in sorted(due, key=lambda fragment: -len(chains[fragment].needed)):
             try:
                 if not self._context.workers.stopping.is_set():
                     folded.append(self._fold(fragment, chains))
@@ -198,7 +199,7 @@ class Snapshots:
         taken = replace(taken, snapshot=replace(taken.snapshot, chains=chains), trouble=trouble)
         if folded:
             then = partial(self._folded, folded, taken)
-            self._context.log.write([Folded(each) for each in folded], then)
+            self._context.log.write([Folded(full) for full in folded], then)
         else:
             self._write(taken)
 
@@ -206,11 +207,15 @@ class Snapshots:
         assert self._run is not None, "a snapshot is of a run"
         tiles = self._run.parameters.layout.tiles
         increments_bytes = {
-            p: sum(increment.num_bytes for increment in chains[p].needed[1:]) for p in chains
+            fragment: sum(increment.num_bytes for increment in chains[fragment].needed[1:])
+            for fragment in chains
         }
         is_crowded = sum(increments_bytes.values()) > DISK_SHARE * self._free_bytes()
         ratio = 1 if is_crowded or self._context.in_bucket else FOLD_AT
-        return any(increments_bytes[p] >= ratio * bytes_of(tiles[p], "fp32") for p in chains)
+        return any(
+            increments_bytes[fragment] >= ratio * bytes_of(tiles[fragment], "fp32")
+            for fragment in chains
+        )
 
     def _fold(self, fragment: int, chains: dict[int, Chain]) -> Stored:
         """Raises DiskFull if the copy would take the room that the next increments need."""
@@ -239,7 +244,8 @@ class Snapshots:
             except DiskFull:
                 # Without new snapshots the log can't be cleaned up, and would fill the disk.
                 self.make_room()
-                write_snapshot(self._blobs, snapshot := self._with_kept(taken))
+                snapshot = self._with_kept(taken)
+                write_snapshot(self._blobs, snapshot)
             self.newest = snapshot
             self._context.counts.snapshots += 1
             remove_unneeded(self._blobs, snapshot)
@@ -257,7 +263,10 @@ class Snapshots:
         """The size of full copies of these fragments with their spares, and of two more rounds."""
         assert self._run is not None, "a snapshot is of a run"
         tiles, num_spares = self._run.parameters.layout.tiles, len(self._mergers.mergers)
-        copies = sum(bytes_of([*tiles[p], *tiles[p][:num_spares]], "fp32") for p in copied)
+        copies = sum(
+            bytes_of([*tiles[fragment], *tiles[fragment][:num_spares]], "fp32")
+            for fragment in copied
+        )
         return copies + sum(
             increment.num_bytes for chain in chains.values() for increment in chain.increments[-2:]
         )
@@ -282,7 +291,7 @@ class Snapshots:
         retention, snapshot = self._retention, taken.snapshot
         chains = snapshot.chains
         mark = retention.mark(self._last_spent, taken.spent)
-        num_bytes = sum(each.num_bytes for chain in chains.values() for each in chain.needed)
+        num_bytes = sum(stored.num_bytes for chain in chains.values() for stored in chain.needed)
         has_new_files = chains != (self.newest.chains if self.newest else {})
         is_full = has_new_files and all(len(chain.needed) == 1 for chain in chains.values())
         kept = Kept(
@@ -295,10 +304,11 @@ class Snapshots:
             is_full=is_full,
             free_bytes=self._free_bytes(),
         )
+        older_ones = self.newest.kept if self.newest else ()
         # An older snapshot can only have more tokens than this one if a rollback has undone it.
         before = [
-            replace(each, is_undone=each.is_undone or each.tokens > taken.merged)
-            for each in (self.newest.kept if self.newest else ())
+            replace(older, is_undone=older.is_undone or older.tokens > taken.merged)
+            for older in older_ones
         ]
         # A trainer may write its new checkpoint before it deletes the old one. So the disk only
         # counts as short if it was at the last snapshot too.
@@ -312,8 +322,9 @@ class Snapshots:
         """Delete the tiles of uploads that were given up. Mergers delete all that they read."""
         now_s, before, self._left_s = time.monotonic(), self._left_s, {}
         folders: dict[str, list[str]] = {}
-        with suppress(StoreError):
-            folders = by_folder(self._blobs, UPLOADS) if self._context.in_bucket else {}
+        if self._context.in_bucket:
+            with suppress(StoreError):
+                folders = by_folder(self._blobs, UPLOADS)
         for names in folders.values():
             with suppress(StoreError):  # a guest's odd file name mustn't affect the others
                 self._left_s |= {name: before.get(name, now_s) for name in names}

@@ -20,7 +20,7 @@ SILENCE_S = 5.0
 """A syncer that is silent for this long counts as gone. An idle one writes every second."""
 ROLLBACK_S = 600.0
 """The same limit for `atoll rollback`, which only writes an entry between two tiles."""
-LOOK_S = 0.5
+POLL_S = 0.5
 
 WAIT, TRY, OVER = "wait", "try", "over"
 
@@ -45,7 +45,7 @@ class OwnerWatch:
     _last: Entry | None = None
     _since_s: float = 0.0
 
-    def look(self) -> Turn:
+    def poll(self) -> Turn:
         """Read any new entries, and decide what to do. May block if the store is slow."""
         now_s = self.clock()
         try:
@@ -66,7 +66,8 @@ class OwnerWatch:
         # deleted since. That looks just like silence, so make sure that the log ends here.
         is_silent = now_s - self._since_s >= self.silence_s
         try:
-            for entry in self._at.read_to_end() if is_silent else iter(self._at.read, None):
+            entries = self._at.read_to_end() if is_silent else iter(self._at.read, None)
+            for entry in entries:
                 self._last, self._since_s = entry, self.clock()
         except Trimmed:
             self._at = None  # these entries are gone: start again at the newest snapshot
@@ -76,7 +77,8 @@ class OwnerWatch:
         assert self._at is not None, "the log was read"
         entry, last = self._at.number, self._last
         who = "its syncer" if last is None else str(last.owner)
-        for fact in last.facts if last else ():
+        facts = () if last is None else last.facts
+        for fact in facts:
             match fact:
                 case Moved():
                     return Turn(OVER, entry, f"the run was moved to {fact.place}")

@@ -273,7 +273,7 @@ class LogThread:
             written.result(0.0 if self.trouble else PATIENCE_S)
         except TimeoutError:
             self._late = written
-            raise Refusal(507, "disk", self.trouble or "the disk is too slow", 5) from None
+            raise Refusal(507, "disk", self.trouble or "the disk is too slow", retry_s=5) from None
 
     def catch_up(self) -> None:
         """Wait for the last write that `wait_for` gave up on. Raises Refusal.
@@ -320,7 +320,7 @@ class LogThread:
                 if time.time() > self._wrote_at + FROZEN_S:
                     check_run(self.blobs, self._run_id)
                 began_at = time.time()
-                self._writer.append([fact for each in waiting for fact in each.facts], usage)
+                self._writer.append([fact for write in waiting for fact in write.facts], usage)
                 self._wrote_at = began_at
                 break
             except (Fenced, OtherRun):
@@ -352,21 +352,22 @@ class LogThread:
         self._is_over = True
         with suppress(queue.Empty):
             while True:
-                if (item := self._queue.get_nowait()) is not None:
+                item = self._queue.get_nowait()
+                if item is not None:
                     self._fail([item])
 
     def _fail(self, waiting: list[_Waiting]) -> None:
-        for each in waiting:
-            each.done.set_exception(starting("the syncer is stopping"))
+        for write in waiting:
+            write.done.set_exception(starting("the syncer is stopping"))
 
     # ------------------------------------------------------------ on the control thread
 
     def _tell(self, written: list[_Waiting], place: EntryId) -> None:
-        for each in written:
+        for write in written:
             try:
-                each.then()
+                write.then()
             except Exception as error:
-                each.done.set_exception(error)
+                write.done.set_exception(error)
                 raise
-            each.done.set_result(None)
+            write.done.set_result(None)
         self.on_entry(place)

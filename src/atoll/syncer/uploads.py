@@ -5,7 +5,7 @@ a byte of it. Version 0 takes none, because it goes straight to the store. The b
 never here. Everything runs on the control thread.
 
 Guests must not be able to stop a run by beginning uploads. So all of them together get half of the
-memory, and their unfinished uploads make way when a trusted learner needs the room.
+memory, and their unfinished uploads make way when a trusted learner needs the memory.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from atoll.core.ids import CutId
+from atoll.core.reasons import Reason
 from atoll.merger.orders import UploadId
 from atoll.protocol.constants import Committed
 from atoll.syncer import Refusal
 
 FATES_KEPT = 4096
-MERGED = "merged"
+MERGED = Reason("merged")
 
 UploadKey = tuple[CutId, int]
 """A cut, and the fragment's number."""
@@ -45,6 +46,15 @@ class Reserved:
     checking: asyncio.Task[Committed] | None = None
     sealed: bool = False
 
+    @property
+    def cut(self) -> CutId:
+        return self.key[0]
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether it is arriving, being checked, or waiting for a merge."""
+        return self.num_arriving != 0 or self.checking is not None or self.sealed
+
 
 class Uploads:
     """All uploads that are in the mergers' memory, or on their way there."""
@@ -56,7 +66,7 @@ class Uploads:
         self._numbers = count(1)
         self._by_key: dict[UploadKey, Reserved] = {}
         self._by_number: dict[int, Reserved] = {}
-        self._fates: OrderedDict[UploadKey, tuple[str, str]] = OrderedDict()
+        self._fates: OrderedDict[UploadKey, Reason] = OrderedDict()
 
     def find(self, key: UploadKey) -> Reserved | None:
         """The upload with this key, if it is open."""
@@ -69,23 +79,26 @@ class Uploads:
         """
         cut, fragment = key
         unfinished = [
-            other
-            for (other, of), each in self._by_key.items()
-            if not each.sealed and (other.learner, of) == (cut.learner, fragment)
+            other.cut
+            for other in self._by_key.values()
+            if not other.sealed
+            and (other.cut.learner, other.upload.fragment) == (cut.learner, fragment)
         ]
         # Otherwise cuts sent in descending order would pile up. Learners send two at most.
-        if len([other for other in unfinished if _age(other) > _age(cut)]) >= 2:
+        if len([other for other in unfinished if _order(other) > _order(cut)]) >= 2:
             raise Refusal(409, "replaced", "a newer cut has replaced it")
         for other in unfinished:
-            if _age(other) < _age(cut):
-                self.drop((other, fragment), "replaced", f"its learner is now sending {cut}")
+            if _order(other) < _order(cut):
+                self.drop(
+                    (other, fragment), Reason("replaced", f"its learner is now sending {cut}")
+                )
         owner, is_guest = guest or cut.learner, bool(guest)
         self._check_share(owner, is_guest, num_bytes)
         if not is_guest:
             self._evict_guests(num_bytes)
         if self.used_bytes + num_bytes > self.limit_bytes:
             text = f"{self.used_bytes} of {self.limit_bytes} bytes for uploads are in use"
-            raise Refusal(503, "memory", f"{text}: try again", 1)
+            raise Refusal(503, "memory", f"{text}: try again", retry_s=1)
         self.used_bytes += num_bytes
         upload = UploadId(next(self._numbers), fragment, into)
         reserved = Reserved(key, upload, num_bytes, owner, is_guest)
@@ -100,11 +113,13 @@ class Uploads:
             guests_bytes = sum(upload.num_bytes for upload in uploads if upload.is_guest)
             if guests_bytes + num_bytes > limit_bytes:
                 text = f"guests are using {guests_bytes} of their {limit_bytes} bytes for uploads"
-                raise Refusal(503, "share", f"{text}: try again", 1)
-        mine = sum(e.num_bytes for e in uploads if e.owner == owner and not e.sealed)
-        if mine and mine + num_bytes > limit_bytes / 2:  # one upload is always allowed
-            text = f"{owner} is already sending {mine} bytes and has reached its limit"
-            raise Refusal(503, "share", f"{text}: finish those uploads first", 1)
+                raise Refusal(503, "share", f"{text}: try again", retry_s=1)
+        own_bytes = sum(
+            upload.num_bytes for upload in uploads if upload.owner == owner and not upload.sealed
+        )
+        if own_bytes and own_bytes + num_bytes > limit_bytes / 2:  # one upload is always allowed
+            text = f"{owner} is already sending {own_bytes} bytes and has reached its limit"
+            raise Refusal(503, "share", f"{text}: finish those uploads first", retry_s=1)
 
     def _evict_guests(self, num_bytes: int) -> None:
         """Drop guests' unfinished uploads, oldest first, until this many bytes are free."""
@@ -116,25 +131,27 @@ class Uploads:
 
     def tile_is_over(self, upload: int) -> None:
         """A tile of the upload with this number has arrived, or has broken off."""
-        if (reserved := self._by_number.get(upload)) is not None:
+        reserved = self._by_number.get(upload)
+        if reserved is not None:
             reserved.num_arriving -= 1
             reserved.touched_s = time.monotonic()
 
-    def drop(self, key: UploadKey, code: str = "", sentence: str = "") -> None:
-        """Free an upload's memory. With a `code`, remember its fate for repeated requests."""
-        if (reserved := self._by_key.pop(key, None)) is not None:
+    def drop(self, key: UploadKey, fate: Reason | None = None) -> None:
+        """Free an upload's memory. A `fate` is remembered for repeated requests."""
+        reserved = self._by_key.pop(key, None)
+        if reserved is not None:
             del self._by_number[reserved.upload.number]
             self.used_bytes -= reserved.num_bytes
             self._on_drop(reserved)
-        if code:
-            self._fates[key] = (code, sentence)
+        if fate is not None:
+            self._fates[key] = fate
             while len(self._fates) > FATES_KEPT:
                 self._fates.popitem(last=False)
 
     def drop_unfinished(self, name: str) -> None:
         """Drop the unfinished uploads of a revoked learner or invite."""
-        for key, each in list(self._by_key.items()):
-            if not each.sealed and name in (each.owner, key[0].learner):
+        for key, reserved in list(self._by_key.items()):
+            if not reserved.sealed and name in (reserved.owner, reserved.cut.learner):
                 self.drop(key)
 
     def drop_initial(self, fragment: int) -> None:
@@ -144,16 +161,16 @@ class Uploads:
             if is_obsolete and not reserved.checking:  # a check drops its upload itself
                 self.drop(key)
 
-    def fate(self, key: UploadKey) -> tuple[str, str]:
-        """What became of a dropped upload; an empty code if that is unknown."""
-        return self._fates.get(key, ("", ""))
+    def fate(self, key: UploadKey) -> Reason | None:
+        """What became of a dropped upload, if that is known."""
+        return self._fates.get(key)
 
     def forget_idle(self, before_s: float) -> list[UploadKey]:
         """Drop stalled uploads, and return their keys."""
         idle = [
             key
-            for key, each in self._by_key.items()
-            if not (each.sealed or each.num_arriving or each.checking) and each.touched_s < before_s
+            for key, reserved in self._by_key.items()
+            if not reserved.is_in_use and reserved.touched_s < before_s
         ]
         for key in idle:
             self.drop(key)
@@ -161,7 +178,7 @@ class Uploads:
 
     def sizes(self) -> dict[str, int]:
         """For the status page."""
-        sealed = sum(each.sealed for each in self._by_key.values())
+        sealed = len([reserved for reserved in self._by_key.values() if reserved.sealed])
         return {
             "limit_bytes": self.limit_bytes,
             "used_bytes": self.used_bytes,
@@ -170,5 +187,5 @@ class Uploads:
         }
 
 
-def _age(cut: CutId) -> tuple[int, int]:
+def _order(cut: CutId) -> tuple[int, int]:
     return cut.incarnation, cut.number

@@ -13,7 +13,6 @@ import re
 import resource
 import socket
 import ssl
-import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,8 +24,10 @@ from weakref import WeakSet
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from atoll.core.backoff import next_pause_s
 from atoll.protocol.constants import LANE
 from atoll.threads import log_crash, start_task
+from atoll.throttle import Throttle
 
 log = logging.getLogger("atoll.syncer")
 
@@ -53,6 +54,8 @@ HEAD_BYTES = 16 << 10
 MAX_HELD_BYTES = 4 << 20
 """The limit on unparsed bytes per connection. It is several times what one read can return."""
 PEEK_BYTES = 2048
+TLS_HANDSHAKE = 22
+"""The first byte of a TLS connection."""
 _WORD = LANE.format(lane="([0-9])").encode()
 _LANE_IN_TLS, _LANE_IN_HTTP = re.compile(b"\x0d" + _WORD), re.compile(b"\\A[A-Z]+ /" + _WORD + b"/")
 """In a TLS hello, the word follows its length. Without TLS, the first request's path has it."""
@@ -78,33 +81,34 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 class MeteredHandler(web.RequestHandler):
-    """Handles one connection, but only parses as many bytes as it has `room` for.
+    """Handles one connection, but only parses as many bytes as its quota allows.
 
     aiohttp parses whatever arrives, on the thread that also closes rounds, and before any of our
     checks run. A body sent in one-byte chunks, or a message sent as empty frames, could keep that
-    thread busy forever. A new connection therefore only gets room for the request line and headers.
-    The rest waits until that request has been accepted.
+    thread busy forever. A new connection therefore only gets a quota for the request line and
+    headers. The rest waits until that request has been accepted.
     """
 
-    room = HEAD_BYTES
+    quota_bytes = HEAD_BYTES
     _held = b""
 
     def data_received(self, data: bytes) -> None:
-        """Parse what there is room for, and stop reading if there is more."""
+        """Parse what the quota allows, and stop reading if there is more."""
         if not data:  # aiohttp calls this itself, to resume parsing its buffer
             return super().data_received(data)
         data = self._held + data
-        data, self._held = data[: self.room], data[self.room :]
-        self.room -= len(data)
+        data, self._held = data[: self.quota_bytes], data[self.quota_bytes :]
+        self.quota_bytes -= len(data)
         if self._held and self.transport is not None:
             self.transport.pause_reading()
             if len(self._held) > MAX_HELD_BYTES:  # aiohttp kept resuming despite our pauses
                 self.transport.abort()
         return super().data_received(data) if data else None
 
-    def make_room(self, num_bytes: int) -> None:
+    def set_quota(self, num_bytes: int) -> None:
         """From now on, parse this many more bytes."""
-        self.room, held, self._held = num_bytes, self._held, b""
+        self.quota_bytes = num_bytes
+        held, self._held = self._held, b""
         if held and self.transport is not None:
             if len(held) <= num_bytes:
                 self.transport.resume_reading()
@@ -120,14 +124,13 @@ class RequestLog(logging.LoggerAdapter[logging.Logger]):
 
     def __init__(self, logger: logging.Logger) -> None:
         super().__init__(logger)
-        self._again_s: dict[type, float] = {}
+        self._throttle = Throttle(LOG_AGAIN_S)
 
     def log(self, level: int, msg: object, *args: object, **more: Any) -> None:
         """Log a message, unless the same kind of error was logged within the last minute."""
-        error, now_s = more.get("exc_info"), time.monotonic()
-        if self._again_s.get(type(error), 0.0) > now_s or not self.isEnabledFor(level):
+        error = more.get("exc_info")
+        if not self.isEnabledFor(level) or not self._throttle.allows(type(error).__name__):
             return
-        self._again_s[type(error)] = now_s + LOG_AGAIN_S
         if isinstance(error, HttpProcessingError | ConnectionError):
             level, more["exc_info"] = logging.INFO, None
             msg, args = f"{msg}: malformed or incomplete (%s)", (*args, type(error).__name__)
@@ -150,7 +153,7 @@ class Connections:
         self._arriving: set[asyncio.Task[None]] = set()
         self._served = WeakSet[socket.socket]()
         self._is_closed = False
-        self._logged_s = -LOG_AGAIN_S
+        self._throttle = Throttle(LOG_AGAIN_S)
 
     def open(
         self,
@@ -197,8 +200,7 @@ class Connections:
         except (BlockingIOError, ConnectionAbortedError):
             return  # the client has already disconnected
         except OSError as error:
-            if self._loop.time() > self._logged_s + LOG_AGAIN_S:
-                self._logged_s = self._loop.time()
+            if self._throttle.allows():
                 log.warning("can't accept connections right now: %s", error)
             self._loop.remove_reader(self._listener)
             self._loop.call_later(PAUSE_S, self._watch)
@@ -240,20 +242,25 @@ class Connections:
 
     async def _lane_of(self, connection: socket.socket) -> int | None:
         """Look at a connection's first message, without taking it. None if it isn't for tiles."""
-        has_bytes, pause_s = asyncio.Event(), 0.01
+        has_bytes, pause_s = asyncio.Event(), 0.0
         self._loop.add_reader(connection.fileno(), has_bytes.set)
         try:
             await has_bytes.wait()
         finally:
             self._loop.remove_reader(connection.fileno())
         while first := connection.recv(PEEK_BYTES, socket.MSG_PEEK):
-            is_tls = first[0] == 22  # a handshake record, with its length in bytes 3 and 4
-            is_whole = len(first) >= 5 + int.from_bytes(first[3:5]) if is_tls else b"\n" in first
-            found = (_LANE_IN_TLS if is_tls else _LANE_IN_HTTP).search(first)
-            if found or is_whole or len(first) == PEEK_BYTES:
-                return int(found[1]) if found else None
+            if first[0] == TLS_HANDSHAKE:  # its length is in bytes 3 and 4
+                found = _LANE_IN_TLS.search(first)
+                is_whole = len(first) >= 5 + int.from_bytes(first[3:5])
+            else:
+                found = _LANE_IN_HTTP.search(first)
+                is_whole = b"\n" in first
+            if found:
+                return int(found[1])
+            if is_whole or len(first) == PEEK_BYTES:
+                return None
+            pause_s = next_pause_s(pause_s, first_s=0.01)
             await asyncio.sleep(pause_s)  # the socket stays readable, so it can't wake us
-            pause_s *= 2
         raise ConnectionError("it was closed at once")
 
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
@@ -280,7 +287,8 @@ class Connections:
 
     def admit_handed(self, number: int) -> None:
         """Like `admit`, for a connection that is with a merger."""
-        if (protocol := self._handed.pop(number, None)) is not None:
+        protocol = self._handed.pop(number, None)
+        if protocol is not None:
             self.admit(protocol)
 
     def admit(self, protocol: web.RequestHandler) -> None:

@@ -41,9 +41,15 @@ def route(command: Command) -> web.RouteDef:
     """Serve a command over HTTP."""
 
     async def handler(request: web.Request) -> web.Response:
-        who = (request[PASS], learner_of(request))
-        body = (request.content_length, partial(_receive, request))
-        call = Call(*who, request.path, request.match_info, request.query, *body)
+        call = Call(
+            pass_=request[PASS],
+            learner=learner_of(request),
+            path=request.path,
+            match=request.match_info,
+            query=request.query,
+            num_bytes=request.content_length,
+            receive=partial(_receive, request),
+        )
         return _response(await command.run(call))
 
     return web.route(command.method, command.path, handler)
@@ -73,30 +79,35 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
     """
     checks, onlooker = PassChecks(context), issue(secret, ANYBODY, Role.OBSERVER)
 
+    async def check(request: web.Request) -> None:
+        pass_, match = _pass_of(request, secret), request.match_info
+        request[PASS] = pass_
+        await checks.admit(pass_, learner_of(request), request.transport, price_of(match))
+        connections.admit(request.protocol)
+        allowance = checks.allowance(pass_)
+        if allowance is None:
+            handler_of(request).set_quota(sys.maxsize)
+        else:  # a guest may send this body, and the head of its next request
+            request[ALLOWANCE] = allowance
+            handler_of(request).set_quota((request.content_length or 0) + HEAD_BYTES)
+        protocol = request.headers.get(PROTOCOL_HEADER)
+        checks.permit(pass_, request.method, request.path, match, protocol)
+
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             if is_local:
                 connections.admit(request.protocol)
-            if request.path not in (HEALTH, PAGE) and not (is_local and _is_own_page(request)):
-                pass_ = request[PASS] = _pass_of(request, secret)
-                match = request.match_info
-                await checks.admit(pass_, learner_of(request), request.transport, price_of(match))
-                if allowance := checks.allowance(pass_):
-                    request[ALLOWANCE] = allowance
-                connections.admit(request.protocol)
-                room = (request.content_length or 0) + HEAD_BYTES if pass_.is_guest else sys.maxsize
-                handler_of(request).make_room(room)
-                protocol = request.headers.get(PROTOCOL_HEADER)
-                checks.permit(pass_, request.method, request.path, match, protocol)
-            else:
+            if request.path in (HEALTH, PAGE) or (is_local and _is_own_page(request)):
                 request[PASS] = onlooker
-                handler_of(request).make_room(HEAD_BYTES)  # for the page's next request
+                handler_of(request).set_quota(HEAD_BYTES)  # for the page's next request
+            else:
+                await check(request)
             return await handler(request)
         except Refusal as error:
             return _refusal(checks, error)
         except StoreError as error:
-            return _refusal(checks, Refusal(503, "store", str(error), 5))
+            return _refusal(checks, Refusal(503, "store", str(error), retry_s=5))
         except web.HTTPException as error:
             if error.status < 400:
                 raise

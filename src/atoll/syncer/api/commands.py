@@ -76,9 +76,10 @@ class PassChecks:
     ) -> None:
         """Check that a pass is still valid for this learner, and let a guest wait for its turn."""
         self._context.revocations.check(pass_, learner)
-        if allowance := self.allowance(pass_):
+        allowance = self.allowance(pass_)
+        if allowance is not None:
             await allowance.admit(connection, price_s)
-            self._context.revocations.check(pass_, learner)
+            self._context.revocations.check(pass_, learner)  # it may have been revoked meanwhile
 
     def permit(
         self, pass_: Pass, method: str, path: str, match: Mapping[str, str], protocol: str | None
@@ -96,10 +97,15 @@ class PassChecks:
         except WireError as error:
             raise Refusal(426, error.code, error.sentence) from error
         run = self._context.settings.run.run
-        if (asked := match.get("run", run)) != run:
+        asked = match.get("run", run)
+        if asked != run:
             raise Refusal(404, "run", f"this is run {run!r}, not {asked[:80]!r}")
-        only_looks = method == "GET" and not path.endswith(f"/{CONTROL}")
-        needed = Role.OPERATOR if is_order(path) else Role.OBSERVER if only_looks else Role.LEARNER
+        if is_order(path):
+            needed = Role.OPERATOR
+        elif method == "GET" and not path.endswith(f"/{CONTROL}"):
+            needed = Role.OBSERVER
+        else:
+            needed = Role.LEARNER
         if not pass_.allows(needed):
             raise Refusal(403, "role", _MAY_NOT[needed])
 

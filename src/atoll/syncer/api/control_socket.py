@@ -1,4 +1,4 @@
-"""The control WebSocket: passes learners' messages to the driver, and sends news back.
+"""The control WebSocket: passes learners' messages to `reception.py`, and sends news back.
 
 The first message has a deadline. If a message is invalid, or claims to be from another learner, the
 connection is closed with the reason, and the core never sees the message.
@@ -16,17 +16,16 @@ import asyncio
 from collections import deque
 from contextlib import suppress
 
-from aiohttp import WSMsgType, web
+from aiohttp import WSCloseCode, WSMsgType, web
 
 from atoll.protocol import WireError
 from atoll.protocol.constants import CONTROL, LEARNER_FRAME_BYTES
 from atoll.protocol.passes import Pass
 from atoll.syncer import Refusal
-from atoll.syncer.allowance import CHEAP_S, Budget
+from atoll.syncer.allowance import CHEAP_S, TimeAccount
 from atoll.syncer.api.accept import HEAD_BYTES
 from atoll.syncer.api.authorize import ALLOWANCE, PASS, handler_of
-from atoll.syncer.api.hearing import hear
-from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.api.reception import Reception
 from atoll.syncer.link import GOING_AWAY, REFUSED, Link
 from atoll.threads import log_crash, start_task
 
@@ -106,8 +105,9 @@ class SocketLink(Link):
 class ControlSocket:
     """Handles control connections."""
 
-    def __init__(self, driver: SyncerDriver) -> None:
-        self._driver = driver
+    def __init__(self, reception: Reception) -> None:
+        driver = reception.driver
+        self._reception, self._driver = reception, driver
         self._control = driver.context.control
         self._service = driver.context.settings.service
         self._silence_s = driver.context.settings.protocol.silence_s
@@ -134,7 +134,7 @@ class ControlSocket:
         try:
             why = await self._read(link, request)
         finally:
-            self._control.ask(self._driver.gone, link, why)
+            self._control.ask(self._reception.gone, link, why)
             # Send what is queued, but don't wait long for a learner that doesn't read.
             with suppress(TimeoutError, ConnectionError):
                 link.close(GOING_AWAY, why)
@@ -144,9 +144,9 @@ class ControlSocket:
     async def _read(self, link: SocketLink, request: web.Request) -> str:
         """Read messages until the connection ends. Returns the reason."""
         socket, handler, is_guest = link.socket, handler_of(request), ALLOWANCE in request
-        budget = request[ALLOWANCE].messages if is_guest else Budget()
+        account = request[ALLOWANCE].messages if is_guest else TimeAccount()
         if is_guest:
-            handler.make_room(LEARNER_FRAME_BYTES + HEAD_BYTES)
+            handler.set_quota(LEARNER_FRAME_BYTES + HEAD_BYTES)
         hello_by_s: float | None = self._control.loop.time() + self._service.hello_s
         while True:
             try:
@@ -156,23 +156,24 @@ class ControlSocket:
                 text = f"no message within {self._service.hello_s:g} s"
                 return self._refuse(link, "hello", text)
             if is_guest and frame.type in (WSMsgType.TEXT, WSMsgType.PING, WSMsgType.PONG):
-                # Only complete messages earn more room, so an endless run of empty frames stalls.
+                # Only complete messages earn more quota, so an endless run of empty frames stalls.
                 num_bytes = len(frame.data.encode() if frame.type is WSMsgType.TEXT else frame.data)
-                room = handler.room + num_bytes + FRAME_HEAD_BYTES
-                handler.make_room(min(room, LEARNER_FRAME_BYTES + HEAD_BYTES))
+                quota_bytes = handler.quota_bytes + num_bytes + FRAME_HEAD_BYTES
+                handler.set_quota(min(quota_bytes, LEARNER_FRAME_BYTES + HEAD_BYTES))
             if frame.type in (WSMsgType.PING, WSMsgType.PONG):  # aiohttp would answer without limit
                 if frame.type is WSMsgType.PING:
                     await socket.pong(frame.data)
-                await budget.spend(CHEAP_S)
+                await account.spend(CHEAP_S)
                 continue
+            if frame.type is WSMsgType.BINARY:
+                return self._refuse(link, "malformed", "control messages have to be text")
             if frame.type is not WSMsgType.TEXT:
-                if frame.type is WSMsgType.BINARY:
-                    return self._refuse(link, "malformed", "control messages have to be text")
-                return f"the connection was {'closed' if socket.close_code == 1000 else 'lost'}"
+                was_closed = socket.close_code == WSCloseCode.OK
+                return "the connection was closed" if was_closed else "the connection was lost"
             if link.closing:
                 return link.why
             try:
-                await hear(self._driver, link, frame.data, budget)
+                await self._reception.hear(link, frame.data, account)
             except WireError as error:
                 return self._refuse(link, error.code, error.sentence)
             hello_by_s = None

@@ -17,7 +17,10 @@ import msgspec
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
+from atoll.core import effects as fx
+from atoll.core import events as ev
 from atoll.core.ids import is_name
+from atoll.core.plans import ALL_FINISHED
 from atoll.core.reasons import Reason
 from atoll.core.syncer.causes import ANOTHER_MODEL
 from atoll.observe.metrics import StatusCollector
@@ -46,14 +49,14 @@ from atoll.store import StoreError
 from atoll.syncer import Refusal
 from atoll.syncer.api.authorize import HEALTH, PAGE
 from atoll.syncer.api.commands import Call, Command, Result
-from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.api.reception import Reception
 from atoll.syncer.model_files import SavedFiles
 from atoll.syncer.recovery import layout_refusal
-from atoll.syncer.status import status_of
+from atoll.syncer.status import StatusBoard
 from atoll.tensors import Layout, Piece, TensorSpec, first_difference
 
 NEWEST_EVENTS = 50
-LOOK_S = 0.1
+POLL_S = 0.1
 LARGE_BODIES = 4
 """How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed.
 Guests only get half of these places, or they could keep the first site from sending its files."""
@@ -61,7 +64,7 @@ USUAL_S, PENALTY = 0.5, 10
 """If a large body takes more than `USUAL_S` of CPU time, its sender has to wait `PENALTY` times the
 excess before it may send another."""
 SMALL_BYTES = 1 << 16
-LOOKS = 100
+NUM_POLLS = 100
 """A request for the history polls this many times for updates before giving up."""
 
 
@@ -78,15 +81,16 @@ class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Handlers:
     """The handlers for everything but fragments."""
 
-    def __init__(self, driver: SyncerDriver, history: History) -> None:
-        self._driver = driver
+    def __init__(self, reception: Reception, board: StatusBoard, history: History) -> None:
+        driver = reception.driver
+        self._driver, self._reception, self._board = driver, reception, board
         self._history = history
         self._context = driver.context
         self._work = driver.context.workers.work
         self._control = driver.context.control
         self._files = SavedFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
-        self._looking: Future[Status] | None = None
+        self._collecting: Future[Status] | None = None
         self._next_s: dict[tuple[str, str], float] = {}
         """By path and sender: when the next large body is allowed; infinite during an upload."""
 
@@ -131,9 +135,9 @@ class Handlers:
 
     async def _status(self) -> Status:
         """The status. Concurrent requests share a result, so that they don't delay decisions."""
-        if self._looking is None or self._looking.done():
-            self._looking = self._control.ask(status_of, self._driver)
-        return await asyncio.shield(asyncio.wrap_future(self._looking))
+        if self._collecting is None or self._collecting.done():
+            self._collecting = self._control.ask(self._board.status)
+        return await asyncio.shield(asyncio.wrap_future(self._collecting))
 
     async def page(self, _: web.Request) -> web.Response:
         """The run's page. It fetches its data from `history`."""
@@ -149,10 +153,10 @@ class Handlers:
     async def history(self, call: Call) -> Result:
         """The history since `?after=`. If there is nothing new, this waits up to ten seconds."""
         after = _number(call, "after")
-        for _ in range(LOOKS):
+        for _ in range(NUM_POLLS):
             if self._history.past.at > after:
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         body = msgspec.json.encode(self._history.since(after))
         return Result(body=body)
 
@@ -167,24 +171,32 @@ class Handlers:
         layout = run.parameters.fingerprint if run else ""
         settings = run.parameters.settings if run else self._context.settings
         plain = settings.for_learners(log.epoch, layout)
-        plain["conventions"] = (await self._work(self._files.read))[1]
+        plain["conventions"] = (await self._work(self._files.read)).conventions
         return Result(body=msgspec.json.encode(plain))
 
     async def stop(self, _: Call) -> Result:
         """End the run now, after its last rounds."""
-        await self._control.answer(self._driver.stop_asked, "stopped by the operator")
+        if self._driver.run is None:
+            text = "no learner has joined yet, so there is nothing to end"
+            raise Refusal(409, "not_begun", f"{text}: stop the syncer with Ctrl-C")
+        await self._control.answer(self._driver.stop_run, "stopped by the operator")
         return Result(202)
 
     async def retire(self, call: Call) -> Result:
-        """Stop expecting the site `?learner=` to come back."""
-        await self._control.answer(self._driver.retire_asked, call.query.get("learner", ""))
+        """Stop expecting the site `?learner=` to come back. That is durable once the status no
+        longer lists it.
+        """
+        asked = ev.RetireAsked(call.query.get("learner", ""))
+        for effect in await self._control.answer(self._driver.open_run().tell, asked):
+            if isinstance(effect, fx.Refuse):
+                raise Refusal(409, effect.reason.code, effect.reason.sentence)
         return Result(202)
 
     async def revoke(self, call: Call) -> Result:
         """Remove the learner `?name=`. Revoke passes issued up to now, or `?issued=` if later."""
         name, issued_ms = call.query.get("name", ""), _number(call, "issued")
         issued_ms = int(min(LARGEST, max(0, issued_ms)))
-        saved = await self._control.answer(self._driver.revoke_asked, name, issued_ms)
+        saved = await self._control.answer(self._reception.revoke, name, issued_ms)
         try:
             await self._work(self._context.log.wait_for, saved)
         except Refusal as why:
@@ -203,7 +215,7 @@ class Handlers:
             raise Refusal(403, "role", text)
         best, best_at = self._history.best_held_out()
         self._history.held_out = loss
-        await self._control.answer(self._driver.held_out_measured, loss, best, best_at)
+        await self._control.answer(self._board.held_out_measured, loss, best, best_at)
         return Result(202)
 
     async def expect_final_loss(self, call: Call) -> Result:
@@ -220,8 +232,13 @@ class Handlers:
     async def done(self, call: Call) -> Result:
         """The command of `?site=` has finished. End the run if nobody else will train."""
         self._history.finish(_trusted_site(call), None)
-        await self._control.answer(self._driver.stop_if_deserted)
+        await self._control.answer(self._stop_if_deserted)
         return Result(202)
+
+    def _stop_if_deserted(self) -> None:
+        run = self._driver.run
+        if run is not None and run.state.is_deserted:
+            self._driver.stop_run(ALL_FINISHED)
 
     # ------------------------------------------------------------ layout
 
@@ -237,7 +254,7 @@ class Handlers:
         run, num_bytes = self._driver.run, call.num_bytes or 0
         if run is None and call.pass_.is_guest:
             text = "a guest can only join after a trusted site, which brings the model"
-            raise Refusal(503, "guest_first", text, 1)
+            raise Refusal(503, "guest_first", text, retry_s=1)
         if run is not None and num_bytes > 2 * len(run.parameters.layout_json) + SMALL_BYTES:
             # Reading it could take a minute.
             text = "its model has far more tensors than the run's"
@@ -260,7 +277,8 @@ class Handlers:
                 if difference is not None:
                     raise Refusal(409, "layout", f"its model doesn't match the run: {difference}")
                 return False
-            if wrong := layout_refusal(self._context.settings, layout):
+            wrong = layout_refusal(self._context.settings, layout)
+            if wrong:
                 raise Refusal(409, "layout", wrong)
             log.wait_for(self._driver.lay_out_now(layout))
             return True
@@ -269,23 +287,26 @@ class Handlers:
 
     async def get_model_files(self, _: Call) -> Result:
         """The files that are exported next to the weights."""
-        body = (await self._work(self._files.read))[0]
-        return Result(body=body)
+        saved = await self._work(self._files.read)
+        return Result(body=saved.body)
 
     async def put_model_files(self, call: Call) -> Result:
         """201: saved; 200: the run already has some; 409: they conflict with those."""
         if call.pass_.is_guest:
             # Its files are never saved, only compared with ours. Skip that if they are much larger,
             # since 64 MB stalls the syncer for seconds.
-            ours, conventions = await self._work(self._files.read)
-            if conventions is None or (call.num_bytes or 0) > 2 * len(ours) + SMALL_BYTES:
+            saved = await self._work(self._files.read)
+            is_much_larger = (call.num_bytes or 0) > 2 * len(saved.body) + SMALL_BYTES
+            if saved.conventions is None or is_much_larger:
                 return Result(200)
         try:
             is_new = await self._take_model(call, MODEL_FILES_BYTES, self._files.save)
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
         except StoreError as error:
-            raise Refusal(507, "disk", f"can't save the model's files: {error}", 5) from error
+            raise Refusal(
+                507, "disk", f"can't save the model's files: {error}", retry_s=5
+            ) from error
         return Result(201 if is_new else 200)
 
     async def _take_model(
@@ -300,11 +321,11 @@ class Handlers:
         name, pass_, took_s = call.learner, call.pass_, 0.0
         who = (call.path, name if pass_.name == ANYBODY else pass_.name)
         now_s = time.monotonic()
-        self._next_s = {each: at_s for each, at_s in self._next_s.items() if at_s > now_s}
+        self._next_s = {sender: at_s for sender, at_s in self._next_s.items() if at_s > now_s}
         num_arriving = [*self._next_s.values()].count(math.inf)
         num_places = LARGE_BODIES // 2 if pass_.is_guest else LARGE_BODIES
         if who in self._next_s or num_arriving >= num_places:
-            raise Refusal(503, "busy", "too many large uploads at once: try again", 1)
+            raise Refusal(503, "busy", "too many large uploads at once: try again", retry_s=1)
         self._next_s[who] = math.inf
 
         def take_and_time(raw: bytes) -> bool:
@@ -325,8 +346,9 @@ class Handlers:
             self._next_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - USUAL_S)
 
     async def _blame(self, call: Call, why: str) -> None:
-        if call.pass_.admits(name := call.learner):
-            await self._control.answer(self._driver.blame, name, Reason(ANOTHER_MODEL, why))
+        if call.pass_.admits(call.learner):
+            reason = Reason(ANOTHER_MODEL, why)
+            await self._control.answer(self._context.notes.blame, call.learner, reason)
 
 
 def _trusted_site(call: Call) -> str:

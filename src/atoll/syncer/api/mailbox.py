@@ -1,8 +1,9 @@
 """The syncer's end of the mailbox: reads letters from the run's store, and writes replies.
 
 It lists `in/` twice a second, reads each process's newest letter, and deletes them all. A letter's
-control message goes to the driver, and its commands go to the functions that also answer over HTTP
-(`commands.py`). All that it keeps about a process (`_Sender`) may be lost: the next letter has it.
+control message goes to `reception.py`, and its commands go to the functions that also answer over
+HTTP (`commands.py`). All that it keeps about a process (`_Sender`) may be lost: the next letter has
+it.
 
 **A bad file hurts only its writer.** A guest can put anything into its folder, even after its
 invite was revoked. So each folder has its own small share of the listing, the threads and the
@@ -49,12 +50,12 @@ from atoll.protocol.passes import Pass, Secret, claimed
 from atoll.store import StoreError
 from atoll.store.listing import PAGE, by_folder
 from atoll.syncer import Refusal
-from atoll.syncer.allowance import COSTLY_S, Budget
+from atoll.syncer.allowance import COSTLY_S, TimeAccount
 from atoll.syncer.api.commands import Call, Command, PassChecks, Result, price_of
-from atoll.syncer.api.hearing import hear
-from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.api.reception import Reception
 from atoll.syncer.link import GOING_AWAY, Link
 from atoll.threads import OnCrash, log_crash, start_task, thread_pool
+from atoll.throttle import Throttle
 
 SILENT_S = 30.0
 """A process that waits for no answer, and hasn't written for this long, is forgotten."""
@@ -88,23 +89,21 @@ class SyncerMailbox:
 
     def __init__(
         self,
-        driver: SyncerDriver,
+        reception: Reception,
         secret: Secret,
         commands: Sequence[Command],
         on_fatal: Callable[[Exception], None],
     ) -> None:
-        self.driver, self.checks = driver, PassChecks(driver.context)
-        self.store = driver.context.log.blobs
+        self.reception = reception
+        self.checks = PassChecks(reception.driver.context)
+        self.store = reception.driver.context.log.blobs
         self.senders: dict[Postbox, _Sender] = {}
         self.folders = defaultdict[str, _Folder](_Folder)
         self._secret, self._on_fatal = secret, on_fatal
-        self._commands = [
-            (re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", command.path)), command)
-            for command in commands
-        ]
+        self._commands = [(_pattern_of(command.path), command) for command in commands]
         self._pool = thread_pool("mailbox", MAX_THREADS)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._log_again_s: dict[str, float] = {}
+        self._throttle = Throttle(LOG_AGAIN_S)
 
     def open(self) -> None:
         """Start reading letters."""
@@ -146,10 +145,7 @@ class SyncerMailbox:
             self._warn(f"can't {action}: {error}")
 
     def _warn(self, text: str) -> None:
-        now_s = time.monotonic()
-        self._log_again_s = {each: at_s for each, at_s in self._log_again_s.items() if at_s > now_s}
-        if text not in self._log_again_s and len(self._log_again_s) < 100:
-            self._log_again_s[text] = now_s + LOG_AGAIN_S
+        if self._throttle.allows(text):
             log.warning("%s", text)
 
     # ------------------------------------------------------------ letters
@@ -184,8 +180,8 @@ class SyncerMailbox:
         except Exception:  # the edge of a request: a bug must not keep the letter in the store
             log.exception("can't handle a message in %s/%s", IN, folder)
         names = [name for _, name in letters]
-        if place is not None and (sender := self.senders.get(place)):
-            names += sender.read_replies()
+        if place in self.senders:
+            names += self.senders[place].read_replies()
         with self.surviving(f"delete messages in {IN}/{folder}"):
             await self.in_thread(folder, self.store.delete, names)
         self.folders[folder].reading.remove(place)
@@ -201,7 +197,8 @@ class SyncerMailbox:
             pass_, sender = claimed(claim_in(body), self._secret), self.senders.get(place)
             letter = None
             # One pass per postbox, or a sender's commands would run with another's rights.
-            if pass_ and folder_of(pass_) == place.folder and (not sender or sender.pass_ == pass_):
+            is_same_pass = sender is None or sender.pass_ == pass_
+            if pass_ is not None and is_same_pass and folder_of(pass_) == place.folder:
                 letter = await self.in_thread(place.folder, open_letter, pass_, name, body, Letter)
             if pass_ is None or letter is None:
                 self._warn(
@@ -217,7 +214,8 @@ class SyncerMailbox:
     def command_for(self, method: str, path: str) -> tuple[Command | None, dict[str, str]]:
         """The command with this method and path, and the parts that its path leaves open."""
         for pattern, command in self._commands:
-            if command.method == method and (found := pattern.fullmatch(path)):
+            found = pattern.fullmatch(path)
+            if found and command.method == method:
                 return command, found.groupdict()
         return None, {}
 
@@ -227,10 +225,19 @@ class SyncerMailbox:
         while True:
             with self.surviving("delete old replies"):
                 names = await self.in_thread(OWN, self.store.names, TO)
-                left = {n for n in names if (postbox_in(n) or [None])[0] not in self.senders}
+                left = {name for name in names if not self._is_for_a_sender(name)}
                 await self.in_thread(OWN, self.store.delete, before & left)
                 before = left
             await asyncio.sleep(SWEEP_S)
+
+    def _is_for_a_sender(self, reply_name: str) -> bool:
+        place, _ = postbox_in(reply_name) or (None, 0)
+        return place in self.senders
+
+
+def _pattern_of(path: str) -> re.Pattern[str]:
+    """Matches a command's path, with a named group for each open part, such as `{fragment}`."""
+    return re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", path))
 
 
 class _LetterLink(Link):
@@ -238,9 +245,9 @@ class _LetterLink(Link):
     message opens a new one.
     """
 
-    def __init__(self, sender: _Sender, driver: SyncerDriver) -> None:
+    def __init__(self, sender: _Sender, reception: Reception) -> None:
         super().__init__(sender.pass_)
-        self._sender, self._driver = sender, driver
+        self._sender, self._reception = sender, reception
 
     def send(self, frame: str) -> None:
         """See `Link`. News is cumulative, so it replaces any that wasn't written yet."""
@@ -252,7 +259,12 @@ class _LetterLink(Link):
         """See `Link`."""
         if not self.why:
             self.why = reason
-            self._driver.context.control.ask(self._driver.gone, self, reason)
+            self._reception.driver.context.control.ask(self._reception.gone, self, reason)
+
+
+def _awaits_ticket(asked: Asked) -> bool:
+    """Whether this is an order whose sender hasn't learned the ticket yet."""
+    return is_order(asked.path) and not asked.ticket
 
 
 class _Sender:
@@ -297,48 +309,56 @@ class _Sender:
         """Do what a letter asks for, unless an earlier letter asked for it already."""
         if number <= self._last_letter:
             return
-        is_first, self._last_letter, self._seen_s = self._last_letter < 0, number, time.monotonic()
+        is_first = self._last_letter < 0
+        self._last_letter, self._seen_s = number, time.monotonic()
         self._heard = max(self._heard, letter.heard)
         self._written = max(self._written, self._heard)
         if not letter.frame and not letter.is_last:
             # It may be waiting for a reply that got lost. Those that exist will be skipped.
             self._written = self._heard
-            if not letter.asked or any(is_order(e.path) and not e.ticket for e in letter.asked):
+            if not letter.asked or any(map(_awaits_ticket, letter.asked)):
                 self.has_news.set()
-        started, self._open = self._open, set()
-        for asked in letter.asked:
-            if asked.number not in self._open and (asked.ticket or not is_order(asked.path)):
-                self._open.add(asked.number)
-                if asked.number not in started:
-                    task = self._mailbox.start(self._answer(asked, letter.protocol))
-                    self._running.add(task)
-                    task.add_done_callback(self._running.discard)
-        self._answers = {n: each for n, each in self._answers.items() if n in self._open}
+        self._start_commands(letter)
         try:
             if letter.frame:
                 await self._hear(letter)
             elif is_first and not letter.asked:
                 await self._checks.admit(self.pass_, self._place.learner, self, COSTLY_S)
         except Refusal as error:
-            self._refused = Answered(0, *self._checks.refused(error)[:2])
+            result = self._checks.refused(error)
+            self._refused = Answered(0, result.status, result.body)
             self.has_news.set()
         if letter.is_last:
             self.abort("the connection was closed")
 
+    def _start_commands(self, letter: Letter) -> None:
+        """Start the letter's new commands, and forget those that it no longer lists."""
+        started, self._open = self._open, set()
+        for asked in letter.asked:
+            if asked.number in self._open or _awaits_ticket(asked):
+                continue
+            self._open.add(asked.number)
+            if asked.number not in started:
+                task = self._mailbox.start(self._answer(asked, letter.protocol))
+                self._running.add(task)
+                task.add_done_callback(self._running.discard)
+        self._answers = {
+            number: answer for number, answer in self._answers.items() if number in self._open
+        }
+
     async def _hear(self, letter: Letter) -> None:
         """Pass a control message to the driver, with the checks of a control connection."""
-        driver, allowance = self._mailbox.driver, self._checks.allowance(self.pass_)
+        reception, allowance = self._mailbox.reception, self._checks.allowance(self.pass_)
         if self._link is None or self._link.why:
             await self._checks.admit(self.pass_, self._place.learner, self, COSTLY_S)
             self._checks.permit(self.pass_, "GET", f"{ROOT}/{CONTROL}", {}, str(letter.protocol))
-            driver.open_run()  # or raise Refusal
+            reception.driver.open_run()  # or raise Refusal
             if self.is_closing():
                 return
-            self._link = _LetterLink(self, driver)
+            self._link = _LetterLink(self, reception)
+        account = TimeAccount() if allowance is None else allowance.messages
         try:
-            await hear(
-                driver, self._link, letter.frame, allowance.messages if allowance else Budget()
-            )
+            await reception.hear(self._link, letter.frame, account)
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
 
@@ -373,8 +393,16 @@ class _Sender:
         async def receive() -> bytes:
             return asked.body
 
-        which = (path, match, dict(parse_qsl(query)), len(asked.body), receive)
-        return await command.run(Call(self.pass_, self._place.learner, *which))
+        call = Call(
+            pass_=self.pass_,
+            learner=self._place.learner,
+            path=path,
+            match=match,
+            query=dict(parse_qsl(query)),
+            num_bytes=len(asked.body),
+            receive=receive,
+        )
+        return await command.run(call)
 
     async def commands_done(self) -> None:
         """Wait for the commands that are running."""
@@ -393,7 +421,8 @@ class _Sender:
             with suppress(TimeoutError):
                 async with asyncio.timeout(ALIVE_S):
                     await self.has_news.wait()
-            if self.has_news.is_set() or self._running or (self._link and not self._link.why):
+            is_linked = self._link is not None and not self._link.why
+            if self.has_news.is_set() or self._running or is_linked:
                 with self._mailbox.surviving("write to the learners"):
                     if await self._write():
                         continue
@@ -419,19 +448,24 @@ class _Sender:
             # Skip names that are taken: they are unread replies, perhaps from the previous syncer.
             is_written = False
             while not is_written:
-                if (number := self._written + 1) > self._heard + MAX_UNREAD:
+                number = self._written + 1
+                if number > self._heard + MAX_UNREAD:
                     return False
                 is_written = await self._mailbox.in_thread(
                     folder, create, self._place.reply(number)
                 )
-                # A letter may have come in meanwhile. A name that it has read was only free again.
+                # A letter may have come in meanwhile. If the learner has already read this number,
+                # we only recreated a deleted reply. Use the next number.
                 is_written = is_written and number > self._heard
                 if self._written == number - 1:
                     self._written = number
         for answer in answers:
             self._answers.pop(answer.number, None)
-        self.frame = "" if self.frame is reply.frame else self.frame
-        self._refused = None if self._refused is reply.refused else self._refused
+        # What has changed while the reply was being written stays for the next one.
+        if self.frame is reply.frame:
+            self.frame = ""
+        if self._refused is reply.refused:
+            self._refused = None
         if not (self.frame or self._answers or self._refused):
             self.has_news.clear()
         return True

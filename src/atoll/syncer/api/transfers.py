@@ -24,12 +24,14 @@ from typing import Any
 
 import msgspec
 
+from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import Cut, CutId
-from atoll.core.reasons import Reason
+from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.syncer.contributions import MISCOUNTED
+from atoll.core.syncer.roster import Member
 from atoll.merger import MergerFailed, MergerLost
-from atoll.merger.orders import Denied, Permit, Receive, SendFile, SendFolded, TileRequest
+from atoll.merger.orders import Checked, Denied, Permit, Receive, SendFile, SendFolded, TileRequest
 from atoll.protocol import WireError
 from atoll.protocol.constants import (
     COMMIT,
@@ -52,8 +54,8 @@ from atoll.syncer import Refusal, starting
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S
 from atoll.syncer.api.accept import Connections
 from atoll.syncer.api.commands import Call, Command, PassChecks, Result
-from atoll.syncer.driver import SyncerDriver
-from atoll.syncer.uploads import Reserved
+from atoll.syncer.api.reception import Reception
+from atoll.syncer.uploads import MERGED, Reserved
 from atoll.tensors.settings import Codec, codec_of, uplink_codecs
 from atoll.tensors.tiles import Tile, bytes_of, file_bytes
 from atoll.threads import log_crash, start_task
@@ -64,11 +66,14 @@ DIGEST_BYTES = 40
 READING_S = 10.0
 """How long a commit waits for the mergers to read a bucket. After that, the learner asks again."""
 
+STATUS_OF_CODE = {"closed": 410, "counted": 410, "non_finite": 422}
+"""The HTTP status for a rejected cut, by the reason's code. The default is 409."""
+
 _COMPUTED: dict[str, Codec] = {FOLDED: "fp32", ROUNDED: "bf16"}
 """The kinds of files that a merger computes when it is asked for them."""
 _CUT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
 _NUMBER = re.compile(r"[0-9]{1,9}\Z")
-_TILES = re.compile(rf"/[^/]+{ROOT}/([^/]+)/(.+)\Z")
+_TILES = re.compile(rf"/[^/]+{ROOT}/(?P<run>[^/]+)/(?P<rest>.+)\Z")
 _UPLOAD = re.compile(r"(?:contributions/([^/]+)|initial)/([^/]+)/([^/]+)\Z")
 _FILE = re.compile(r"(f/([0-9]{2,9})/[0-9-]+\.[a-z]+)\.(spare|folded|rounded|)([0-9]{1,9})\Z")
 
@@ -95,8 +100,10 @@ class UploadTarget:
 class TransferDesk:
     """Answers everything that learners and mergers ask about tiles. Its methods raise Refusal."""
 
-    def __init__(self, driver: SyncerDriver, secret: Secret, connections: Connections) -> None:
-        self._driver, self._secret, self._connections = driver, secret, connections
+    def __init__(self, reception: Reception, secret: Secret, connections: Connections) -> None:
+        driver = reception.driver
+        self._reception, self._driver = reception, driver
+        self._secret, self._connections = secret, connections
         self._context, self._control = driver.context, driver.context.control
         self._checks = PassChecks(driver.context)
         self._initial_lock = threading.Lock()
@@ -116,7 +123,7 @@ class TransferDesk:
             committed = await self.commit(call.pass_, call.learner, cut, fragment, raw)
             return Result(body=msgspec.json.encode(committed))
 
-        paths = (f"{root}/{each}/{COMMIT}" for each in (CONTRIBUTION, INITIAL))
+        paths = (f"{root}/{place}/{COMMIT}" for place in (CONTRIBUTION, INITIAL))
         commits = (Command("POST", path, commit) for path in paths)
         return [Command("GET", f"{root}/{FRAGMENT}", chain), *commits]
 
@@ -133,7 +140,8 @@ class TransferDesk:
         target = self._target(pass_, learner, cut, fragment)
         if target.is_done:
             return Committed()
-        if len(body.tiles) != (num_tiles := len(self._tiles(target.fragment))):
+        num_tiles = len(self._tiles(target.fragment))
+        if len(body.tiles) != num_tiles:
             raise Refusal(422, "malformed", f"it has {num_tiles} tiles, not {len(body.tiles)}")
         said = cut_in(body, target) if target.cut.number else None
         if said is not None:
@@ -149,13 +157,14 @@ class TransferDesk:
 
     def _check_tokens(self, cut: Cut, pass_: Pass) -> None:
         """Raise Refusal if a cut claims more tokens than its pass allows."""
-        if 0 < pass_.tokens * cut.steps < cut.tokens:
+        allowed_tokens = pass_.tokens * cut.steps  # 0 means that there is no limit
+        if 0 < allowed_tokens < cut.tokens:
             text = (
                 f"it claims {cut.tokens / max(1, cut.steps):,.0f} tokens per step, but its invite "
                 f"allows {pass_.tokens:,}: make one with a higher limit using "
                 "`atoll invite --step-tokens`"
             )
-            self._driver.blame(cut.id.learner, Reason(MISCOUNTED, text))
+            self._context.notes.blame(cut.id.learner, Reason(MISCOUNTED, text))
             raise Refusal(422, MISCOUNTED, text)
 
     async def _check(
@@ -167,49 +176,65 @@ class TransferDesk:
         pass_: Pass,
     ) -> Committed:
         """Have the mergers check an upload. Then pass the cut to the core, or log version 0."""
-        context, uploads, mergers = self._context, self._driver.uploads, self._driver.mergers
-        upload, numbers = reserved.upload, range(len(digests) if context.in_bucket else 0)
-        which = (folder_of(pass_), target.learner, target.place)
-        files = tuple(upload_name(*which, tile) for tile in numbers)
+        context, uploads = self._context, self._driver.uploads
+        files: tuple[str, ...] = ()
+        if context.in_bucket:
+            folder, tiles = folder_of(pass_), range(len(digests))
+            files = tuple(upload_name(folder, target.learner, target.place, tile) for tile in tiles)
         try:
-            found = await context.workers.check(mergers.check, upload, digests, files)
+            check = self._driver.mergers.check
+            checked = await context.workers.check(check, reserved.upload, digests, files)
             if uploads.find(reserved.key) is not reserved:
-                code, sentence = uploads.fate(reserved.key)
-                raise Refusal(409, code or "stale", sentence or "this upload was dropped")
-            if found.missing:
-                return Committed(found.missing)
-            if files:
-                tiles = self._tiles(target.fragment)
-                sizes = [bytes_of(tiles, codec) for codec in found.codecs]
-                num_bytes = max(sizes, default=reserved.num_bytes)
-                self._driver.count_traffic(target.learner, num_bytes + found.saved.num_bytes)
-            reserved.sealed = found.is_finite or cut is not None
-            if cut is not None:
-                defect = "" if found.is_finite else "non_finite"
-                if found.codecs - {codec_of(cut.coding, context.settings.uplink)}:
-                    defect = "malformed"  # work with fewer bits is judged more leniently
-                await self._control.answer(self._driver.arrived, cut, defect, pass_)
-                return Committed()
-            try:
-                if not found.is_finite:
-                    text = "the initial weights have infinite or NaN values: check the model"
-                    raise Refusal(422, "non_finite", text)
-                stored = found.saved.stored(upload.into, len(mergers.mergers))
-                # If another learner was faster, these files are deleted with the upload.
-                reserved.sealed = await context.workers.work(
-                    self._log_initial, target.fragment, stored
-                )
-            finally:
-                uploads.drop(reserved.key)
+                fate = uploads.fate(reserved.key) or Reason("stale")
+                raise Refusal(409, fate.code, fate.sentence or "this upload was dropped")
+            if checked.missing:
+                return Committed(checked.missing)
+            if context.in_bucket:  # no merger has seen a request, and counted its bytes
+                sizes = [bytes_of(self._tiles(target.fragment), codec) for codec in checked.codecs]
+                num_bytes = max(sizes, default=reserved.num_bytes) + checked.saved.num_bytes
+                self._reception.count_traffic(target.learner, received=num_bytes)
+            if cut is None:
+                await self._take_initial(reserved, checked)
+            else:
+                reserved.sealed = True
+                await self._control.answer(self._take_cut, cut, checked, pass_)
             return Committed()
         except MergerFailed as error:
             if cut is None:
                 uploads.drop(reserved.key)
-            raise Refusal(507, "disk", str(error), 5) from error
+            raise Refusal(507, "disk", str(error), retry_s=5) from error
         except MergerLost as error:
             raise starting(f"the syncer is starting again: {error}") from error
         finally:
             reserved.checking, reserved.touched_s = None, time.monotonic()
+
+    def _take_cut(self, cut: Cut, checked: Checked, pass_: Pass) -> None:
+        """Hand a complete contribution to the core. Raises Refusal if it isn't needed."""
+        defect = "" if checked.is_finite else "non_finite"
+        if checked.codecs - {codec_of(cut.coding, self._context.settings.uplink)}:
+            defect = "malformed"  # work with fewer bits is judged more leniently
+        self._reception.note_pass(cut.id.learner, pass_)
+        for effect in self._driver.open_run().tell(ev.Arrived(cut, defect)):
+            if isinstance(effect, fx.Refuse) and effect.reason.code != "duplicate":
+                stale = Reason("stale", effect.reason.sentence)
+                self._driver.uploads.drop((cut.id, cut.fragment), stale)
+                raise _rejection(stale)
+            if isinstance(effect, fx.Discard) and effect.cut == cut.id:
+                raise _rejection(effect.reason)
+
+    async def _take_initial(self, reserved: Reserved, checked: Checked) -> None:
+        """Log a complete upload of version 0. Its files are deleted unless it ends up `sealed`."""
+        upload = reserved.upload
+        try:
+            if not checked.is_finite:
+                text = "the initial weights have infinite or NaN values: check the model"
+                raise Refusal(422, "non_finite", text)
+            stored = checked.saved.stored(upload.into, len(self._driver.mergers.mergers))
+            reserved.sealed = True  # even if the wait below fails, the log may get this entry
+            is_first = await self._context.workers.work(self._log_initial, upload.fragment, stored)
+            reserved.sealed = is_first
+        finally:
+            self._driver.uploads.drop(reserved.key)
 
     def _log_initial(self, fragment: int, stored: Stored) -> bool:
         """On a worker: commit version 0 of a fragment. Returns whether it was the first."""
@@ -236,23 +261,60 @@ class TransferDesk:
             if pass_.allows(Role.OPERATOR) and not claimed:  # it continues an earlier run's model
                 cut = CutId("(version 0 from the operator)", 0, 0)
                 return UploadTarget(cut, fragment, "", is_done=False)
-            life, learner = driver.initialiser(claimed)
+            initialiser = self._initialiser(claimed)
+            learner = initialiser.name
             _check_name(pass_, learner)
-            driver.check_invite(learner, pass_)
-            cut = CutId(f"(version 0 from {learner})", life, 0)
+            self._reception.check_invite(learner, pass_)
+            cut = CutId(f"(version 0 from {learner})", initialiser.incarnation, 0)
             return UploadTarget(cut, fragment, learner, is_done=False)
-        if (match := _CUT.match(cut_text)) is None:
+        match = _CUT.match(cut_text)
+        if match is None:
             raise Refusal(404, "unknown_path", "a cut is named learner.incarnation.number")
         cut = CutId(match[1], int(match[2]), int(match[3]))
         _check_name(pass_, cut.learner)
-        is_done = driver.uploads.find((cut, fragment)) is None and driver.is_merged(cut, fragment)
+        is_done = driver.uploads.find((cut, fragment)) is None and self._is_merged(cut, fragment)
         if not is_done:
-            driver.check_invite(cut.learner, pass_)
+            self._reception.check_invite(cut.learner, pass_)
         return UploadTarget(cut, fragment, cut.learner, is_done)
+
+    def _initialiser(self, claimed: str) -> Member:
+        """The learner that sends version 0: the `claimed` one, or the initialiser if the request
+        names none. Raises Refusal unless it was asked for that.
+        """
+        state = self._driver.open_run().state
+        member = state.roster.present(claimed or state.initialiser)
+        if member is None or not state.is_asked_for_initial(member):
+            raise Refusal(409, "not_initialiser", "it wasn't asked for the initial weights")
+        return member
+
+    def _is_merged(self, cut: CutId, number: int) -> bool:
+        """For a cut that isn't in memory: True if it was merged, False if it should be uploaded.
+
+        Raises Refusal if it can never be merged, which avoids a wasted upload. Only the cut's ID is
+        known at this point. The core does the full check when the cut arrives (`admission.py`).
+        """
+        fate = self._driver.uploads.fate((cut, number))
+        if fate == MERGED:
+            return True
+        if fate is not None:
+            raise _rejection(fate)
+        state = self._driver.open_run().state
+        fragment, member = state.fragments[number], state.roster.members.get(cut.learner)
+        if fragment.has_merged(cut):
+            mark = fragment.marks[cut.learner]
+            if mark.cut == cut.number:
+                return True
+            raise _rejection(Reason("counted", f"version {mark.version} has a newer cut"))
+        if member is None or member.incarnation != cut.incarnation:
+            raise _rejection(Reason(LIFE_OVER, f"{cut} is from before {cut.learner} rejoined"))
+        if fragment.final:
+            raise _rejection(Reason("closed", f"fragment {number} has had its last round"))
+        return False
 
     def _reserve(self, target: UploadTarget, pass_: Pass) -> Reserved:
         uploads, key = self._driver.uploads, (target.cut, target.fragment)
-        if (reserved := uploads.find(key)) is not None:
+        reserved = uploads.find(key)
+        if reserved is not None:
             return reserved
         if not target.cut.number:
             return uploads.open(key, 0, into=self._context.log.new_name(target.fragment, 0, ALL))
@@ -283,7 +345,8 @@ class TransferDesk:
         return chain.for_reader(int(base))
 
     def _chain(self, fragment: int) -> Chain:
-        if (chain := self._driver.open_run().parameters.chains.get(fragment)) is None:
+        chain = self._driver.open_run().parameters.chains.get(fragment)
+        if chain is None:
             raise starting(f"version 0 of fragment {fragment} isn't saved yet")
         return chain
 
@@ -298,7 +361,7 @@ class TransferDesk:
 
     def done(self, learner: str, upload: int, received: int, sent: int) -> None:
         """See `GateCalls`."""
-        self._driver.count_traffic(learner, received, sent)
+        self._reception.count_traffic(learner, received, sent)
         if upload:
             with suppress(RuntimeError):  # the loop is closed
                 self._control.loop.call_soon_threadsafe(self._driver.uploads.tile_is_over, upload)
@@ -318,10 +381,12 @@ class TransferDesk:
         has_pass, guest, max_connections = False, "", 0
         action: Denied | Receive | SendFile | SendFolded
         try:
-            if (pass_ := presented(headers.get("authorization", ""), self._secret)) is None:
+            pass_ = presented(headers.get("authorization", ""), self._secret)
+            if pass_ is None:
                 raise Refusal(401, "unauthorized", "this needs the pass from the run's invite")
             learner = headers.get(LEARNER_HEADER.lower(), "")
-            if allowance := self._checks.allowance(pass_):
+            allowance = self._checks.allowance(pass_)
+            if allowance is not None:
                 guest, max_connections = pass_.name, allowance.max_connections
             is_computed = any(f".{kind}" in request.path for kind in _COMPUTED)
             is_costly = is_computed or self._connections.is_new(request.connection)
@@ -342,15 +407,17 @@ class TransferDesk:
             check_protocol(request.headers.get(PROTOCOL_HEADER.lower()))
         except WireError as error:
             raise Refusal(426, error.code, error.sentence) from error
-        run, path = match.groups() if (match := _TILES.match(request.path)) else ("", "")
-        if run == self._context.settings.run.run:
-            if request.method == "PUT" and (match := _UPLOAD.match(path)):
+        tiles = _TILES.match(request.path)
+        if tiles and tiles["run"] == self._context.settings.run.run:
+            upload, file = _UPLOAD.match(tiles["rest"]), _FILE.match(tiles["rest"])
+            if request.method == "PUT" and upload:
                 if not pass_.allows(Role.LEARNER):
                     raise Refusal(403, "role", "this invite only allows watching")
-                target = self._target(pass_, learner, match[1], match[2])
-                return self._receive(request, pass_, target, match[3])
-            if request.method == "GET" and (match := _FILE.match(path)):
-                return self._send(*match.groups())
+                cut, fragment, tile = upload.groups()
+                target = self._target(pass_, learner, cut, fragment)
+                return self._receive(request, pass_, target, tile)
+            if request.method == "GET" and file:
+                return self._send(*file.groups())
         raise Refusal(
             404, "unknown_path", f"there is no {request.method[:9]} {request.path[:99]!r}"
         )
@@ -384,7 +451,7 @@ class TransferDesk:
         before_fold = self._driver.open_run().parameters.before_fold.get(fragment, newest)
         for chain in (newest, before_fold):
             known = chain.needed if kind in _COMPUTED else (chain.full, *chain.increments)
-            stored = next((each for each in reversed(known) if each.name == name), None)
+            stored = next((stored for stored in reversed(known) if stored.name == name), None)
             if stored is None:
                 continue
             if kind not in _COMPUTED:
@@ -392,6 +459,11 @@ class TransferDesk:
             tile = _number("tile", number, len(stored.tiles))
             return SendFolded(fragment, tile, chain.until(stored.version).needed, _COMPUTED[kind])
         raise Refusal(410, "gone", f"the newest version is now {newest.version}: start again")
+
+
+def _rejection(reason: Reason) -> Refusal:
+    """The answer for a cut that won't be merged."""
+    return Refusal(STATUS_OF_CODE.get(reason.code, 409), reason.code, reason.sentence)
 
 
 def _number(what: str, text: str, count: int) -> int:

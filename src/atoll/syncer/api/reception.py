@@ -1,0 +1,146 @@
+"""The one way in for a learner's messages, from a WebSocket or from the mailbox.
+
+The core knows nothing about invites. So they are checked here, before it sees a message, and
+revoked here. Everything runs on the control thread, except for `count_traffic`.
+"""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import Future
+from fnmatch import fnmatchcase
+
+from atoll.core import events as ev
+from atoll.core.messages import News, Standing
+from atoll.core.reasons import Reason
+from atoll.core.syncer.roster import AWAY
+from atoll.protocol.frames import decode, encode
+from atoll.protocol.passes import ANYBODY, Pass
+from atoll.store.log.entries import Revoked
+from atoll.syncer import Refusal
+from atoll.syncer.allowance import BYTE_S, CHEAP_S, COSTLY_S, TimeAccount
+from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.link import GOING_AWAY, REFUSED, Link
+
+REVOKED = "its invite was revoked"
+PENALTY = 10
+"""A message is charged this many times the CPU time that it took to decode."""
+
+
+class Reception:
+    """Lets learners' messages through to the driver, as far as their invites allow."""
+
+    def __init__(self, driver: SyncerDriver) -> None:
+        self.driver = driver
+        self._context = driver.context
+
+    async def hear(self, link: Link, frame: str, account: TimeAccount) -> None:
+        """Pass on a learner's message, and charge for it. Raises WireError."""
+        began_s = time.thread_time()
+        standing = decode(frame, Standing)
+        took_s = time.thread_time() - began_s
+        self._context.control.ask(self._heard, link, standing)
+        # Incarnation 0 means a request to join, which is more work for the syncer.
+        price_s = CHEAP_S if standing.incarnation else COSTLY_S
+        num_bytes = len(frame.encode()) if link.pass_.is_guest else 0
+        await account.spend(max(price_s, PENALTY * took_s, BYTE_S * num_bytes))
+
+    def _heard(self, link: Link, standing: Standing) -> None:
+        run = self.driver.open_run()
+        try:
+            self._context.revocations.check(link.pass_, standing.learner)
+            self.check_invite(standing.learner, link.pass_, may_join=True)
+            self.driver.links.greet(link, standing, run.names_in_use)
+        except Refusal as error:
+            self._context.notes.refused(standing.learner, Reason(error.code, error.sentence))
+            self._turn_away(link, standing, error)
+        else:
+            self.note_pass(standing.learner, link.pass_)
+            run.tell(standing)
+
+    def check_invite(self, learner: str, pass_: Pass, may_join: bool = False) -> None:
+        """Keep a guest with an invite such as `gpu-*` from acting as another site's `gpu-1`.
+
+        Raises Refusal unless the learner is connected with this invite. With `may_join`, a name
+        that isn't connected at all is accepted too.
+        """
+        is_pattern = ANYBODY in pass_.name
+        if not pass_.is_guest or not is_pattern:
+            return
+        link = self.driver.link_of(learner)
+        is_allowed = may_join if link is None else link.pass_.name == pass_.name
+        if not is_allowed:
+            text = f"{learner} isn't connected with this invite: is another site using that name?"
+            raise Refusal(503, "other_invite", text, retry_s=1)
+
+    def note_pass(self, learner: str, pass_: Pass) -> None:
+        """Update the learner's guest status in the core, which may not know it after a restart."""
+        run = self.driver.open_run()
+        guest_tokens = pass_.tokens if pass_.is_guest else None
+        if run.state.guests.get(learner) != guest_tokens:
+            run.tell(ev.Invited(learner, pass_.is_guest, pass_.tokens))
+
+    def _turn_away(self, link: Link, said: Standing, why: Refusal) -> None:
+        """Tell a learner that it can't take part. If that is final, also close its connection."""
+        state = self.driver.open_run().state
+        is_final = why.retry_s == 0
+        news = News(
+            epoch=state.epoch,
+            number=state.number,
+            learner=said.learner,
+            process=said.process,
+            incarnation=said.incarnation,
+            phase=state.phase,
+            why=why.sentence,
+            refused=why.code,
+            final=is_final,
+        )
+        link.send(encode(news))
+        if is_final:
+            link.close(REFUSED, f"{why.code}: {why.sentence}")
+
+    def gone(self, link: Link, why: str) -> None:
+        """A control connection has ended."""
+        key = (link.learner, link.process)
+        if self.driver.links.get(key) is not link:
+            return  # it was replaced, or never sent a message
+        del self.driver.links[key]
+        run = self.driver.open_run()
+        run.tell(ev.Disconnected(link.learner, link.process, link.why or why))
+        if link.why == REVOKED:
+            run.tell(ev.RetireAsked(link.learner))  # don't expect it back
+
+    def close_all(self, why: str) -> None:
+        """Close all control connections."""
+        for link in self.driver.links.values():
+            link.close(GOING_AWAY, why)
+
+    def revoke(self, name: str, issued_ms: int) -> Future[None]:
+        """Revoke all invites for a name. This takes effect immediately, even if the disk is full.
+        The future completes when the revocation is saved.
+        """
+        context, run = self._context, self.driver.run
+        links = [
+            link for link in self.driver.links.values() if name in (link.pass_.name, link.learner)
+        ]
+        known_ms = [issued_ms, *(link.pass_.issued_ms for link in links)]
+        at_ms = context.revocations.add(name, known_ms)
+        saved = context.log.write([Revoked(name, at_ms)], lambda: None)
+        context.notes.decided(Reason("revoked", f"the invites for {name} have been revoked"))
+        self.driver.uploads.drop_unfinished(name)
+        for link in links:
+            link.close(REFUSED, REVOKED)
+        if run is not None and name != ANYBODY:
+            for site in [*run.state.missing, *run.state.roster.names(AWAY)]:
+                if fnmatchcase(site, name):
+                    run.tell(ev.RetireAsked(site))  # don't expect it back
+        return saved
+
+    def count_traffic(self, learner: str, received: int = 0, sent: int = 0) -> None:
+        """Count a learner's traffic. Call it from any thread."""
+        self._context.counts.bytes_in += received
+        self._context.counts.bytes_out += sent
+        link = self.driver.link_of(learner)
+        if link is not None:
+            link.received += received
+            link.sent += sent

@@ -1,0 +1,98 @@
+"""What the syncer logs about decisions and learners, and which learners it blames for bad work.
+
+A learner can provoke any number of refusals, each with text of its own choice. So repeats are left
+out, and both the length and the number of lines are limited. Everything runs on the control thread.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+
+from atoll.core.reasons import Reason
+from atoll.core.syncer.quorum import ABANDONED
+
+BLAMED_S = 60.0
+"""How long the status flags a learner after it last sent unusable work."""
+TRANSIENT = ("busy", "steps_again", "disk", ABANDONED)
+"""These problems often resolve themselves, so they are logged at debug level. If nothing is merged
+for a long time, `Health` reports that.
+"""
+LONGEST_LINE, MAX_LINES = 600, 300
+"""Limits on what is logged: characters per line, and lines per minute."""
+MAX_REMEMBERED = 4096
+NUM_RECENT = 50
+
+log = logging.getLogger("atoll.syncer")
+
+
+class Notes:
+    """`count_refusal` is called with the code of every refusal, even if that isn't logged."""
+
+    def __init__(self, count_refusal: Callable[[str], None]) -> None:
+        self.recent = deque[str](maxlen=NUM_RECENT)
+        """The newest lines, for the status."""
+        self._count_refusal = count_refusal
+        self._last_sentences: dict[tuple[str, str], str] = {}
+        """By learner and code. All decisions share one key."""
+        self._minute = 0
+        self._num_lines = 0
+        """How many lines were due in `_minute`."""
+        self._blamed: dict[str, tuple[float, Reason]] = {}
+
+    def decided(self, reason: Reason) -> None:
+        """Log a decision, unless it repeats the last one."""
+        if self._is_news(("", ""), reason):
+            self._log(logging.INFO, reason.code, str(reason))
+
+    def refused(self, learner: str, reason: Reason) -> None:
+        """Count a refusal, and log it unless it repeats that learner's last one with this code."""
+        self._count_refusal(reason.code)
+        if self._is_news((learner, reason.code), reason):
+            level = logging.WARNING if learner in self.blamed() else logging.INFO
+            self._log(level, reason.code, f"refused {learner}: {reason}")
+
+    def blame(self, learner: str, reason: Reason) -> None:
+        """Log and remember that a learner's work is unusable."""
+        earlier = self.blamed().get(learner)
+        if earlier is None:
+            self._last_sentences.pop((learner, reason.code), None)  # log it again, as a warning
+        else:
+            reason = earlier  # or every variant would be logged
+        self._blamed[learner] = (time.monotonic(), reason)
+        self.refused(learner, reason)
+
+    def blamed(self) -> dict[str, Reason]:
+        """Learners that sent unusable work in the last minute, and why."""
+        since_s = time.monotonic() - BLAMED_S
+        return {name: reason for name, (at_s, reason) in self._blamed.items() if at_s > since_s}
+
+    def _is_news(self, key: tuple[str, str], reason: Reason) -> bool:
+        if self._last_sentences.get(key) == reason.sentence:
+            return False
+        if len(self._last_sentences) > MAX_REMEMBERED:
+            self._last_sentences.clear()
+        self._last_sentences[key] = reason.sentence
+        return True
+
+    def _log(self, level: int, code: str, text: str) -> None:
+        text = _escaped(text[:LONGEST_LINE])
+        if code in TRANSIENT:
+            log.debug("%s", text)
+            return
+        minute = int(time.monotonic() / 60)
+        if minute != self._minute:
+            self._minute, self._num_lines = minute, 0
+        self._num_lines += 1
+        if self._num_lines < MAX_LINES:
+            log.log(level, "%s", text)
+            self.recent.append(text)
+        elif self._num_lines == MAX_LINES:  # a learner may be trying to fill the disk
+            log.warning("more than %d messages in a minute: not logging the rest", MAX_LINES)
+
+
+def _escaped(text: str) -> str:
+    """Text from a learner may contain control characters."""
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
