@@ -831,7 +831,7 @@ def test_forked_child_has_no_sockets_of_the_learner(
 def test_link_options_reach_the_driver(syncer: ScriptedSyncer) -> None:
     options = IslandOptions(max_up_mbit_s=80.0, leave_s=1.0)
     with atoll.join(tiny(), invite=syncer.invite, options=options) as learner:
-        assert learner._processes.driver.transfers.transport.pace.bytes_per_s == 1e7
+        assert learner._processes.driver.transfers.transport.up_limit.bytes_per_s == 1e7
 
 
 def test_many_short_steps_are_reported_without_delay(

@@ -18,7 +18,7 @@ def look(
 ) -> dict[str, bool]:
     """One connection with these counters."""
     with patch("atoll.links.packets.counted", return_value=found):
-        return packets.look({socket.SocketType: is_fetching}, now_s)  # type: ignore[dict-item]
+        return packets.poll({socket.SocketType: is_fetching}, now_s)  # type: ignore[dict-item]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")

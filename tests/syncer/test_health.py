@@ -36,44 +36,46 @@ def status(merges: int, merged: int, live: int = 0, **other: Any) -> dict[str, A
 
 def test_run_that_merges_is_healthy_with_the_time_left() -> None:
     health = Health(PROTOCOL)
-    health.look(0.0, status(0, 0))
-    found = health.look(10.0, status(4, 20_000))
+    health.judge(0.0, status(0, 0))
+    found = health.judge(10.0, status(4, 20_000))
     assert (found["state"], found["why"], found["last_merge_s"]) == ("healthy", "", 0.0)
     assert (found["progress"], found["tokens_per_s"], found["left_s"]) == (0.2, 400.0, 200.0)
 
 
 def test_time_left_follows_the_slowest_data_if_work_counts_by_shares() -> None:
     health = Health(PROTOCOL)
-    health.look(0.0, status(0, 0))
-    assert health.look(10.0, status(4, 20_000, shares_left_s=900.0))["left_s"] == 900.0
+    health.judge(0.0, status(0, 0))
+    assert health.judge(10.0, status(4, 20_000, shares_left_s=900.0))["left_s"] == 900.0
 
 
 def test_run_without_merges_has_no_progress_and_soon_counts_as_stopped() -> None:
     health = Health(PROTOCOL)
-    health.look(0.0, status(0, 0))
-    health.look(5.0, status(4, 20_000))
-    assert health.look(14.0, status(4, 20_000))["state"] == "healthy"
-    found = health.look(16.0, status(4, 20_000))
+    health.judge(0.0, status(0, 0))
+    health.judge(5.0, status(4, 20_000))
+    assert health.judge(14.0, status(4, 20_000))["state"] == "healthy"
+    found = health.judge(16.0, status(4, 20_000))
     assert (found["state"], found["why"]) == (
         "stopped",
         "learners are training, but nothing is being merged",
     )
     assert (found["progress"], found["left_s"], found["last_merge_s"]) == (0.2, None, 11.0)
-    refused = health.look(17.0, status(4, 20_000, fragments=fragments(2, 2, refused="it is stale")))
+    refused = health.judge(
+        17.0, status(4, 20_000, fragments=fragments(2, 2, refused="it is stale"))
+    )
     assert refused["why"] == "learners are training, but nothing is being merged: it is stale"
-    assert health.look(20.0, status(4, 20_000))["for_s"] == 4.0
-    found = health.look(21.0, status(5, 81_000))
+    assert health.judge(20.0, status(4, 20_000))["for_s"] == 4.0
+    found = health.judge(21.0, status(5, 81_000))
     assert (found["state"], found["for_s"], found["progress"]) == ("healthy", 0.0, 0.81)
 
 
 def test_returned_learner_gets_time_for_its_first_merge() -> None:
     health = Health(PROTOCOL)
-    health.look(0.0, status(0, 0))
-    health.look(5.0, status(4, 20_000))
+    health.judge(0.0, status(0, 0))
+    health.judge(5.0, status(4, 20_000))
     nobody = "0 of 1 required learners are live"
-    assert health.look(90.0, status(4, 20_000, waiting=nobody, learners={}))["state"] == "stopped"
-    assert health.look(92.0, status(4, 20_000))["state"] == "healthy"
-    assert health.look(110.0, status(4, 20_000))["state"] == "stopped"
+    assert health.judge(90.0, status(4, 20_000, waiting=nobody, learners={}))["state"] == "stopped"
+    assert health.judge(92.0, status(4, 20_000))["state"] == "healthy"
+    assert health.judge(110.0, status(4, 20_000))["state"] == "stopped"
 
 
 def test_rising_loss_is_noticed() -> None:
@@ -83,7 +85,7 @@ def test_rising_loss_is_noticed() -> None:
         noisy = loss + (-1) ** second * 0.4 + second / 1e6
         learner = LEARNER
         learners = {"a": learner | {"figures": {"loss": noisy}}, "b": learner}
-        why: str = health.look(float(second), status(second, second, learners=learners))["why"]
+        why: str = health.judge(float(second), status(second, second, learners=learners))["why"]
         return why
 
     assert {look(second, 4.5 - second / 100) for second in range(1, 60)} == {""}
@@ -103,7 +105,7 @@ def test_loss_that_keeps_growing_is_noticed(growth: float, num_calm: int) -> Non
     for second in range(1200):
         usual = min(1e9, 2.0 * growth ** min(600, max(0, second - num_calm)))
         learners = {"a": learner | {"figures": {"loss": usual * dice.lognormvariate(0, 0.3)}}}
-        why = health.look(second, status(second, second, learners=learners))["why"]
+        why = health.judge(second, status(second, second, learners=learners))["why"]
         is_due = second >= LOSSES and usual > min(1e8, 1000 * growth ** (LOSSES / 2))
         assert "the training loss at a rose" in why or not is_due
 
@@ -113,7 +115,7 @@ def test_noisy_loss_of_small_batches_is_not_a_rise() -> None:
     learner = LEARNER
     for second in range(5000):
         learners = {"a": learner | {"figures": {"loss": dice.gauss(2.0, 0.4)}}}
-        assert not health.look(second, status(second, second, learners=learners))["why"]
+        assert not health.judge(second, status(second, second, learners=learners))["why"]
 
 
 def fragments(*versions: int, refused: str = "") -> list[dict[str, Any]]:
@@ -126,14 +128,14 @@ def test_single_fragment_without_merges_is_named() -> None:
     found = []
     for second in range(0, 100, 4):  # fragment 0 is merged every 4 s, fragment 1 twice
         versions = fragments(second // 4, min(2, second // 4), refused=stale)
-        found.append(health.look(float(second), status(second, second, fragments=versions)))
+        found.append(health.judge(float(second), status(second, second, fragments=versions)))
     assert [each["state"] for each in found[:18]] == ["healthy"] * 18
     assert (found[18]["state"], found[18]["why"]) == (
         "degraded",
         f"fragment 1 was last merged 64 s ago: {stale}",
     )
     versions = fragments(25, 3)
-    assert health.look(100.0, status(101, 0, fragments=versions))["state"] == "healthy"
+    assert health.judge(100.0, status(101, 0, fragments=versions))["state"] == "healthy"
 
 
 def test_long_and_abandoned_rounds_are_still_healthy() -> None:
@@ -143,50 +145,50 @@ def test_long_and_abandoned_rounds_are_still_healthy() -> None:
         turn = second // 180
         versions = fragments(turn if turn < 4 else max(3, turn - 2), turn)
         seen = status(1 + turn, 0, fragments=versions, learners={"a": learner})
-        assert health.look(float(second), seen)["state"] == "healthy"
+        assert health.judge(float(second), seen)["state"] == "healthy"
 
 
 def test_run_without_steps_is_not_late() -> None:
     health, joining = Health(PROTOCOL), {"state": "live", "step": 0, "tokens": 0, "pace_s": 0.0}
     for second in range(0, 300, 10):
-        found = health.look(float(second), status(0, 0, learners={"a": joining}))
+        found = health.judge(float(second), status(0, 0, learners={"a": joining}))
         assert found["state"] == "healthy"
-    assert health.look(295.0, status(0, 0))["state"] == "healthy"
-    assert health.look(310.0, status(0, 0))["state"] == "stopped"
+    assert health.judge(295.0, status(0, 0))["state"] == "healthy"
+    assert health.judge(310.0, status(0, 0))["state"] == "stopped"
 
 
 def test_known_reasons_are_reported_at_once() -> None:
     health = Health(PROTOCOL)
     full = {"waiting": "disk full", "trouble": "disk full"}
     for phase in ("training", "finishing"):
-        assert health.look(0.0, status(1, 1, phase=phase, **full))["state"] == "stopped"
-    assert health.look(0.0, status(1, 1, waiting="1 of 2 are live"))["state"] == "stopped"
-    found = Health(PROTOCOL).look(0.0, status(0, 0, waiting="1 of 2 are live"))
+        assert health.judge(0.0, status(1, 1, phase=phase, **full))["state"] == "stopped"
+    assert health.judge(0.0, status(1, 1, waiting="1 of 2 are live"))["state"] == "stopped"
+    found = Health(PROTOCOL).judge(0.0, status(0, 0, waiting="1 of 2 are live"))
     assert found["state"] == "starting", "what never began has not stopped"
-    found = health.look(0.0, status(1, 1, degraded="b is live, and in no fragment"))
+    found = health.judge(0.0, status(1, 1, degraded="b is live, and in no fragment"))
     assert (found["state"], found["why"]) == ("degraded", "b is live, and in no fragment")
-    assert health.look(0.0, status(1, 1, trouble="no snapshot"))["state"] == "degraded"
+    assert health.judge(0.0, status(1, 1, trouble="no snapshot"))["state"] == "degraded"
 
 
 def test_run_with_fewer_sites_is_healthy_with_a_remark() -> None:
     few = "2 of 3 expected sites have joined so far"
-    assert Health(PROTOCOL).look(0.0, status(1, 1, remark=few))["state"] == "healthy"
-    assert Health(PROTOCOL).look(0.0, status(1, 1, remark=few))["why"] == few
+    assert Health(PROTOCOL).judge(0.0, status(1, 1, remark=few))["state"] == "healthy"
+    assert Health(PROTOCOL).judge(0.0, status(1, 1, remark=few))["why"] == few
     health = Health(PROTOCOL)
-    found = health.look(0.0, status(1, 1, waiting="0 are live", degraded="missing a"))
+    found = health.judge(0.0, status(1, 1, waiting="0 are live", degraded="missing a"))
     assert (found["state"], found["why"]) == ("stopped", "0 are live\nmissing a")
 
 
 def test_participation_covers_the_last_minute() -> None:
     health = Health(PROTOCOL)
-    health.look(0.0, status(1000, 0, live=1000))
+    health.judge(0.0, status(1000, 0, live=1000))
     for second in range(1, 121):
-        found = health.look(float(second), status(1000 + second, 0, live=1000 + 2 * second))
+        found = health.judge(float(second), status(1000 + second, 0, live=1000 + 2 * second))
     assert found["participation"] == 0.5
 
 
 def test_ended_run_is_finished_despite_other_reasons() -> None:
-    found = Health(PROTOCOL).look(0.0, status(9, 50_000, phase="ended", waiting="x", trouble="x"))
+    found = Health(PROTOCOL).judge(0.0, status(9, 50_000, phase="ended", waiting="x", trouble="x"))
     assert (found["state"], found["why"], found["progress"]) == ("finished", "enough", 0.5)
 
 
@@ -207,7 +209,7 @@ def test_model_that_only_suits_one_site_is_noticed(
     for second in range(8):
         both = {"a": 0.05 + second / 1e4, "b": losses[second > 1] + second / 1e4}
         learners = {name: learner | {"figures": {"loss": loss}} for name, loss in both.items()}
-        found = health.look(second, status(second, 1, learners=learners, by_shares=by_shares))
+        found = health.judge(second, status(second, 1, learners=learners, by_shares=by_shares))
     assert found["state"] == ("degraded" if advice else "healthy")
     assert advice in found["why"] and ("4.6 at b, but 0.05" in found["why"]) == bool(advice)
 
@@ -222,7 +224,7 @@ def states_with(shares: list[float]) -> list[str]:
             "a": done | {"in_model": 100 * merged_steps},
             "b": done | {"in_model": round(100 * sum(shares[:merged_steps]))},
         }
-        found = health.look(2.0 * step, status(step, step, learners=learners))
+        found = health.judge(2.0 * step, status(step, step, learners=learners))
         assert "a's" not in found["why"]
         states.append(found["state"])
     return states
@@ -242,6 +244,6 @@ def test_work_that_is_on_its_way_or_partly_overwritten_is_healthy(share: float) 
 
 def test_what_the_syncer_knows_comes_before_what_it_guesses() -> None:
     health = Health(PROTOCOL)
-    health.look(0.0, status(0, 0))
-    found = health.look(1.0, status(4, 400, trouble="a tile is damaged", degraded="b is missing"))
+    health.judge(0.0, status(0, 0))
+    found = health.judge(1.0, status(4, 400, trouble="a tile is damaged", degraded="b is missing"))
     assert found["why"].splitlines() == ["a tile is damaged", "b is missing"]

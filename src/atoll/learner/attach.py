@@ -110,7 +110,7 @@ class Forwards:
             return  # part of a training step, as in a GAN
         if trains:
             self.tokens += num_tokens((args, kwargs))
-            self.loss = next((each.detach() for each in _tensors(output) if not each.dim()), None)
+            self.loss = next((tensor.detach() for tensor in _tensors(output) if not tensor.dim()), None)
         evaluates = not trains and self._learner.misses_steps
         if self._evaluates != evaluates:
             self._evaluates = evaluates
@@ -121,9 +121,9 @@ class Forwards:
 
 def num_tokens(batch: object) -> int:
     """A batch's token count: the size of its largest integer tensor, or else the batch size."""
-    tensors = [each for each in _tensors(batch) if each.dim()]
-    whole = [each.numel() for each in tensors if not each.is_floating_point()]
-    return max(whole or [len(each) for each in tensors], default=0)
+    tensors = [tensor for tensor in _tensors(batch) if tensor.dim()]
+    whole = [tensor.numel() for tensor in tensors if not tensor.is_floating_point()]
+    return max(whole or [len(tensor) for tensor in tensors], default=0)
 
 
 def _tensors(batch: object) -> Iterator[Tensor]:

@@ -326,7 +326,7 @@ def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processe
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
     merged = local.merged()
     modules = () if local.model is None else local.model.modules()
-    if any(type(each).__name__ == "FullyShardedDataParallel" for each in modules):
+    if any(type(module).__name__ == "FullyShardedDataParallel" for module in modules):
         raise JoinError(
             "FullyShardedDataParallel hides the model's parameters: shard the model with "
             "torch.distributed.fsdp.fully_shard. With accelerate, set fsdp_version: 2, and with a "
@@ -398,7 +398,7 @@ def _agree_on_run(
             # We can't tell which plain tensors are embeddings, so ask the run's layout.
             theirs = None if local.params is None else syncer.layout()
             specs = () if theirs is None else theirs.tensors
-            embeddings = [each.name for each in specs if each.kind == "embedding"]
+            embeddings = [spec.name for spec in specs if spec.kind == "embedding"]
             numel = sum(prod(shape_of(tensor)) for tensor in local.tensors().values())
             terms = syncer.terms().for_model(numel)
             return msgspec.to_builtins((endpoint.run, endpoint.run_id, terms, embeddings))
@@ -479,7 +479,7 @@ def _trained_norms(layout: Layout, weights: Weights) -> dict[str, Tensor]:
     They are small, and they tell two pretrained models apart. Other layers are unreliable for this,
     because they may be freshly initialised, like a classifier head.
     """
-    norms = {each.name: weights[each.name] for each in layout.tensors if is_norm(each)}
+    norms = {tensor.name: weights[tensor.name] for tensor in layout.tensors if is_norm(tensor)}
     return {name: norm.detach().clone() for name, norm in norms.items() if (norm != norm[:1]).any()}
 
 

@@ -40,10 +40,10 @@ def _library_files(
 ) -> ModelFiles:
     """What `from_pretrained` needs. Empty for other kinds of model."""
     modules = [] if model is None else [*model.modules()]
-    for each in modules:
-        if isinstance(files := getattr(each, "model_files", None), ModelFiles):
+    for module in modules:
+        if isinstance(files := getattr(module, "model_files", None), ModelFiles):
             return files  # the built-in model, which has no library
-    inside: Any = next((each for each in modules if _can_save(each)), None)
+    inside: Any = next((module for module in modules if _can_save(module)), None)
     if model is None or inside is None or _num_parameters(inside) < _num_parameters(model):
         return ModelFiles()
     with tempfile.TemporaryDirectory() as temporary:
@@ -160,5 +160,5 @@ def was_loaded_by_name(model: nn.Module | None) -> bool:
         name = vars(part).get("name_or_path")
         if name and not Path(name).exists():
             # A model that was only built from a named config has the name too, but not this mark.
-            return any(hasattr(each, "_is_hf_initialized") for each in part.parameters())
+            return any(hasattr(parameter, "_is_hf_initialized") for parameter in part.parameters())
     return False

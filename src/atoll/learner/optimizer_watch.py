@@ -34,7 +34,7 @@ class OptimizerWatch:
             return
         rates = [group.get("lr", 0) for group in self._optimizers[0].param_groups]
         # A rate in a tensor is there to be changed, and reading it would wait for the GPU.
-        if not all(isinstance(each, int | float) for each in rates) or rates != self._rates:
+        if not all(isinstance(rate, int | float) for rate in rates) or rates != self._rates:
             self._rates, self._since = rates, progress
         elif progress >= self._since + CONSTANT_SHARE:
             self.hint = CONSTANT_RATE

@@ -39,7 +39,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
     """Raise if an optimizer trains none of the merged tensors. Warn if it also trains others."""
     places = addresses_of(merged)
     for optimizer in optimizers:
-        if not any(local_shard(each).data_ptr() in places for each in _parameters(optimizer)):
+        if not any(local_shard(parameter).data_ptr() in places for parameter in _parameters(optimizer)):
             raise OptimizerError(
                 f"{type(optimizer).__name__} trains none of the model's tensors: it belongs to "
                 "another model, trains fp32 copies, or was made before the model was sharded. Pass "
@@ -47,9 +47,9 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
                 "params={name: tensor}"
             )
         own = [
-            str(tuple(each.shape))
-            for each in _parameters(optimizer)
-            if each.requires_grad and local_shard(each).data_ptr() not in places
+            str(tuple(parameter.shape))
+            for parameter in _parameters(optimizer)
+            if parameter.requires_grad and local_shard(parameter).data_ptr() not in places
         ]
         if own:
             log.warning(
@@ -62,7 +62,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
 
 def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
     """The tensors' addresses in memory. Tied tensors have the same address."""
-    return {local_shard(each).data_ptr() for each in tensors}
+    return {local_shard(tensor).data_ptr() for tensor in tensors}
 
 
 def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:

@@ -170,7 +170,7 @@ class SpotChecks:
         """A few pieces of parameters. Each fragment's pieces all get their turn."""
         pieces = [each for each in self._access.slices[fragment] if not each.span.piece.is_buffer]
         # Stay with a suspect until it is cleared.
-        suspects = [each for each in pieces if self._strikes[each.name]]
+        suspects = [piece for piece in pieces if self._strikes[piece.name]]
         self._num_followed += 1
         return suspects[:NUM_PIECES] or Random(self._num_followed).sample(
             pieces, min(NUM_PIECES, len(pieces))

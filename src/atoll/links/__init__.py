@@ -38,7 +38,8 @@ class LinkError(Exception):
 
     def __init__(self, text: str, retryable: bool | None = None):
         super().__init__(text)
-        self.retryable = self.retryable if retryable is None else retryable
+        if retryable is not None:
+            self.retryable = retryable
 
 
 class LinkBrokenError(LinkError):
@@ -58,8 +59,9 @@ def describe_failure(error: Exception) -> str:
             "a server responded, but it is not this run's syncer. The invite may be old or from "
             "another run, or a proxy may be inspecting the traffic"
         )
-    plain = None if isinstance(error, ssl.SSLError) else getattr(error, "strerror", None)
-    return plain or str(error) or type(error).__name__
+    if isinstance(error, OSError) and error.strerror and not isinstance(error, ssl.SSLError):
+        return error.strerror  # without "[Errno 111]"
+    return str(error) or type(error).__name__
 
 
 class RefusedError(LinkError):
@@ -78,7 +80,7 @@ class GivenUpError(LinkError):
 
 
 class BadCopyError(LinkError):
-    """Our copy isn't the run's, or the steps from it are damaged. A full copy is needed."""
+    """Our copy isn't the run's, or the increments after it are damaged. A full copy is needed."""
 
 
 def is_final(error: LinkError) -> bool:

@@ -57,8 +57,8 @@ class Request:
     """For a tile: the lane that it travels in. Other requests are for the syncer itself."""
     max_bytes: int = LAYOUT_BYTES
     """The largest answer to read."""
-    room: Callable[[int], memoryview] | None = None
-    """Gives memory for a file of this many bytes. It is read into that, and not into `body`."""
+    allocate: Callable[[int], memoryview] | None = None
+    """Returns a buffer of this many bytes. A file is then read into it, not into `Answer.body`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,10 +73,10 @@ class Answer:
 class BulkConnection:
     """Connects on the first request, and reconnects on the next one after a failure."""
 
-    def __init__(self, endpoint: Endpoint, pace: RateLimit, lane: int | None = None):
+    def __init__(self, endpoint: Endpoint, limit: RateLimit, lane: int | None = None):
         self.endpoint = endpoint
         self._lane = lane
-        self.pace = pace
+        self._limit = limit
         self._http: http.client.HTTPConnection | None = None
         self._place = 0
         """The address of this connection, as an index into `Endpoint.addresses`."""
@@ -155,11 +155,11 @@ class BulkConnection:
         if body.nbytes or request.method != "GET":
             connection.putheader("Content-Length", str(body.nbytes))
         connection.endheaders()
-        step = self.pace.slice_bytes(SLICE_BYTES)
+        slice_bytes = self._limit.slice_bytes(SLICE_BYTES)
         try:
-            for start in range(0, body.nbytes, step):
-                part = body[start : start + step]
-                self.pace.take(part.nbytes)
+            for start in range(0, body.nbytes, slice_bytes):
+                part = body[start : start + slice_bytes]
+                self._limit.take(part.nbytes)
                 _send_all(connection.sock, part)
         except (BrokenPipeError, ConnectionResetError):
             return True
@@ -167,21 +167,22 @@ class BulkConnection:
 
     def _open(self) -> http.client.HTTPConnection:
         addresses, where = self.endpoint.addresses, self.endpoint.where
-        trouble, first, num_wrong_servers = "", where.place, 0
+        first = where.place
+        trouble = ""
+        num_wrong_servers = 0
         for turn in range(len(addresses)):
             place = (first + turn) % len(addresses)
             try:
                 connection = _connection(self.endpoint, addresses[place], self._lane)
             except _BROKEN as error:
                 trouble = f"{addresses[place]}: {describe_failure(error)}"
-                num_wrong_servers += isinstance(error, ssl.SSLCertVerificationError)
+                if isinstance(error, ssl.SSLCertVerificationError):
+                    num_wrong_servers += 1
                 continue
             keep_from_children(connection.sock)
             connection.sock.settimeout(self.endpoint.stall_s)
             ask_for_bbr(connection.sock)
-            if option := getattr(socket, "TCP_NOTSENT_LOWAT", None):
-                with suppress(OSError):
-                    connection.sock.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES)
+            set_tcp_option(connection.sock, "TCP_NOTSENT_LOWAT", UNSENT_BYTES)
             self._place, self._http, self.sock = place, connection, connection.sock
             where.bulk_made(place)
             if where.place == place:
@@ -213,11 +214,16 @@ def break_off(sock: socket.socket) -> None:
         socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
+def set_tcp_option(sock: socket.socket, name: str, value: int | bytes) -> None:
+    """Set an option that we can do without: the system may not have it, or may not allow it."""
+    if hasattr(socket, name):
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
 def ask_for_bbr(sock: socket.socket) -> None:
     """Use BBR if the kernel has it: it doesn't slow down after every lost packet."""
-    if option := getattr(socket, "TCP_CONGESTION", None):
-        with suppress(OSError):  # the kernel doesn't have it, or we aren't allowed to use it
-            sock.setsockopt(socket.IPPROTO_TCP, option, b"bbr")
+    set_tcp_option(sock, "TCP_CONGESTION", b"bbr")
 
 
 def _send_all(sock: socket.socket, part: memoryview) -> None:
@@ -233,11 +239,13 @@ def _read(response: http.client.HTTPResponse, request: Request) -> Answer:
     max_bytes = max(request.max_bytes, REFUSAL_BYTES)
     if (response.length or 0) > max_bytes:
         raise http.client.HTTPException(f"the answer is too large: {response.length} bytes")
-    if request.room is not None and response.status == 200 and response.length:
-        body, num_read = b"", response.readinto(request.room(response.length))
+    if request.allocate is not None and response.status == 200 and response.length:
+        body = b""
+        num_read = response.readinto(request.allocate(response.length))
     else:
-        num_read = len(body := response.read(max_bytes))
-    if response.length:
+        body = response.read(max_bytes)
+        num_read = len(body)
+    if response.length:  # it counts down as the body is read
         raise http.client.HTTPException(f"the answer broke off after {num_read} bytes")
     return Answer(response.status, headers, body)
 

@@ -14,4 +14,6 @@ def transport_for(
     endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None, max_up_mbit_s: float = 0.0
 ) -> Transport:
     """The transport for this endpoint. See `Transport` for the arguments."""
-    return (StoreTransport if endpoint.store else NetworkTransport)(endpoint, tell, max_up_mbit_s)
+    if endpoint.store:
+        return StoreTransport(endpoint, tell, max_up_mbit_s)
+    return NetworkTransport(endpoint, tell, max_up_mbit_s)

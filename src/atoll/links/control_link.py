@@ -14,7 +14,6 @@ from __future__ import annotations
 import logging
 import math
 import random
-import socket
 import threading
 import time
 from collections import deque
@@ -28,7 +27,7 @@ from atoll.core import events as ev
 from atoll.core.backoff import next_pause_s
 from atoll.core.syncer.causes import SMALL_MTU
 from atoll.links import describe_failure
-from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in
+from atoll.links.bulk_connection import ask_for_bbr, break_off, refusal_in, set_tcp_option
 from atoll.links.endpoint import Endpoint
 from atoll.links.forks import keep_from_children
 from atoll.links.proxy import open_socket
@@ -43,7 +42,7 @@ HOP_S = 0.02
 PING_S = 10.0
 """If a ping isn't answered for this long, the connection is closed. This timeout is divided by the
 number of addresses, because a standby may have taken over at another address."""
-PACE_S = 0.005
+MIN_GAP_S = 0.005
 """Minimum time between two frames, so that very short steps don't flood the syncer."""
 MUTE = (
     "it accepts connections, but then nothing arrives. Either the syncer is frozen, or large "
@@ -93,8 +92,9 @@ class ControlLink:
         self._has_frame.set()
         for thread in reversed(self._threads):
             thread.join(limit_s)
-        if (connection := self._connection) is not None:  # wakes any thread still using it
-            _drop(connection)
+        connection = self._connection
+        if connection is not None:
+            _drop(connection)  # wakes any thread still using it
 
     # ------------------------------------------------------------ the link's own threads
 
@@ -104,12 +104,14 @@ class ControlLink:
         while True:
             self._connect_wanted.wait()
             is_new_round = num_failed % len(addresses) == 0
-            if self._closing.wait((pause_s if is_new_round else HOP_S) * (0.5 + random.random())):
+            wait_s = pause_s if is_new_round else HOP_S
+            if self._closing.wait(wait_s * random.uniform(0.5, 1.5)):
                 return
             self._connect_wanted.clear()
             if is_new_round:
                 pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
-            num_failed, place = num_failed + 1, where.place
+            num_failed += 1  # until this attempt succeeds
+            place = where.place
             self._unanswered_s = math.inf
             try:
                 with self._open(addresses[place]) as connection:
@@ -134,8 +136,7 @@ class ControlLink:
         # Have Linux close the connection if our data goes unacknowledged for 1.5 * PING_S. Pings
         # alone aren't enough: a ping stuck behind unsent data never starts its timeout. And the
         # kernel would keep backing off between retransmissions, long after the link is back.
-        if option := getattr(socket, "TCP_USER_TIMEOUT", None):
-            connection.socket.setsockopt(socket.IPPROTO_TCP, option, int(1500 * PING_S))
+        set_tcp_option(connection.socket, "TCP_USER_TIMEOUT", int(1500 * PING_S))
         self._connection, self._unanswered_s = connection, time.monotonic()
         try:
             self._tell(ev.LinkUp())
@@ -170,12 +171,13 @@ class ControlLink:
         while not is_last:
             self._has_frame.wait()
             self._has_frame.clear()
-            is_last, connection = self._closing.is_set(), self._connection
-            with suppress(IndexError, ConnectionClosed, OSError):
+            is_last = self._closing.is_set()
+            connection = self._connection
+            with suppress(IndexError, ConnectionClosed, OSError):  # no frame, or no connection
                 frame = self._newest.pop()
                 if connection is not None:
                     connection.send(frame)
-            self._closing.wait(PACE_S)
+            self._closing.wait(MIN_GAP_S)
         if connection is not None:
             with suppress(WebSocketException, OSError):
                 connection.close()

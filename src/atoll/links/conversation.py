@@ -64,8 +64,11 @@ class Conversation:
         self._frame = ""
         self._heard = 0
         """The number of the last reply that was read."""
-        self._wants_news = self._is_up = self._is_closing = False
-        """`_wants_news` from `connect` on, and `_is_up` once a syncer has replied."""
+        self._wants_news = False
+        """Whether `connect` has been called since the link was last down."""
+        self._is_up = False
+        """Whether a syncer has replied since then."""
+        self._is_closing = False
         self._write_at_s = math.inf
         """When the next letter is due."""
         self._silent_since_s = math.inf
@@ -160,7 +163,8 @@ class Conversation:
     def _fail(self, error: Exception) -> None:
         """The syncer can't be reached: fail all open commands, and stop waiting for news."""
         with self._changed:
-            asked, self._asked, self._silent_since_s = self._asked, {}, math.inf
+            asked, self._asked = self._asked, {}
+            self._silent_since_s = math.inf
             for _, answered in asked.values():
                 answered.set_exception(error)
             self._hang_up(str(error))
@@ -206,7 +210,7 @@ class Conversation:
             else:
                 return Letter(self._heard, self._frame, is_last=True)
             self._write_at_s = math.inf
-            asked = [each for each, _ in self._asked.values()]
+            asked = [command for command, _ in self._asked.values()]
             return Letter(self._heard, self._frame, tuple(asked[:MAX_OPEN]))
 
     # ------------------------------------------------------------ reading
@@ -239,9 +243,10 @@ class Conversation:
                 return
             if reply.answered and len(self._asked) > MAX_OPEN:
                 self._write_within(0.0)
-            for each in reply.answered:
+            for answer in reply.answered:
                 with suppress(KeyError):  # its caller has given up
-                    self._asked.pop(each.number)[1].set_result(Answer(each.status, {}, each.body))
+                    _, answered = self._asked.pop(answer.number)
+                    answered.set_result(Answer(answer.status, {}, answer.body))
             for asked, answered in self._asked.values():
                 # Only once: with the ticket of the next syncer, the order could run again.
                 if is_order(asked.path) and not asked.ticket:

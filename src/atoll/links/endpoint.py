@@ -100,7 +100,9 @@ class Endpoint:
     def headers(self) -> dict[str, str]:
         """The headers that every request needs."""
         headers = {"Authorization": self.pass_.authorization, PROTOCOL_HEADER: str(PROTOCOL)}
-        return headers | ({LEARNER_HEADER: self.learner} if self.learner else {})
+        if self.learner:
+            headers[LEARNER_HEADER] = self.learner
+        return headers
 
     def __str__(self) -> str:
         return self.store or " or ".join(str(address) for address in self.addresses)
@@ -133,12 +135,12 @@ def find_invite(place: str | Path, wait_s: float = 0.0) -> Invite:
 def endpoint_of(invite: Invite) -> Endpoint:
     """The endpoint that an invite describes."""
     return Endpoint(
-        invite.run,
-        invite.run_id,
-        invite.addresses,
-        invite.pass_,
-        client_context(invite.ca_pem) if invite.has_tls else None,
-        CONNECT_S / max(1, len(invite.addresses)),
+        run=invite.run,
+        run_id=invite.run_id,
+        addresses=invite.addresses,
+        pass_=invite.pass_,
+        tls=client_context(invite.ca_pem) if invite.has_tls else None,
+        connect_s=CONNECT_S / max(1, len(invite.addresses)),  # trying all takes CONNECT_S
         store=invite.store,
         ca_pem=invite.ca_pem,
     )

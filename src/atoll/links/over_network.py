@@ -1,12 +1,13 @@
 """The network transport: commits go to the syncer, and tiles straight to and from its mergers.
 
 All connections go to the run's one port. Those for tiles say which lane they are for, and the
-syncer hands them to the merger that has that lane (`wire.protocol.LANE`).
+syncer hands them to the merger that has that lane (`protocol.constants.LANE`).
 """
 
 from __future__ import annotations
 
 import socket
+from http import HTTPStatus
 
 from atoll.links import GivenUpError, LinkBrokenError, RefusedError
 from atoll.links.bulk_connection import Answer, BulkConnection, RateLimit, Request
@@ -23,9 +24,10 @@ from atoll.tensors.raw_bytes import byte_view, fresh_bytes
 class NetworkConnection:
     """One thread's connections: one to the syncer, and one for each lane that it has used."""
 
-    def __init__(self, endpoint: Endpoint, pace: RateLimit) -> None:
-        self._endpoint, self._pace = endpoint, pace
-        self._last = BulkConnection(endpoint, pace)
+    def __init__(self, endpoint: Endpoint, limit: RateLimit) -> None:
+        self._endpoint = endpoint
+        self._limit = limit
+        self._last = BulkConnection(endpoint, limit)
         self._by_lane: dict[int | None, BulkConnection] = {None: self._last}
         self._aborted = False
 
@@ -42,7 +44,7 @@ class NetworkConnection:
     def ask(self, request: Request) -> Answer:
         """See `Connection`."""
         if request.lane not in self._by_lane:
-            self._by_lane[request.lane] = BulkConnection(self._endpoint, self._pace, request.lane)
+            self._by_lane[request.lane] = BulkConnection(self._endpoint, self._limit, request.lane)
         if self._aborted:
             raise GivenUpError("this learner has left")
         self._last = self._by_lane[request.lane]
@@ -50,19 +52,19 @@ class NetworkConnection:
 
     def close(self) -> None:
         """See `Connection`."""
-        for each in list(self._by_lane.values()):
-            each.close()
+        for connection in list(self._by_lane.values()):
+            connection.close()
 
     def abort(self) -> None:
         """See `Connection`."""
         self._aborted = True
-        for each in list(self._by_lane.values()):
-            each.abort()
+        for connection in list(self._by_lane.values()):
+            connection.abort()
 
     def reconnect(self) -> None:
         """See `Connection`."""
-        for each in list(self._by_lane.values()):
-            each.reconnect()
+        for connection in list(self._by_lane.values()):
+            connection.reconnect()
 
 
 class NetworkTransport(Transport):
@@ -72,7 +74,7 @@ class NetworkTransport(Transport):
 
     def connect(self) -> NetworkConnection:
         """See `Transport`."""
-        return NetworkConnection(self.endpoint, self.pace)
+        return NetworkConnection(self.endpoint, self.up_limit)
 
     def control(self) -> ControlLink:
         """See `Transport`."""
@@ -85,18 +87,19 @@ class NetworkTransport(Transport):
 
     def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
         """See `Transport`."""
-        rooms = [memoryview(b"")]
+        buffer = memoryview(b"")
 
-        def room(num_bytes: int) -> memoryview:
-            rooms[0] = byte_view(fresh_bytes(num_bytes))
-            return rooms[0]
+        def allocate(num_bytes: int) -> memoryview:
+            nonlocal buffer
+            buffer = byte_view(fresh_bytes(num_bytes))
+            return buffer
 
         path = self.endpoint.path(name, lane)
-        request = Request("GET", path, lane=lane, max_bytes=max_bytes, room=room)
+        request = Request("GET", path, lane=lane, max_bytes=max_bytes, allocate=allocate)
         try:
-            return _ask_again(connection, request) or rooms[0]
+            return _ask_again(connection, request) or buffer
         except RefusedError as refused:
-            if refused.status != 410:
+            if refused.status != HTTPStatus.GONE:
                 raise
             return None
 

@@ -87,7 +87,7 @@ class StoreTransport(Transport):
 
     def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
         """See `Transport`."""
-        self.pace.take(len(body))
+        self.up_limit.take(len(body))
         name = upload_name(self._talk.place.folder, self.endpoint.learner, place, tile)
         with _as_link_errors():
             self.store().create(name, body)

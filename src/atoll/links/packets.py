@@ -58,7 +58,7 @@ class _Known(NamedTuple):
 
 @dataclass(slots=True)
 class Packets:
-    """Tracks the counters of all bulk connections. Call `look` every few seconds while the control
+    """Tracks the counters of all bulk connections. Call `poll` every few seconds while the control
     connection is up. If it is lost, start over with a new `Packets`.
     """
 
@@ -68,16 +68,18 @@ class Packets:
     _again: float = 0.0
     _sent: float = 0.0
 
-    def look(self, connections: Mapping[socket.socket, bool], now_s: float) -> dict[str, bool]:
+    def poll(self, connections: Mapping[socket.socket, bool], now_s: float) -> dict[str, bool]:
         """Whether the link is `UNSENT` (stuck) or `LOSSY`. A key is left out if we can't tell.
 
         `connections` says for each one whether it is downloading.
         """
-        before, self._known, is_stuck = self._known, {}, False
-        for each, is_fetching in connections.items():
-            if not (found := counted(each)):
+        before, self._known = self._known, {}  # this forgets closed connections
+        is_stuck = False
+        for sock, is_fetching in connections.items():
+            found = counted(sock)
+            if found is None:
                 continue
-            last, added, since_s = before.get(each) or _Known(_UNUSED, _UNUSED, now_s)
+            last, added, since_s = before.get(sock) or _Known(_UNUSED, _UNUSED, now_s)
             is_busy = found.waiting or is_fetching
             if found.moved != last.moved or not is_busy:
                 # Count packets only once the transfer has got past them. Those of a transfer that
@@ -89,7 +91,7 @@ class Packets:
             elif now_s - since_s >= STUCK_S:
                 added, is_stuck = found, True
                 self.cannot_fetch |= is_fetching
-            self._known[each] = _Known(found, added, since_s)
+            self._known[sock] = _Known(found, added, since_s)
         if is_stuck:
             return {UNSENT: True}  # the driver clears this when transfers succeed again
         if self._sent < MIN_PACKETS:
@@ -110,9 +112,11 @@ def counted(connection: socket.socket) -> Counted | None:
     if len(info) < _LEAST_INFO_BYTES:
         return None  # an old kernel
     info = info.ljust(_INFO_BYTES, b"\0")
-    waiting, resent, sent, arrived_twice = (
-        struct.unpack_from("=I", info, at)[0] for at in (24, 100, 156, 216)
-    )
+    (waiting,) = struct.unpack_from("=I", info, 24)  # tcpi_unacked
+    (resent,) = struct.unpack_from("=I", info, 100)  # tcpi_total_retrans
+    acked, received = struct.unpack_from("=QQ", info, 120)  # tcpi_bytes_acked, _bytes_received
+    (sent,) = struct.unpack_from("=I", info, 156)  # tcpi_data_segs_out
+    (arrived_twice,) = struct.unpack_from("=I", info, 216)  # tcpi_dsack_dups
     # The kernel also resends a packet if a busy peer is slow to acknowledge it. That is no loss.
     again = max(0, resent - arrived_twice)
-    return Counted(waiting, sum(struct.unpack_from("=QQ", info, 120)), again, sent)
+    return Counted(waiting=waiting, moved=acked + received, again=again, sent=sent)

@@ -81,9 +81,11 @@ class TransferThreads:
 
     def submit(self, task: Task) -> Future[None]:
         """Run a task when a thread is free, with that thread's connection."""
-        for number in range(0 if self._threads else self.num_threads):
-            self._threads.append(new_thread(f"bulk-{number}", self._work, on_crash=self._on_crash))
-            self._threads[-1].start()
+        if not self._threads:
+            for number in range(self.num_threads):
+                thread = new_thread(f"bulk-{number}", self._work, on_crash=self._on_crash)
+                self._threads.append(thread)
+                thread.start()
         done: Future[None] = Future()
         self._tasks.put((task, done))
         return done
@@ -108,7 +110,8 @@ class TransferThreads:
         """Call `carry_part` for every part, using this thread and any idle ones. Raises the first
         error.
         """
-        waiting, errors = deque(parts), list[Exception]()
+        waiting = deque(parts)
+        errors: list[Exception] = []
 
         def help_out(connection: Connection) -> None:
             while not errors:
@@ -124,9 +127,9 @@ class TransferThreads:
 
         helpers = [self.submit(help_out) for _ in range(min(len(parts), self.num_threads) - 1)]
         help_out(own)
-        for each in helpers:
-            if not each.cancel():  # it is running. Each part has a timeout, so this will end
-                each.result()
+        for helper in helpers:
+            if not helper.cancel():  # it is running. Each part has a timeout, so this will end
+                helper.result()
         if errors:
             raise errors[0]
 
@@ -150,7 +153,11 @@ class TransferThreads:
 
     def sockets(self) -> dict[socket.socket, bool]:
         """The sockets of all threads, and whether each is downloading. Some may be closed."""
-        return {each.sock: each.is_fetching for each in list(self._connections) if each.sock}
+        return {
+            connection.sock: connection.is_fetching
+            for connection in list(self._connections)
+            if connection.sock
+        }
 
     def reconnect(self) -> None:
         """Reconnect, because the control connection has reconnected, perhaps to another address."""
@@ -161,7 +168,10 @@ class TransferThreads:
         connection = self._connect()
         self._connections.append(connection)
         try:
-            while (item := self._next_task(connection)) is not None and not self._stopping:
+            while True:
+                item = self._next_task(connection)
+                if item is None or self._stopping:
+                    return
                 task, done = item
                 if done.set_running_or_notify_cancel():
                     try:

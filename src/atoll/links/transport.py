@@ -113,12 +113,12 @@ class Transport(ABC):
     max_up_mbit_s: float = 0.0
     num_connections: int = NUM_CONNECTIONS
     is_served: ClassVar[bool]
-    """Whether files come from a merger, which can add up steps for us."""
+    """Whether files come from a merger, which can add up increments for us."""
 
     def __post_init__(self) -> None:
         self.num_received = 0
         """Roughly how many bytes of tiles were downloaded."""
-        self.pace = RateLimit(self.max_up_mbit_s)
+        self.up_limit = RateLimit(self.max_up_mbit_s)
         self.up = TransferThreads(self.num_connections, self.connect, self.tell)
         self.down = TransferThreads(self.num_connections, self.connect, self.tell)
 
@@ -157,16 +157,18 @@ class Transport(ABC):
         If this upload was tried before (`again`), send only the tiles that haven't arrived.
         `wanted` is called before each tile to check that the upload is still needed.
         """
-        missing: Sequence[int] | None = () if again else None
-        for attempt in range(TRIES, -1, -1):
+        # After an interruption, send nothing at first: the commit's answer says what is missing.
+        to_send: Sequence[int] = () if again else range(len(parcel.layout.tiles[parcel.fragment]))
+        for num_retries in range(TRIES + 1):  # one more, because such a pass sends no tile
             try:
-                self.send_tiles(own, parcel, missing, wanted)
-                if not (missing := self._commit(own, parcel, wanted)):
+                self.send_tiles(own, parcel, to_send, wanted)
+                to_send = self._commit(own, parcel, wanted)
+                if not to_send:
                     return
             except LinkBrokenError:
-                if attempt <= 1:
+                if num_retries + 1 >= TRIES:
                     raise
-                missing = ()
+                to_send = ()
         raise LinkBrokenError("its tiles keep getting lost or damaged on their way")
 
     def send_tiles(
@@ -302,9 +304,12 @@ def in_lane_order(layout: Layout, fragment: int, numbers: Sequence[int] | None =
     """A fragment's tiles, or some of them, taking the lanes in turn. Otherwise all connections
     would carry tiles of one matrix, and wait for the same merger.
     """
-    tiles, turns = layout.tiles[fragment], [count() for _ in range(layout.num_lanes)]
-    numbers = range(len(tiles)) if numbers is None else numbers
-    return sorted(numbers, key=lambda tile: next(turns[tiles[tile].owner(len(turns))]))
+    tiles = layout.tiles[fragment]
+    if numbers is None:
+        numbers = range(len(tiles))
+    # Each lane counts its own tiles, so all first tiles come before all second ones.
+    turns = [count() for _ in range(layout.num_lanes)]
+    return sorted(numbers, key=lambda tile: next(turns[tiles[tile].owner(layout.num_lanes)]))
 
 
 for _kind in (Chain, Committed):  # msgspec may crash if two threads race to first use a class

@@ -58,7 +58,7 @@ factor and this amount."""
 
 @dataclass(slots=True)
 class Health:
-    """Judges a run's health. Call `look` with every new status."""
+    """Judges a run's health. Call `judge` with every new status."""
 
     protocol: ProtocolSettings
     _state: str = ""
@@ -83,13 +83,13 @@ class Health:
     """Each learner's lowest median loss so far, and the noise at that time."""
     _shares: MergedShares = field(default_factory=MergedShares)
 
-    def look(self, now_s: float, status: Status) -> HealthStatus:
+    def judge(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
         merged, budget = status.get("merged", 0), status.get("budget", 0)
         if status.get("budget_steps"):  # these include the steps of a run that this one continues
             merged, budget = status["merged_steps"], status["budget_steps"]
         self._count(now_s, status)
-        state, why = self._judge(now_s, status)
+        state, why = self._state_of(now_s, status)
         if state != self._state:
             self._state, self._since_s = state, now_s
         tokens_per_s = _tokens_per_s(status)
@@ -130,7 +130,7 @@ class Health:
         delay all fragments.
         """
         fragments = status.get("fragments", [])
-        versions = [each["version"] for each in fragments]
+        versions = [fragment["version"] for fragment in fragments]
         self._turns = self._turns or [(now_s, versions)] * len(versions)
         stuck = []
         for index, (seen_s, then) in enumerate(self._turns):
@@ -149,16 +149,17 @@ class Health:
     def _risen_loss(self, status: Status) -> str:
         """A warning with advice, if the loss has risen sharply at some learners."""
         found = []
-        for name, each in status["learners"].items():
-            loss, losses = each.get("figures", {}).get("loss"), self._losses[name]
+        for name, learner in status["learners"].items():
+            loss, losses = learner.get("figures", {}).get("loss"), self._losses[name]
             if loss is not None and loss not in losses:  # it is new
                 losses.append(loss)
                 self._first.setdefault(name, loss)
             if len(losses) == LOSSES:
                 now, first = median(losses), self._first[name]
-                noise = median([abs(each - now) for each in losses])
-                known = self._best[name] = min(self._best.get(name, (now, noise)), (now, noise))
-                best, noise = known[0], min(noise, NOISE_GROWTH * known[1])
+                noise = median([abs(value - now) for value in losses])
+                self._best[name] = min(self._best.get(name, (now, noise)), (now, noise))
+                best, noise_at_best = self._best[name]
+                noise = min(noise, NOISE_GROWTH * noise_at_best)
                 if now > max(RISE * best, best + MIN_RISE + NOISE_FACTOR * noise):
                     found.append(f"{name} rose from {best:.3g} to {now:.3g}")
                 elif now > EXPLOSION * max(1.0, abs(first)):
@@ -175,8 +176,8 @@ class Health:
         """A warning with advice, if the model suits one site's data and not another's."""
         recent = {
             name: [*self._losses[name]][-GAP_LOSSES:]
-            for name, each in status["learners"].items()
-            if each["state"] == LIVE and len(self._losses[name]) >= GAP_LOSSES
+            for name, learner in status["learners"].items()
+            if learner["state"] == LIVE and len(self._losses[name]) >= GAP_LOSSES
         }
         if not recent:
             return ""
@@ -196,7 +197,7 @@ class Health:
         (_, merged, live), (_, merged_now, live_now) = self._rounds[0], self._rounds[-1]
         return min(1.0, (merged_now - merged) / (live_now - live)) if live_now > live else 1.0
 
-    def _judge(self, now_s: float, status: Status) -> tuple[str, str]:
+    def _state_of(self, now_s: float, status: Status) -> tuple[str, str]:
         phase, waiting = status["phase"], status["waiting"]
         if phase == ENDED:
             return FINISHED, status["why"]
@@ -208,10 +209,13 @@ class Health:
             return STARTING, waiting
         is_late = now_s - max(self._merged_s, self._excused_s) > self._late_s(status)
         if waiting or is_late:
-            refused = next((f["refused"] for f in status.get("fragments", []) if f["refused"]), "")
-            late = "learners are training, but nothing is being merged" + (
-                refused and f": {refused}"
+            fragments = status.get("fragments", [])
+            refused = next(
+                (fragment["refused"] for fragment in fragments if fragment["refused"]), ""
             )
+            late = "learners are training, but nothing is being merged"
+            if refused:
+                late += f": {refused}"
             return STOPPED, _lines(status["trouble"], waiting or late, status["degraded"])
         low_shares = self._shares.warning(now_s, status["learners"], self._period(status))
         if status.get("pause"):  # the work is carried into the next round
@@ -224,8 +228,11 @@ class Health:
 
     def _late_s(self, status: Status) -> float:
         """How long the run may go without a merge."""
-        paces = sorted(each["pace_s"] for each in status["learners"].values() if _is_training(each))
-        pace_s: float = paces[min(self.protocol.quorum, len(paces)) - 1] if paces else 0.0
+        paces = sorted(
+            learner["pace_s"] for learner in status["learners"].values() if _is_training(learner)
+        )
+        # A round needs K learners, so the slowest of the K fastest sets its length.
+        pace_s = max(paces[: self.protocol.quorum], default=0.0)
         return max(SHORTEST_LATE_S, LATE_PERIODS * self._period(status) * pace_s)
 
     def _period(self, status: Status) -> int:
@@ -242,7 +249,8 @@ def _is_training(learner: LearnerStatus) -> bool:
 
 def _left_s(status: Status, tokens_per_s: float) -> float | None:
     # With shares, a fast site's tokens don't shorten the run.
-    if (shares_left_s := status.get("shares_left_s")) is not None:
+    shares_left_s = status.get("shares_left_s")
+    if shares_left_s is not None:
         return shares_left_s
     if not (status.get("budget") and tokens_per_s):
         return None
@@ -252,7 +260,7 @@ def _left_s(status: Status, tokens_per_s: float) -> float | None:
 def _tokens_per_s(status: Status) -> float:
     """The combined throughput of all learners, at their current speed."""
     return math.fsum(
-        each["tokens"] / each["step"] / each["pace_s"]
-        for each in status.get("learners", {}).values()
-        if _is_training(each)
+        learner["tokens"] / learner["step"] / learner["pace_s"]
+        for learner in status.get("learners", {}).values()
+        if _is_training(learner)
     )

@@ -61,13 +61,14 @@ class StatusCollector(Collector):
         yield GaugeMetricFamily("atoll_degraded", text, int(bool(self._status["degraded"])))
         health = self._status["health"]
         text = "1 for the run's current state; see 'health' in /api/status for the reason"
-        yield _by("state", "atoll_health", text, {e: e == health["state"] for e in STATES})
+        states = {state: state == health["state"] for state in STATES}
+        yield _by("state", "atoll_health", text, states)
         if health["last_merge_s"] is not None:
             text = "Seconds since the last merge"
             yield GaugeMetricFamily("atoll_last_merge_seconds", text, health["last_merge_s"])
         text = "Share of live learners that were merged, over the last minute"
         yield GaugeMetricFamily("atoll_participation", text, health["participation"])
-        phases = {each: each == self._status["phase"] for each in PHASES}
+        phases = {phase: phase == self._status["phase"] for phase in PHASES}
         yield _by("phase", "atoll_phase", "1 for the run's phase", phases)
 
     def _run(self) -> Iterator[Metric]:
@@ -95,7 +96,9 @@ class StatusCollector(Collector):
         for name in ("merges", "thin", "solo", "abandoned"):
             count = status["tally"][name]
             yield CounterMetricFamily(f"atoll_rounds_{name}", f"Rounds: {name}", count)
-        versions = {str(each["fragment"]): each["version"] for each in status["fragments"]}
+        versions = {
+            str(fragment["fragment"]): fragment["version"] for fragment in status["fragments"]
+        }
         yield _by("fragment", "atoll_fragment_version", "Version", versions)
 
     def _learners(self) -> Iterator[Metric]:
@@ -103,9 +106,9 @@ class StatusCollector(Collector):
         pace = GaugeMetricFamily("atoll_learner_step_seconds", "Step time", labels=["learner"])
         text = "Loss, and figures from learner.show"
         shown = GaugeMetricFamily("atoll_learner_figure", text, labels=["learner", "figure"])
-        for name, each in self._status.get("learners", {}).items():
-            step.add_metric([name], each["step"])
-            pace.add_metric([name], each["pace_s"])
-            for figure, value in each["figures"].items():
+        for name, learner in self._status.get("learners", {}).items():
+            step.add_metric([name], learner["step"])
+            pace.add_metric([name], learner["pace_s"])
+            for figure, value in learner["figures"].items():
                 shown.add_metric([name, figure], value)
         yield from (step, pace, shown)

@@ -352,7 +352,7 @@ class SyncerService:
                 status = await context.control.answer(self._board.status)
             except Refusal:
                 return  # the service is stopping
-            self._history.look(status)
+            self._history.add(status)
             self._log_health(status["health"])
             if self._history.needs_saving:
                 await context.workers.work(self._history.save)
@@ -396,7 +396,7 @@ class SyncerService:
         if self._mailbox is not None:
             await self._mailbox.close()
         if snapshot:  # so that open pages show the last status
-            self._history.look(self._board.status())
+            self._history.add(self._board.status())
         self.driver.is_stopping = True
         self._reception.close_all("the syncer is stopping")
         await runner.cleanup()

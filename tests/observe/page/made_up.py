@@ -22,7 +22,7 @@ def history_of(directory: Path, num_islands: int, seconds: int) -> Past:
     history.held_out = 3.4
     with patch("atoll.observe.page.history.time.monotonic", side_effect=count()):
         for status in statuses(num_islands, seconds):
-            history.look(status)
+            history.add(status)
     return history.past
 
 

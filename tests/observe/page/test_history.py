@@ -41,7 +41,7 @@ def test_cost_of_a_loss_is_the_time_without_steps(tmp_path: Path, steps: int, co
     history = History(FolderBlobs(tmp_path))
     with patch("atoll.observe.page.history.time.monotonic", side_effect=count()):
         for each in seconds:
-            history.look(last | {"learners": {"island-0": each}})
+            history.add(last | {"learners": {"island-0": each}})
     told = history.past.events[-1].text
     assert told == f"merged again after 20 s (it {cost})"
 
@@ -59,7 +59,7 @@ def test_goodput_weights_learners_by_time_not_speed(tmp_path: Path, merged: str)
                 for name, each in last["learners"].items()
             }
             of_run = {"trained": 1010 * second + 1, "merged": speeds[merged] * second}
-            history.look(last | of_run | {"learners": learners})
+            history.add(last | of_run | {"learners": learners})
     figures = history.past.figures[-1]
     assert figures.merged_s / figures.asked_s == pytest.approx(0.5)
 
@@ -78,7 +78,7 @@ def test_old_figures_of_a_long_run_are_thinned_out(tmp_path: Path) -> None:
     (status,) = statuses(1, 1)
     with patch("atoll.observe.page.history.time.monotonic", side_effect=count()):
         for _ in range(6000):
-            history.look(status)
+            history.add(status)
     times = [each.at for each in history.past.figures]
     assert len(times) <= MAX_FIGURES
     assert times[-1] - times[0] == 5999
@@ -96,7 +96,7 @@ def test_jump_of_the_wall_clock_does_not_count_as_time(tmp_path: Path) -> None:
         patch("atoll.observe.page.history.time.monotonic", side_effect=count()),
     ):
         for status in statuses(1, 60):
-            history.look(status)
+            history.add(status)
             if history.needs_saving:
                 history.save()
                 num_kept += 1
@@ -108,15 +108,15 @@ def test_restarted_syncer_continues_the_history(tmp_path: Path) -> None:
     before, *_, last = statuses(1, 60)
     history = History(FolderBlobs(tmp_path))
     for status in (before, last):
-        history.look(status)
+        history.add(status)
     history.save()
     received = history.past.figures[-1].bytes_in
     assert received > 0
     history = History(FolderBlobs(tmp_path))
     away = {name: each | {"state": "away"} for name, each in last["learners"].items()}
     none = {"bytes_in": 0, "bytes_out": 0}
-    history.look(last | {"epoch": 2, "learners": away, "counts": none})
-    history.look(last | {"epoch": 2, "counts": {"bytes_in": 5, "bytes_out": 0}})
+    history.add(last | {"epoch": 2, "learners": away, "counts": none})
+    history.add(last | {"epoch": 2, "counts": {"bytes_in": 5, "bytes_out": 0}})
     assert history.past.figures[-1].bytes_in == received + 5
     kinds = [each.kind for each in history.past.events]
     assert kinds == ["joined", "healthy", "restarted"], "nobody was lost but the syncer"
@@ -133,9 +133,9 @@ def test_learner_lost_without_a_syncer_is_reported_when_it_is_back(tmp_path: Pat
     }
     history = History(FolderBlobs(tmp_path))
     with patch("atoll.observe.page.history.time.monotonic", side_effect=count(0, 60)):
-        history.look(last)
-        history.look(last | {"epoch": 2, "learners": away})
-        history.look(last | {"epoch": 2, "learners": back})
+        history.add(last)
+        history.add(last | {"epoch": 2, "learners": away})
+        history.add(last | {"epoch": 2, "learners": back})
     healed = [each for each in history.past.events if each.kind == "healed"]
     assert [each.learner for each in healed] == ["island-1"], "the other one was there all the time"
     assert healed[0].text.startswith("merged again after 120 s (restarted; ")
@@ -148,7 +148,7 @@ def test_learner_that_left_does_not_leave_again_after_a_restart(tmp_path: Path) 
     alone = {name: last["learners"][name] for name in ("island-0",)}
     for learners in (last["learners"], alone, alone):
         history = History(FolderBlobs(tmp_path))
-        history.look(last | {"learners": learners})
+        history.add(last | {"learners": learners})
         history.save()
     kinds = [each.kind for each in history.past.events if each.learner == "island-1"]
     assert kinds == ["joined", "left"]
@@ -157,8 +157,8 @@ def test_learner_that_left_does_not_leave_again_after_a_restart(tmp_path: Path) 
 def test_learners_stay_on_the_page_after_the_end(tmp_path: Path) -> None:
     *_, last = statuses(2, 60)
     history = History(FolderBlobs(tmp_path))
-    history.look(last)
-    history.look(last | {"phase": "ended", "learners": {}})
+    history.add(last)
+    history.add(last | {"phase": "ended", "learners": {}})
     learners = history.past.status["learners"]
     assert {name: each["state"] for name, each in learners.items()} == {
         "island-0": "finished",
@@ -167,7 +167,7 @@ def test_learners_stay_on_the_page_after_the_end(tmp_path: Path) -> None:
     assert not [each for each in history.past.events if each.kind == "left"]
     history.held_out = 1.5
     for _ in range(3):
-        history.look(last | {"phase": "ended", "learners": {}})
+        history.add(last | {"phase": "ended", "learners": {}})
     assert [each.held_out for each in history.past.figures] == [None, None, 1.5]
 
 
@@ -177,14 +177,14 @@ def test_extended_run_shows_new_learners_without_losses(
     *_, last = statuses(1, 60)
     ((name, learner),) = last["learners"].items()
     history = History(FolderBlobs(tmp_path))
-    history.look(last)
-    history.look(last | {"phase": "ended"})
+    history.add(last)
+    history.add(last | {"phase": "ended"})
     history.save()
     history = History(FolderBlobs(tmp_path))
     again = last | {"epoch": 2}
-    history.look(again | {"learners": {}})
+    history.add(again | {"learners": {}})
     new = learner | {"incarnation": learner["incarnation"] + 1, "step": 1, "merged": 0}
-    history.look(again | {"learners": {name: new}})
+    history.add(again | {"learners": {name: new}})
     assert [each.kind for each in history.past.events if each.learner] == ["joined", "joined"]
     assert len(history.past.figures) == 4
 
@@ -194,11 +194,11 @@ def test_missing_site_stays_on_the_page_until_it_is_replaced(tmp_path: Path) -> 
     there = {"island-0": last["learners"]["island-0"]}
     new = last["learners"]["island-1"] | {"in_place_of": "island-1"}
     history = History(FolderBlobs(tmp_path))
-    history.look(last)
+    history.add(last)
     for _ in range(2):
-        history.look(last | {"learners": there, "missing": ["island-1"]})
+        history.add(last | {"learners": there, "missing": ["island-1"]})
         assert history.past.status["learners"]["island-1"]["state"] == "away"
-    history.look(last | {"learners": there | {"island-2": new}})
+    history.add(last | {"learners": there | {"island-2": new}})
     assert {*history.past.status["learners"]} == {"island-0", "island-2"}
     told = [(each.learner, each.text) for each in history.past.events if each.learner != "island-0"]
     assert told[1:] == [
@@ -215,7 +215,7 @@ def test_learner_with_trouble_is_shown_as_troubled(tmp_path: Path) -> None:
     history = History(FolderBlobs(tmp_path))
     for trouble in ("", "no large packet arrives", ""):
         island = last["learners"]["island-0"] | {"trouble": trouble}
-        history.look(last | {"learners": {"island-0": island}})
+        history.add(last | {"learners": {"island-0": island}})
     assert [each.doing for each in history.past.changes] == ["training", "troubled", "training"]
 
 
@@ -229,10 +229,10 @@ def test_run_that_merges_again_without_a_lost_learner_is_reported(tmp_path: Path
     *_, last = statuses(1, 60)
     away = {"island-0": last["learners"]["island-0"] | {"state": "away"}}
     history = History(FolderBlobs(tmp_path))
-    history.look(last)
+    history.add(last)
     for state in ("degraded", "stopped", "degraded"):
         health = last["health"] | {"state": state}
-        history.look(last | {"learners": away, "health": health})
-    history.look(last)
+        history.add(last | {"learners": away, "health": health})
+    history.add(last)
     told = [each.text for each in history.past.events]
     assert told == ["joined", "healthy", "was lost", "stopped", "merging again"]

@@ -60,5 +60,5 @@ def _text(name: str) -> str:
 
 def _hashes(html: str, tag: str) -> str:
     inside = re.findall(rf"<{tag}[^>]*>(.*?)</{tag}>", html, re.DOTALL)
-    digests = [base64.b64encode(hashlib.sha256(each.encode()).digest()) for each in inside]
-    return " ".join(f"'sha256-{each.decode()}'" for each in digests)
+    digests = [base64.b64encode(hashlib.sha256(text.encode()).digest()) for text in inside]
+    return " ".join(f"'sha256-{digest.decode()}'" for digest in digests)

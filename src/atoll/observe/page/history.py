@@ -139,7 +139,7 @@ class Past(msgspec.Struct):
 
 
 class History:
-    """Call `look` with every status. Handlers get their data from `since`.
+    """Call `add` with every status. Handlers get their data from `since`.
 
     The wall clock is read once, at the start. After that, times follow the monotonic clock, so they
     never jump, even if somebody sets the machine's clock.
@@ -158,20 +158,22 @@ class History:
         """Sites that will say when they have evaluated the final model."""
         learners = self.past.status.get("learners", {})
         self._state = self.past.status.get("health", {}).get("state", "")
-        self._doing = {name: doing_of(each) for name, each in learners.items()}
+        self._doing = {name: doing_of(learner) for name, learner in learners.items()}
 
     def best_held_out(self) -> tuple[float, float]:
         """The lowest held-out loss, and when it was first seen. Ignores rolled-back results."""
         first_seen: list[Sample] = []
         last = None
-        for each in self.past.figures:
+        for figure in self.past.figures:
             # `merged` only falls after a rollback.
-            while each.merged and first_seen and first_seen[-1].merged > each.merged:
+            while figure.merged and first_seen and first_seen[-1].merged > figure.merged:
                 first_seen.pop()
-            if each.held_out is not None and each.held_out != last:
-                first_seen.append(each)
-                last = each.held_out
-        return min(((each.held_out or 0.0, each.at) for each in first_seen), default=(0.0, 0.0))
+            if figure.held_out is not None and figure.held_out != last:
+                first_seen.append(figure)
+                last = figure.held_out
+        return min(
+            ((sample.held_out or 0.0, sample.at) for sample in first_seen), default=(0.0, 0.0)
+        )
 
     def expect(self, site: str) -> None:
         """Note that this site will call `finish` after the run."""
@@ -190,17 +192,17 @@ class History:
     def expects_more(self) -> bool:
         """Whether a site that saw the run end may still be evaluating the final model."""
         learners = self.past.status.get("learners", {})
-        return any(learners.get(each, {}).get("state") == FINISHED for each in [*self._expected])
+        return any(learners.get(site, {}).get("state") == FINISHED for site in [*self._expected])
 
     def since(self, at: float) -> Past:
         """The current status, and everything that happened after `at`."""
         past = self.past
-        figures = [each for each in past.figures if each.at > at]
-        events = [each for each in past.events if each.at > at]
-        changes = [each for each in past.changes if each.at > at]
+        figures = [figure for figure in past.figures if figure.at > at]
+        events = [event for event in past.events if event.at > at]
+        changes = [change for change in past.changes if change.at > at]
         return msgspec.structs.replace(past, figures=figures, events=events, changes=changes)
 
-    def look(self, status: Status) -> None:
+    def add(self, status: Status) -> None:
         """Add a new status."""
         past = self.past
         now = round(max(self._wall_s + time.monotonic(), past.at + 0.001), 3)
@@ -248,16 +250,18 @@ class History:
     def _note_health(self, now: float, status: Status) -> None:
         """Add an event if the run's health has changed, unless it would only be noise."""
         health = status["health"]
-        state, text = health["state"], ": ".join(filter(None, [health["state"], health["why"]]))
+        state = health["state"]
+        text = f"{state}: {health['why']}" if health["why"] else state
         # After a syncer restart, all learners are away.
-        away = [name for name, each in status["learners"].items() if each["state"] == AWAY]
+        away = [name for name, learner in status["learners"].items() if learner["state"] == AWAY]
         lost = {*self.past.lost, *away}
         if state == "degraded" and lost and {*status["troubles"]} <= lost:
             # The lost learners already have their own events. Add one only if merging has resumed.
-            merges_again = self._state == "stopped"
-            state, text = ("healthy", "merging again") if merges_again else (self._state, "")
+            if self._state != "stopped":
+                return
+            state, text = "healthy", "merging again"
         if state == "stopped" and health["for_s"] < BRIEF_S:
-            state = self._state  # for example, all learners take a long step together
+            return  # for example, all learners take a long step together
         if state != self._state:
             self._state = state
             self._add_event(now, state, "", text)
@@ -276,65 +280,71 @@ class History:
             self.past.changes += [Activity(silent_at, name, GONE) for name in self._doing]
         before = self.past.status.get("learners", {})
         for name in sorted({*self._doing, *learners}):
-            each, was = learners.get(name), self._doing.get(name, GONE)
-            doing = GONE if each is None else doing_of(each)
+            learner, was = learners.get(name), self._doing.get(name, GONE)
+            doing = GONE if learner is None else doing_of(learner)
             if doing != was or is_restarted:
                 self._doing[name] = doing
                 self.past.changes.append(Activity(now, name, doing))
-            if each is None:
+            if learner is None:
                 del self._doing[name]
                 self.past.lost.pop(name, None)
                 self.past.contributed.pop(name, None)
                 self._add_event(now, "left", name, "left")
                 continue
             known = before.get(name, {})
-            self._count_bytes(name, known, each)
-            is_new_life = each["incarnation"] != known.get("incarnation")
+            self._count_bytes(name, known, learner)
+            is_new_life = learner["incarnation"] != known.get("incarnation")
             if was == GONE:
                 self._add_event(now, "joined", name, "joined")
             elif was != AWAY and (doing == AWAY or is_new_life):
                 at = known_at if is_restarted else now
                 if was == BUSY and not is_restarted:  # it had stopped before the syncer noticed
-                    pauses = (each.at for each in self.past.changes if each[1:] == (name, BUSY))
+                    pauses = (
+                        change.at for change in self.past.changes if change[1:] == (name, BUSY)
+                    )
                     at = max(pauses, default=now)
                 self.past.lost.setdefault(name, lost_of(known, at, not is_restarted))
                 if not is_restarted:
                     silent = f" {now - at:.0f} s after its last step" if now >= at + 1 else ""
                     self._add_event(now, "lost", name, f"was lost{silent}")
-            if (other := each["in_place_of"]) and other != known.get("in_place_of"):
-                self._add_event(now, "joined", name, f"replaces {other}")
-            if doing != AWAY and each["merged"] > (0 if is_new_life else known["merged"]):
+            replaced = learner["in_place_of"]
+            if replaced and replaced != known.get("in_place_of"):
+                self._add_event(now, "joined", name, f"replaces {replaced}")
+            if doing != AWAY and learner["merged"] > (0 if is_new_life else known["merged"]):
                 self.past.contributed[name] = now
                 lost = self.past.lost.pop(name, None)
-                if lost and (lost.is_told or lost.incarnation != each["incarnation"]):
-                    self._add_event(now, "healed", name, _healed(lost, each, now))
+                if lost and (lost.is_told or lost.incarnation != learner["incarnation"]):
+                    self._add_event(now, "healed", name, _healed(lost, learner, now))
 
     def _count_bytes(self, name: str, before: LearnerStatus, now: LearnerStatus) -> None:
         """Add a learner's new bytes to its total. The counters restart at 0 on each connection."""
         received, sent = self.past.carried.get(name, (0, 0))
-        if now["bytes_in"] >= (since := before.get("bytes_in", 0)):
-            received -= since
-        if now["bytes_out"] >= (since := before.get("bytes_out", 0)):
-            sent -= since
-        self.past.carried[name] = (received + now["bytes_in"], sent + now["bytes_out"])
+        received += _growth(before.get("bytes_in", 0), now["bytes_in"])
+        sent += _growth(before.get("bytes_out", 0), now["bytes_out"])
+        self.past.carried[name] = (received, sent)
 
     # ------------------------------------------------------------ figures
 
     def _figures(self, now: float, status: Status) -> Sample:
         last = self.past.figures[-1] if self.past.figures else Sample(now)
         learners = status["learners"].values()
-        live = [each for each in learners if each["state"] in (LIVE, FINISHED) and each["step"]]
+        live = [
+            learner
+            for learner in learners
+            if learner["state"] in (LIVE, FINISHED) and learner["step"]
+        ]
         figures: dict[str, list[float]] = {}
-        for each in live:
-            for name, value in each["figures"].items():
+        for learner in live:
+            for name, value in learner["figures"].items():
                 figures.setdefault(name, []).append(value)
         losses = figures.pop("loss", [])
         sites = {}
-        for name, each in status["learners"].items() if len(learners) <= MAX_CURVES else ():
-            own = each["figures"] if each["state"] != AWAY else {}
-            held_out = next((key for key in HELD_OUT if key in own), "")
-            sites[name] = (own.get("loss"), own.get(held_out))
-            figures.pop(held_out, None)
+        if len(learners) <= MAX_CURVES:
+            for name, learner in status["learners"].items():
+                own = learner["figures"] if learner["state"] != AWAY else {}
+                held_out_key = next((key for key in HELD_OUT if key in own), "")
+                sites[name] = (own.get("loss"), own.get(held_out_key))
+                figures.pop(held_out_key, None)  # it has a chart of its own
         tally, counts = status["tally"], status["counts"]
         saved = (status["merged"], tally["learners_merged"], tally["learners_live"])
         totals = (*saved, counts["bytes_in"], counts["bytes_out"])
@@ -346,25 +356,30 @@ class History:
         self._token_s = merged_token_s(self.past.status, status) or self._token_s
         asked_s = len(learners) * min(LONGEST_GAP_S, now - last.at) if status["trained"] else 0.0
         return Sample(
-            now,
-            status["trained"],
-            status["merged"],
-            median(losses) if losses else None,
-            min(losses, default=None),
-            max(losses, default=None),
-            self.held_out,
-            last.merged_s + tokens * self._token_s,
-            last.asked_s + asked_s,
-            last.learners_merged + learners_merged,
-            last.learners_live + learners_live,
-            last.bytes_in + bytes_in,
-            last.bytes_out + bytes_out,
-            tally["waited_s"],
-            tally["grace_s"],
-            {name: median(values) for name, values in sorted(figures.items())},
-            status.get("merged_steps", 0),
-            sites,
+            at=now,
+            trained=status["trained"],
+            merged=status["merged"],
+            loss=median(losses) if losses else None,
+            lowest=min(losses, default=None),
+            highest=max(losses, default=None),
+            held_out=self.held_out,
+            merged_s=last.merged_s + tokens * self._token_s,
+            asked_s=last.asked_s + asked_s,
+            learners_merged=last.learners_merged + learners_merged,
+            learners_live=last.learners_live + learners_live,
+            bytes_in=last.bytes_in + bytes_in,
+            bytes_out=last.bytes_out + bytes_out,
+            waited_s=tally["waited_s"],
+            grace_s=tally["grace_s"],
+            shown={name: median(values) for name, values in sorted(figures.items())},
+            steps=status.get("merged_steps", 0),
+            sites=sites,
         )
+
+
+def _growth(before: int, now: int) -> int:
+    """How much a counter has grown. If it has fallen, it has started again at 0."""
+    return now - before if now >= before else now
 
 
 def doing_of(learner: LearnerStatus) -> str:
@@ -392,12 +407,12 @@ def token_s_of(learner: LearnerStatus) -> float:
 def merged_token_s(before: Status, now: Status) -> float:
     """Seconds per token, averaged over the tokens merged between two statuses; 0 if none."""
     tokens, seconds = 0, 0.0
-    for name, each in now["learners"].items():
+    for name, learner in now["learners"].items():
         known = before.get("learners", {}).get(name, {})
-        is_new_life = each["incarnation"] != known.get("incarnation")
-        risen = max(0, each["merged"] - (0 if is_new_life else known["merged"]))
+        is_new_life = learner["incarnation"] != known.get("incarnation")
+        risen = max(0, learner["merged"] - (0 if is_new_life else known["merged"]))
         tokens += risen
-        seconds += risen * token_s_of(each)
+        seconds += risen * token_s_of(learner)
     return seconds / max(1, tokens)
 
 
@@ -431,8 +446,8 @@ def _healed(lost: Lost, learner: LearnerStatus, now: float) -> str:
 def at_the_end(learners: dict[str, LearnerStatus]) -> dict[str, LearnerStatus]:
     """Mark all learners as finished, except those that were away when the run ended."""
     return {
-        name: each if each["state"] == AWAY else each | {"state": FINISHED}
-        for name, each in learners.items()
+        name: learner if learner["state"] == AWAY else learner | {"state": FINISHED}
+        for name, learner in learners.items()
     }
 
 
@@ -441,9 +456,9 @@ def thinned(figures: list[Sample]) -> list[Sample]:
     old, recent = figures[:-RECENT_FIGURES], figures[-RECENT_FIGURES:]
     apart_s = (old[-1].at - old[0].at) * 2 / (MAX_FIGURES - RECENT_FIGURES)
     kept = old[:1]
-    for each in old:
-        if each.at >= kept[-1].at + apart_s:
-            kept.append(each)
+    for sample in old:
+        if sample.at >= kept[-1].at + apart_s:
+            kept.append(sample)
     return kept + recent
 
 

@@ -106,8 +106,9 @@ class Checks:
         self.num_merges += 1
         self._digest(fragment, version, digest)
         order = self._orders.pop((fragment, version), None)
-        for each in order.contributions if order is not None else ():
-            self._merged(each.cut, version)
+        if order is not None:
+            for contribution in order.contributions:
+                self._merged(contribution.cut, version)
 
     def _recovered(self, event: ev.MergeRecovered) -> None:
         """A merge was read back from the log. A killed syncer may not have recorded it on tape."""
@@ -122,7 +123,7 @@ class Checks:
         if version > known:
             self._saved(fragment, version, event.digest)
         self._digest(fragment, version, event.digest)
-        for cut in (each.cut for each in merge.contributions):
+        for cut in (contribution.cut for contribution in merge.contributions):
             self.merged_in.setdefault((cut.id, fragment), version)
             life = (cut.id.learner, cut.id.incarnation, fragment)
             self.merged_up_to[life] = max(cut.end_token, self.merged_up_to.get(life, 0))
@@ -132,7 +133,9 @@ class Checks:
         before = self._epochs.get(party, 0)
         self._check("epochs_rise", epoch > before, f"{party}: epoch {epoch} after {before}")
         self._epochs[party] = epoch
-        for fragment in getattr(core and core.state, "fragments", ()):
+        if core is None:
+            return
+        for fragment in getattr(core.state, "fragments", ()):  # a learner has none
             known = self.versions.get(fragment.number, -1)
             text = (
                 f"fragment {fragment.number} came back with version {fragment.version}, "
@@ -150,13 +153,13 @@ class Checks:
 
     def _announced(self, party: str, news: msg.News) -> None:
         """Check the versions in news that the syncer sent or a learner received."""
-        for each in news.fragments:
-            number, version = each.fragment, each.version
+        for fragment in news.fragments:
+            number, version = fragment.fragment, fragment.version
             saved = self.versions.get(number, -1)
             text = f"{party}: version {version} of fragment {number} was announced, "
             text += f"but only {saved} was on disk"
             self._check("durable_before_visible", version <= saved or self.has_gaps, text)
-            self._digest(number, version, each.digest)
+            self._digest(number, version, fragment.digest)
 
     def _digest(self, fragment: int, version: int, digest: str) -> None:
         known = self._digests.setdefault((fragment, version), digest)
@@ -171,8 +174,8 @@ class Checks:
         text = f"version {order.version} of fragment {order.fragment} was merged from "
         text += f"{len(order.contributions)} contributions, but K is {quorum}"
         self._check("every_merge_had_its_quorum", len(order.contributions) >= quorum, text)
-        for each in order.contributions:
-            self._described(each.cut)
+        for contribution in order.contributions:
+            self._described(contribution.cut)
 
     def _merged(self, cut: Cut, version: int) -> None:
         place, life = (cut.id, cut.fragment), (cut.id.learner, cut.id.incarnation, cut.fragment)
@@ -218,11 +221,12 @@ def check_learner(state: LearnerState) -> list[str]:
         is_own = holding.base == 0 and state.own in (READING, HELD)
         if holding.base > holding.latest and not is_own:
             wrong.append(f"fragment {holding.number} holds a version that was never announced")
-        cuts += int(holding.cut is not None)
+        if holding.cut is not None:
+            cuts += 1
     if cuts > 2:
         wrong.append(f"{cuts} cuts are ordered for one boundary")
     # At most two uploads are queued, plus those that the syncer wants resent.
-    wanted_again = sum(len(each.ledger.outstanding) for each in state.holdings)
+    wanted_again = sum(len(holding.ledger.outstanding) for holding in state.holdings)
     if state.phase == "training" and len(state.transfers) + cuts > 2 + wanted_again:
         wrong.append(f"{len(state.transfers)} uploads are queued")
     return wrong

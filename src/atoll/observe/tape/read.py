@@ -77,7 +77,7 @@ class Tape:
         for number, payload in enumerate(islice(payloads, self.num_entries)):
             try:
                 now_s, kind, event, packed = _entry.decode(payload)
-                effects = [unpack(each, data) for each, data in packed]
+                effects = [unpack(effect_kind, data) for effect_kind, data in packed]
                 entry = TapedEvent(now_s, unpack(kind, event), effects)
             except (RecordError, msgspec.MsgspecError) as error:
                 raise TapeError(f"{self.path}, entry {number}: {error}") from error
@@ -108,7 +108,7 @@ def read_tapes(root: Path) -> Tapes:
     """Read the tapes of all parties. Raises TapeError if there are none."""
     if not root.is_dir():
         raise TapeError(f"there is no folder {root}: pass a run's folder")
-    found = Tapes([], [], [], [])
+    found = Tapes(tapes=[], missing=[], torn=[], damage=[])
     for directory in sorted(path for path in root.iterdir() if path.is_dir()):
         files = tape_files(directory)
         first = files[0][0] if files else 1
@@ -125,11 +125,16 @@ def read_tapes(root: Path) -> Tapes:
                 raise
             except TapeError as error:
                 # A process killed right after starting may leave a partial first frame.
-                (found.torn if path == files[-1][1] else found.damage).append(str(error))
+                if path == files[-1][1]:
+                    found.torn.append(str(error))
+                else:
+                    found.damage.append(str(error))
                 continue
             found.tapes.append(tape)
-            found.torn.extend([tape.torn] if tape.torn else [])
-            found.damage.extend([tape.damage] if tape.damage else [])
+            if tape.torn:
+                found.torn.append(tape.torn)
+            if tape.damage:
+                found.damage.append(tape.damage)
     if not (found.tapes or found.torn or found.damage):
         raise TapeError(f"there are no tapes in {root}: pass a run's folder or its tapes folder")
     found.tapes.sort(key=lambda tape: tape.header.role == "learner")
@@ -139,27 +144,34 @@ def read_tapes(root: Path) -> Tapes:
 def read_tape(path: Path) -> Tape:
     """Read one file. Raises TapeError if it doesn't start with a header and a state."""
     head: list[tuple[int, bytes]] = []
-    num_entries = last = 0
+    num_entries = 0
+    last_kind = None
     torn, damage, wrong = "", "", "not a tape"
     try:
-        for last, payload in _frames(path):
-            num_entries += int(last == ENTRY)
+        for kind, payload in _frames(path):
+            last_kind = kind
+            if kind == ENTRY:
+                num_entries += 1
             if len(head) < 2:
-                head.append((last, payload))
+                head.append((kind, payload))
     except _BadFrame as error:
         wrong, text = str(error), f"{path}: {error}, after entry {num_entries}"
-        torn, damage = (text, "") if error.is_end else ("", text)
+        if error.is_end:
+            torn = text
+        else:
+            damage = text
     if [kind for kind, _ in head] != [HEADER, STATE]:
         raise TapeError(f"{path} has no header and state: {wrong}")
     (_, header_bytes), (_, state_bytes) = head
     try:
-        if refused := other_format(msgspec.msgpack.decode(header_bytes, type=Formatted).format):
+        refused = other_format(msgspec.msgpack.decode(header_bytes, type=Formatted).format)
+        if refused:
             raise OtherVersionError(f"{path} {refused}")
         header = msgspec.msgpack.decode(header_bytes, type=Header)
         state = unpack(*msgspec.msgpack.decode(state_bytes, type=tuple[str, bytes]))
     except (RecordError, msgspec.MsgspecError) as error:
         raise OtherVersionError(f"{path} is from another version of Atoll: {error}") from error
-    return Tape(path, header, state, num_entries, torn, damage, last == END)
+    return Tape(path, header, state, num_entries, torn, damage, ended=last_kind == END)
 
 
 class _BadFrame(ValueError):

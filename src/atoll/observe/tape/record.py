@@ -78,10 +78,10 @@ class TapeWriter:
         self._buffer += frame(HEADER, self._encode(self._header))
         self._buffer += frame(STATE, self._encode(pack(self._state)))
         self._flush()
-        room_bytes = KEPT_BYTES - FILE_BYTES
+        left_bytes = KEPT_BYTES - FILE_BYTES
         for _, path in reversed(files):
-            room_bytes -= path.stat().st_size
-            if room_bytes < 0:
+            left_bytes -= path.stat().st_size
+            if left_bytes < 0:
                 path.unlink()
 
     def _end(self) -> None:

@@ -55,7 +55,7 @@ class VerifyReport:
     @property
     def failed(self) -> list[str]:
         """The names of the rules that were violated."""
-        return [each.name for each in self.checks if not each.ok]
+        return [check.name for check in self.checks if not check.ok]
 
 
 def verify(root: Path) -> VerifyReport:
@@ -83,7 +83,7 @@ def verify(root: Path) -> VerifyReport:
         f"there is no tape for {name}" for name in sorted(merged - {*report.parties})
     ]
     for name, rule in ALL_RULES.items():
-        texts = [text for each, text in wrong if each == name]
+        texts = [text for broken_rule, text in wrong if broken_rule == name]
         more = f" (and {len(texts) - 1} more)" if len(texts) > 1 else ""
         detail = f"{texts[0]}{more}" if texts else f"{checks.num_checked[name]} checked"
         report.checks.append(CheckResult(name, not texts, rule, detail))
