@@ -114,7 +114,7 @@ def learn(
                 counts = time.process_time() - own_s, in_step_s, sum(together.ranks.num_bytes)
                 marks.append([learner.version / num_fragments, step, *counts])
     rounds, steps, cpu_s, in_step_s, num_bytes = (b - a for a, b in zip(*marks, strict=True))
-    near_bytes = jobs.model.num_rooms * jobs.model.room_bytes
+    near_bytes = jobs.model.num_buffers * jobs.model.buffer_bytes
     held = sum(each.numel() for each in weights)
     figures = {
         "through_rank_0": num_bytes / rounds / numel * (rank == 0),

@@ -6,6 +6,7 @@ syncer. Names that they don't define (`model`, `loader`, ...) come from `given`.
 
 from __future__ import annotations
 
+import inspect
 import re
 import shlex
 import shutil
@@ -25,6 +26,7 @@ import atoll
 from atoll.cli import build_app
 from atoll.demo.chaos.fault_plan import parse_plan
 from atoll.demo.file import parse_demo
+from atoll.learner import Learner
 from atoll.runs.run_file import parse
 from atoll.runs.run_folder import RunFolder, free_port, invite_at
 from atoll.runs.sites import sites_in
@@ -77,6 +79,14 @@ def commands() -> Iterator[tuple[str, list[str]]]:
             words = shlex.split(code)
             if "Missing" not in flaw(words):  # in a sentence a command may be cut short
                 yield str(page.relative_to(ROOT)), words
+
+
+def test_every_public_member_of_a_learner_is_in_the_reference() -> None:
+    attributes = re.findall(r"self\.(\w+) = ", inspect.getsource(Learner))
+    public = {name for name in [*vars(Learner), *attributes] if not name.startswith("_")}
+    page = (ROOT / "docs/python.md").read_text()
+    lists = re.findall(r"learner\.Learner\n.*?members: \[(.*?)\]", page, re.DOTALL)
+    assert public == {name for listed in lists for name in listed.split(", ")}
 
 
 def test_commands_in_the_docs_are_valid() -> None:

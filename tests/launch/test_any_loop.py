@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from typing import Any
 
 import pytest
+import torch.distributed as dist
 from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
 
-from atoll.integrations.auto.any_loop import _owner_of
+from atoll.integrations.auto.any_loop import _owner_of, shuffle_per_site
+from atoll.protocol import site
 
 
 class Holder(nn.Module):
@@ -56,3 +60,26 @@ def test_whole_model_is_found_whichever_part_of_it_is_trained(
 def test_model_whose_only_child_has_all_parameters_is_no_wrapper() -> None:
     model = Holder(layers=nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)))
     assert found_in(model, model, "") is model
+
+
+def test_machines_of_a_site_shuffle_alike_and_differently_after_a_restart(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv(site.NAME, "ann")
+
+    def order_on(machine: str, start: int) -> list[int]:
+        monkeypatch.setenv(site.EVENTS, f"/{machine}/events-{start}")
+        rows: Any = range(50)
+        sampler = DistributedSampler[int](rows, num_replicas=1, rank=0)
+        shuffle_per_site(DataLoader(rows, sampler=sampler))
+        return list(sampler)
+
+    orders = []
+    for start in (1, 2):
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        try:
+            orders.append(order_on("first", start))
+            assert order_on("second", start) == orders[-1]
+        finally:
+            dist.destroy_process_group()
+    assert orders[0] != orders[1]

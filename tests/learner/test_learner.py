@@ -614,7 +614,7 @@ def test_loop_that_is_behind_at_the_end_gets_the_final_model_or_an_error(
     chain.move_to(chain.published.values + 1, syncer.downlink)
     syncer.say(words.Published(1, 1, chain.published.version, chain.published.digest))
     syncer.say(words.Ended(1, "the budget is trained"))
-    until(lambda: learner._mailbox.progress.is_over, "the news of the end")
+    until(lambda: learner._channel.progress.is_over, "the news of the end")
     end = learner.close if ending == "close" else lambda: learner.step(tokens=1)
     if arrives:
         assert not end()
@@ -768,7 +768,7 @@ def test_skipped_steps_count_nothing(joined: tuple[ScriptedSyncer, nn.Module, Le
 def test_data_seed_differs_between_lives(joined: tuple[ScriptedSyncer, nn.Module, Learner]) -> None:
     _, _, learner = joined
     first = learner.data_seed
-    learner._mailbox.incarnation = 2
+    learner._channel.incarnation = 2
     assert learner.data_seed != first
 
 

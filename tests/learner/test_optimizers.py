@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.errors import OptimizerError
-from atoll.learner.optimizers import LOOK_AFTER, CopySearch, refuse_fp16, refuse_unrelated
+from atoll.learner.optimizers import CHECK_AFTER, CopySearch, refuse_fp16, refuse_unrelated
 
 Make = Callable[[Iterable[Tensor]], torch.optim.Optimizer]
 
@@ -76,15 +76,15 @@ def test_normal_optimizer_is_accepted_and_soon_no_longer_checked(make: Make) -> 
     model = model_of()
     optimizer = make(model.parameters())
     refuse_unrelated([optimizer], model.parameters())
-    assert not train(model, optimizer, LOOK_AFTER[-1]).is_on
-    CopySearch([optimizer]).look_and_wait()
+    assert not train(model, optimizer, CHECK_AFTER[-1]).is_on
+    CopySearch([optimizer]).check_and_wait()
 
 
 def test_average_of_gradients_may_resemble_the_parameters() -> None:
     parameter = nn.Parameter(torch.randn(50))
     optimizer = torch.optim.AdamW([parameter], lr=1e-4)
     search = CopySearch([optimizer])
-    for _ in range(LOOK_AFTER[-1]):
+    for _ in range(CHECK_AFTER[-1]):
         parameter.grad = parameter.detach().clone()  # of the loss parameter.square().sum() / 2
         optimizer.step()
         search.stepped()
@@ -99,7 +99,7 @@ def test_fp32_copies_are_found_after_the_first_step() -> None:
 def test_late_slow_weights_of_a_wrapper_are_found() -> None:
     model = model_of()
     with pytest.raises(OptimizerError, match=r"AdamW keeps copies of .* \('slow'\)"):
-        train(model, Lookahead(HONEST["adamw"](model.parameters())), LOOK_AFTER[-1])
+        train(model, Lookahead(HONEST["adamw"](model.parameters())), CHECK_AFTER[-1])
 
 
 def test_existing_copies_are_found_at_once() -> None:
@@ -108,7 +108,7 @@ def test_existing_copies_are_found_at_once() -> None:
     for parameter in model.parameters():
         optimizer.state[parameter]["z"] = parameter.detach() * 1.1
     with pytest.raises(OptimizerError, match=r"AdamW keeps copies of .* \('z'\)"):
-        CopySearch([optimizer]).look_and_wait()
+        CopySearch([optimizer]).check_and_wait()
 
 
 def test_optimizer_of_another_model_is_refused() -> None:

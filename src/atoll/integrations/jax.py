@@ -50,9 +50,8 @@ def join(
     """
     arrays = to_run(params)  # without jit, which would sort the names
     back = _from_run(to_run, params, arrays)
-    if not all(
-        jnp.array_equal(a, b) for a, b in zip(*map(jax.tree.leaves, (params, back)), strict=True)
-    ):
+    pairs = zip(jax.tree.leaves(params), jax.tree.leaves(back), strict=True)
+    if not all(jnp.array_equal(before, after) for before, after in pairs):
         raise JoinError(
             "to_run modifies the values: it may only rearrange them, and must return each one "
             "exactly once"
@@ -93,7 +92,9 @@ class JaxLearner:
         """Call this after each step. Returns the new parameters, and whether the run continues."""
         if isinstance(loss, jax.Array):
             loss = float(loss) if loss.is_ready() else self._loss
-        self._loss, self._params, self._touched = loss, params, ()
+        self._loss = loss
+        self._params = params
+        self._touched = ()
         is_on = self.learner.step(tokens=tokens, loss=loss)
         # Keep the parameters, because `close` reads the remaining work from them.
         self._params = self.with_copies(params, self._touched)

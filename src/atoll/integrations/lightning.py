@@ -70,8 +70,8 @@ class AtollCallback(Callback):
         plan = _plan_of(trainer)
         self._own_steps, self._own_epochs = plan.steps, max(0, trainer.max_epochs or 0)
         self.learner = self._join(pl_module, trainer.optimizers, options=options, plan=plan)
-        for each in trainer.loggers:
-            each.log_metrics = partial(self._log, partial(type(each).log_metrics, each))
+        for logger in trainer.loggers:
+            logger.log_metrics = partial(self._log, partial(type(logger).log_metrics, logger))
         if self._own_steps or self.learner.run_steps:
             _follow_run(trainer.progress_bar_callback, self._step_of_run)
         # Lightning uses this seed for the samplers that it creates in multi-process training.
@@ -82,7 +82,9 @@ class AtollCallback(Callback):
         def stepped(*_: object) -> None:
             self._has_stepped = True
 
-        self.learner.hooks += [each.register_step_post_hook(stepped) for each in trainer.optimizers]
+        self.learner.hooks += [
+            optimizer.register_step_post_hook(stepped) for optimizer in trainer.optimizers
+        ]
 
     def _step_of_run(self) -> tuple[int, int]:
         return step_of_run(self.learner, self._own_steps)
@@ -128,7 +130,8 @@ class AtollCallback(Callback):
         """
         self.learner.show(**trainer.callback_metrics)
         if self._has_stepped:
-            tokens, self._tokens, self._has_stepped = self._tokens, 0, False
+            self._has_stepped = False
+            tokens, self._tokens = self._tokens, 0
             loss = (outputs or {}).get("loss")  # manual optimization may return no loss
             if loss is not None and pl_module.automatic_optimization:
                 loss = loss * trainer.accumulate_grad_batches  # Lightning has divided by that
@@ -180,15 +183,23 @@ def _plan_of(trainer: Trainer) -> SitePlan:
     steps = trainer.estimated_stepping_batches
     steps = int(steps) if 0 < steps < math.inf else 0
     epochs = 0.0 if steps in (0, trainer.max_steps) else float(trainer.max_epochs)
-    data = fingerprint(getattr(trainer.train_dataloader, "dataset", None))
+    num_rows, digest = fingerprint(getattr(trainer.train_dataloader, "dataset", None))
     step_rows = step_rows_of(trainer.train_dataloader, trainer.accumulate_grad_batches)
     if trainer.reload_dataloaders_every_n_epochs:  # the next epoch may have other data
         step_rows = 0
     # They have begun to read, in the same order as at every other site. Have them made again.
     trainer.fit_loop._combined_loader = None  # noqa: SLF001
     rate = trainer.optimizers[0].defaults.get("lr") if trainer.optimizers else 0.0
-    settings = float(rate or 0), clipping_of(trainer.gradient_clip_val)
-    return SitePlan(steps, epochs, *data, *settings, step_rows=step_rows)
+    clipping = clipping_of(trainer.gradient_clip_val)
+    return SitePlan(
+        steps,
+        epochs,
+        num_rows,
+        digest,
+        learning_rate=float(rate or 0),
+        clipping=clipping,
+        step_rows=step_rows,
+    )
 
 
 def continue_curves(trainer: Trainer, curve: str) -> None:
@@ -196,9 +207,9 @@ def continue_curves(trainer: Trainer, curve: str) -> None:
 
     The logger keeps its own version, which also decides where the checkpoints go.
     """
-    for each in trainer.loggers:
-        if type(each).__name__ == "TensorBoardLogger" and not isinstance(each.version, str):
-            each._experiment = type(each)(each.save_dir, each.name, curve).experiment  # noqa: SLF001
+    for logger in trainer.loggers:
+        if type(logger).__name__ == "TensorBoardLogger" and not isinstance(logger.version, str):
+            logger._experiment = type(logger)(logger.save_dir, logger.name, curve).experiment  # noqa: SLF001
 
 
 def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
@@ -223,7 +234,8 @@ def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
         has_begun = True
         type(bar).on_train_batch_end(bar, trainer, module, outputs, batch, step - 1)
 
-    bar.on_train_epoch_start, bar.on_train_batch_end = lambda *_: None, on_batch_end
+    bar.on_train_epoch_start = lambda *_: None
+    bar.on_train_batch_end = on_batch_end
 
 
 def _allow_more(trainer: Trainer, epoch: int, step: int) -> None:

@@ -61,7 +61,8 @@ def divide_rows(loader: DataLoader[Any], learner: Learner, batches_per_step: int
     Returns whether it reads leases.
     """
     reader = None
-    if batch_rows := step_rows_of(loader, 1):
+    batch_rows = step_rows_of(loader, 1)
+    if batch_rows:
         num_prefetched = 1 + loader.num_workers * (loader.prefetch_factor or 0)
         reserve = batch_rows * (num_prefetched + RESERVE_STEPS * batches_per_step)
         reader = learner.shared_rows(_num_rows(loader), reserve)

@@ -38,12 +38,9 @@ def continue_curve(logger: Any, curve: str) -> None:
     own = logger.__init__
 
     def init(self: object, log_dir: str, *args: Any, **options: Any) -> None:
-        own(
-            self,
-            re.sub(r"\d{8}-\d{4}(?=(/(replica|rank)_\d+)*$)", curve, log_dir),
-            *args,
-            **options,
-        )
+        # The time, as in tb/20260131-0930, may be followed by /replica_0 and /rank_0.
+        folder = re.sub(r"\d{8}-\d{4}(?=(/(replica|rank)_\d+)*$)", curve, log_dir)
+        own(self, folder, *args, **options)
 
     logger.__init__ = init
 
@@ -74,7 +71,8 @@ class TitanLearner:
                 setattr(owner, name, partial(wrapper, getattr(owner, name)))
 
     def _load_and_join(self, load: Callable[[], bool]) -> bool:
-        is_loaded, engine, config = load(), self._engine, self._config
+        is_loaded = load()
+        engine, config = self._engine, self._config
         if engine.parallelism_context.pp_enabled:
             raise JoinError("pipeline parallelism isn't supported: use data or tensor parallelism")
         optimizers = list(engine.optim.optimizers)
@@ -83,16 +81,16 @@ class TitanLearner:
             config.training.steps, learning_rate=rate, clipping=clipping_of(config.optim.max_norm)
         )
         self.learner = join(engine.model_parts[0], optimizers, plan=plan)
-        for each in engine.optim.lr_schedulers:
-            lr_by_progress(each, config.training.steps)
+        for scheduler in engine.optim.lr_schedulers:
+            lr_by_progress(scheduler, config.training.steps)
         return is_loaded
 
     def _step(self, step: Callable[[], Any]) -> Any:
-        norm, trainer = step(), self._trainer
+        norm = step()
         context = self._engine.parallelism_context
         num_replicas = context.get_mesh("dp").size() if context.dp_enabled else 1
         tokens = self._config.training.num_tokens_per_microbatch_per_dp_rank * num_replicas
-        tokens *= trainer.gradient_accumulation_steps
+        tokens *= self._trainer.gradient_accumulation_steps
         self._goes_on = self.learner.step(tokens=tokens // dist.get_world_size())
         if not self._goes_on:
             leave_if_told(self.learner)

@@ -120,9 +120,11 @@ def fingerprint(dataset: Any) -> tuple[int, str]:
 
 
 def _bytes_of(row: object) -> Iterator[bytes]:
-    if isinstance(row, Mapping | list | tuple):
-        for each in row.values() if isinstance(row, Mapping) else row:
-            yield from _bytes_of(each)
+    if isinstance(row, Mapping):
+        yield from _bytes_of(list(row.values()))
+    elif isinstance(row, list | tuple):
+        for part in row:
+            yield from _bytes_of(part)
     elif isinstance(row, torch.Tensor):
         yield row.detach().cpu().to_dense().float().numpy().tobytes()
     elif isinstance(row, str | bytes | int | float):
@@ -145,16 +147,16 @@ def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:
         )
         return
     is_own = False
-    sampler: object = loader
-    while (inner := _inside(sampler)) is not None:
-        sampler = inner
+    samplers = _samplers_in(loader)
+    for sampler in samplers:
         if not getattr(sampler, "shuffle", True):
             continue
         for name in ("initial_seed", "seed"):
             if isinstance(getattr(sampler, name, ""), int | None):
                 setattr(sampler, name, seed % 2**32)  # NumPy's limit
                 is_own = True
-        if isinstance(generator := getattr(sampler, "generator", ""), torch.Generator | None):
+        generator = getattr(sampler, "generator", "")
+        if isinstance(generator, torch.Generator | None):
             is_own = True
             if generator is not None:
                 generator.manual_seed(seed)
@@ -162,11 +164,13 @@ def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:
         log.warning(
             "with %s, every learner gets the same items in the same order: shuffle the training "
             "data, or give each site its own part",
-            type(sampler).__name__,
+            type(samplers[-1]).__name__,
         )
 
 
-def _inside(sampler: object) -> object:
-    """The sampler inside a loader or sampler; None for the innermost."""
-    found = getattr(sampler, "batch_sampler", None)
-    return getattr(sampler, "sampler", None) if found is None else found
+def _samplers_in(outer: object) -> list[object]:
+    """The samplers inside a loader or another sampler, the outermost first."""
+    inner = getattr(outer, "batch_sampler", None)
+    if inner is None:
+        inner = getattr(outer, "sampler", None)
+    return [] if inner is None else [inner, *_samplers_in(inner)]

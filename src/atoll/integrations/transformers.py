@@ -80,9 +80,11 @@ class AtollCallback(TrainerCallback):
             trainer.training_step = partial(self._training_step, trainer.training_step)
         handler = trainer.callback_handler
         handler.on_log = partial(self._on_axis_of_run, type(handler).on_log, handler)
-        for each in handler.callbacks:
-            if type(each).__name__ == "ProgressCallback":
-                each.on_step_end = partial(self._on_axis_of_run, type(each).on_step_end, each)
+        for callback in handler.callbacks:
+            if type(callback).__name__ == "ProgressCallback":
+                callback.on_step_end = partial(
+                    self._on_axis_of_run, type(callback).on_step_end, callback
+                )
 
     def _training_step(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Add up the step's loss. The Trainer logs it too rarely to compare the sites' data."""
@@ -97,10 +99,11 @@ class AtollCallback(TrainerCallback):
         if hasattr(self, "learner"):  # unset if the Trainer evaluates before it trains
             state = copy(state)
             state.global_step, state.max_steps = step_of_run(self.learner, self._own_steps)
-            if (bar := getattr(owner, "training_bar", None)) is not None:
+            bar = getattr(owner, "training_bar", None)
+            if bar is not None:
                 bar.total = state.max_steps
-            if rest and isinstance(logs := rest[-1], dict):
-                logs.update(figures_of_run(self.learner))
+            if rest and isinstance(rest[-1], dict):  # the metrics to log
+                rest[-1].update(figures_of_run(self.learner))
         return method(owner, args, state, *rest, **more)
 
     def on_train_begin(
@@ -120,11 +123,19 @@ class AtollCallback(TrainerCallback):
             logging.getLogger("atoll").setLevel(logging.INFO)
         options = with_default_checkpoint(args.output_dir, self._options)
         epochs = 0.0 if args.max_steps > 0 else float(args.num_train_epochs)
-        settings = float(args.learning_rate), clipping_of(args.max_grad_norm)
-        data = fingerprint(train_dataloader.dataset)
+        num_rows, digest = fingerprint(train_dataloader.dataset)
         is_rl = hasattr(args, "temperature")  # TRL's trainers that sample from the model have one
         step_rows = step_rows_of(train_dataloader, args.gradient_accumulation_steps)
-        plan = SitePlan(state.max_steps, epochs, *data, *settings, is_rl=is_rl, step_rows=step_rows)
+        plan = SitePlan(
+            state.max_steps,
+            epochs,
+            num_rows,
+            digest,
+            learning_rate=float(args.learning_rate),
+            clipping=clipping_of(args.max_grad_norm),
+            is_rl=is_rl,
+            step_rows=step_rows,
+        )
         self.learner = self._join(
             model, optimizer, tokenizer=processing_class, options=options, plan=plan
         )
@@ -155,7 +166,7 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Report the step to the learner, and stop training if the run is over."""
         applied = not getattr(optimizer, "step_was_skipped", False)
-        tokens, self._forwards.tokens = self._forwards.tokens, 0
+        tokens = self._forwards.take_tokens()
         loss, self._loss = self._loss, None
         if not self.learner.step(tokens=tokens, loss=loss, applied=applied):
             leave_if_told(self.learner)
@@ -216,9 +227,9 @@ def _introduce_trainers() -> None:
     @wraps(own)
     def values(trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any) -> Any:
         num_epochs, *rest = own(trainer, args, dataloader, *more, **options)
-        for each in trainer.callback_handler.callbacks:
-            if isinstance(each, AtollCallback):
-                each.meet(trainer, dataloader)
+        for callback in trainer.callback_handler.callbacks:
+            if isinstance(callback, AtollCallback):
+                callback.meet(trainer, dataloader)
                 num_epochs = ENDLESS
         return (num_epochs, *rest)
 
@@ -234,9 +245,9 @@ def continue_curves(trainer: Trainer, curve: str) -> None:
         args.logging_dir = folder
     if args.run_name == args.output_dir:
         args.run_name = None  # so that W&B takes the name from the environment
-    for each in trainer.callback_handler.callbacks:
-        if type(each).__name__ == "TensorBoardCallback":
-            each.logging_dir = getattr(each, "logging_dir", None) or folder
+    for callback in trainer.callback_handler.callbacks:
+        if type(callback).__name__ == "TensorBoardCallback":
+            callback.logging_dir = getattr(callback, "logging_dir", None) or folder
 
 
 def _reschedule(trainer: Trainer, num_steps: int) -> None:
@@ -246,7 +257,8 @@ def _reschedule(trainer: Trainer, num_steps: int) -> None:
         return  # it is stretched instead
     trainer.lr_scheduler = None
     trainer.create_scheduler(num_training_steps=num_steps, optimizer=scheduler.optimizer)
-    scheduler.lr_lambdas, trainer.lr_scheduler = trainer.lr_scheduler.lr_lambdas, scheduler
+    scheduler.lr_lambdas = trainer.lr_scheduler.lr_lambdas
+    trainer.lr_scheduler = scheduler  # the Trainer's loop already holds this object
     lr_by_progress(scheduler, num_steps)
 
 

@@ -9,7 +9,7 @@ optimizer's hook ends it with an exception, `TrainingOver`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ LAST_LINE = (
     "`with atoll.attach(...):`"
 )
 IN_A_GRAPH = (
-    "optimizer.step() is being captured in a CUDA graph, whose replays atoll.attach can't see: use "
+    "optimizer.step() is being captured in a CUDA graph, whose replays Atoll can't see: use "
     "atoll.join, and call learner.step() after each replay"
 )
 log = logging.getLogger("atoll.learner")
@@ -60,26 +60,35 @@ def attach(
     options = options or IslandOptions()
     learner = join(model, optimizer, invite=invite, name=name, tokenizer=tokenizer, options=options)
     forwards = Forwards(learner)
-    containers = (nn.ModuleList, nn.ModuleDict)  # only the modules in them are called
-    for each in model.children() if isinstance(model, containers) else [model]:
-        forwards.watch(each)
+    is_list = isinstance(model, nn.ModuleList | nn.ModuleDict)  # only its modules are called
+    called = list(model.children()) if is_list else [model]
+    for module in called:
+        forwards.watch(module)
+
+    def report_step() -> None:
+        if not learner.step(tokens=forwards.take_tokens(), loss=forwards.loss):
+            if not learner.is_in_block:
+                log.warning(LAST_LINE)
+            raise TrainingOver
+
+    after_each_step(learner, report_step)
+    return learner
+
+
+def after_each_step(learner: Learner, report_step: Callable[[], None]) -> None:
+    """Call `report_step` whenever the learner's last optimizer has stepped, until it closes."""
 
     # Otherwise a compiled `optimizer.step` would compile Atoll too.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def stepped(stepper: torch.optim.Optimizer, *_: object) -> None:
-        if getattr(stepper, "step_was_skipped", False):
+    def stepped(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if getattr(optimizer, "step_was_skipped", False):
             return
         uses_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         if uses_cuda and torch.cuda.is_current_stream_capturing():
             raise LearnerOverError(IN_A_GRAPH)
-        if not learner.step(tokens=forwards.tokens, loss=forwards.loss):
-            if not learner.is_in_block:
-                log.warning(LAST_LINE)
-            raise TrainingOver
-        forwards.tokens = 0
+        report_step()
 
     learner.hooks.append(learner.optimizers[-1].register_step_post_hook(stepped))
-    return learner
 
 
 class Forwards:
@@ -89,8 +98,8 @@ class Forwards:
         self._learner = learner
         self._evaluation = ExitStack()
         self._evaluates = False
-        self.tokens = 0
-        """Tokens trained on since this counter was last reset."""
+        self._tokens = 0
+        """Tokens trained on since `take_tokens` was last called."""
         self.loss: Tensor | None = None
         """The loss of the last micro-batch, if the model returns one."""
 
@@ -98,8 +107,17 @@ class Forwards:
         """Watch this model until the learner closes."""
         self._learner.hooks.append(model.register_forward_hook(self, with_kwargs=True))
 
+    def take_tokens(self) -> int:
+        """The tokens that the model has trained on since the last call."""
+        tokens, self._tokens = self._tokens, 0
+        return tokens
+
     def __reduce__(self) -> tuple[Any, ...]:
-        """When the model is copied or pickled, replace this hook with one that does nothing."""
+        """When the model is copied or pickled, replace this hook with one that does nothing.
+
+        A pickled model has to load without Atoll. So the replacement comes from the standard
+        library: `nullcontext().__exit__` takes any arguments, and returns None.
+        """
         return getattr, (nullcontext(), "__exit__")
 
     # Otherwise torch.compile would recompile the model for every new count.
@@ -109,8 +127,10 @@ class Forwards:
         if model.training and not trains:
             return  # part of a training step, as in a GAN
         if trains:
-            self.tokens += num_tokens((args, kwargs))
-            self.loss = next((tensor.detach() for tensor in _tensors(output) if not tensor.dim()), None)
+            self._tokens += num_tokens((args, kwargs))
+            self.loss = next(
+                (tensor.detach() for tensor in _tensors(output) if not tensor.dim()), None
+            )
         evaluates = not trains and self._learner.misses_steps
         if self._evaluates != evaluates:
             self._evaluates = evaluates
@@ -129,6 +149,8 @@ def num_tokens(batch: object) -> int:
 def _tensors(batch: object) -> Iterator[Tensor]:
     if isinstance(batch, Tensor):
         yield batch
-    elif isinstance(batch, Mapping | list | tuple):
-        for each in batch.values() if isinstance(batch, Mapping) else batch:
-            yield from _tensors(each)
+    elif isinstance(batch, Mapping):
+        yield from _tensors(list(batch.values()))
+    elif isinstance(batch, list | tuple):
+        for part in batch:
+            yield from _tensors(part)

@@ -43,7 +43,7 @@ class DeviceScalars:
                     stream.wait_event(ready)
                 ready = stream.record_event()
             else:
-                taken[name] = value.item() if isinstance(value, Tensor) else value
+                taken[name] = _number(value)
         self._pending.append((taken, ready))
 
     def take(self) -> list[dict[str, float]]:
@@ -51,7 +51,7 @@ class DeviceScalars:
         found = []
         while self._pending and has_passed(self._pending[0][1]):
             group, _ = self._pending.popleft()
-            found.append({k: v.item() if isinstance(v, Tensor) else v for k, v in group.items()})
+            found.append({name: _number(value) for name, value in group.items()})
         return found
 
     def wait_and_take(self) -> list[dict[str, float]]:
@@ -60,6 +60,10 @@ class DeviceScalars:
             if ready is not None:
                 ready.synchronize()
         return self.take()
+
+
+def _number(value: Scalar) -> float:
+    return value.item() if isinstance(value, Tensor) else value
 
 
 def one_number(value: object) -> Scalar | None:

@@ -48,11 +48,11 @@ def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
 
 def trim_traceback(error: BaseException) -> None:
     """Drop trailing torch and Atoll frames, so that the traceback ends in the user's code."""
-    last = each = error.__traceback__
-    while each is not None:
-        if each.tb_frame.f_globals.get("__name__", "").split(".")[0] not in ("torch", "atoll"):
-            last = each
-        each = each.tb_next
+    last = entry = error.__traceback__
+    while entry is not None:
+        if entry.tb_frame.f_globals.get("__name__", "").split(".")[0] not in ("torch", "atoll"):
+            last = entry
+        entry = entry.tb_next
     if last is not None:
         last.tb_next = None
 

@@ -115,7 +115,9 @@ class Follower(AbstractContextManager["Follower"]):
     def versions(self) -> tuple[int, ...]:
         """The version of each fragment, -1 for none."""
         fragments = range(self.layout.num_fragments)
-        return tuple(self._held[f].version if f in self._held else -1 for f in fragments)
+        return tuple(
+            self._held[number].version if number in self._held else -1 for number in fragments
+        )
 
     def published(self, fragment: int) -> Published:
         """A fragment's newest downloaded version. Don't write to its values."""

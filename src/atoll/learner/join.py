@@ -17,10 +17,10 @@ import sys
 import threading
 import time
 import uuid
+from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
-from itertools import cycle
 from math import inf, prod
 from pathlib import Path
 from typing import Any
@@ -30,24 +30,26 @@ import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import SitePlan
 from atoll.core.settings import LEAVE_S
 from atoll.errors import is_temporary
 from atoll.learner.data.batches import DataGroup
-from atoll.learner.driver import DriverOptions, LearnerDriver, Mailbox
+from atoll.learner.driver import Channel, DriverOptions, LearnerDriver
 from atoll.learner.errors import JoinError, short_traceback
 from atoll.learner.island.one_process import OneProcess
 from atoll.learner.island.ranks import Alone, Ranks
 from atoll.learner.island.saved_shard import ShardDescription
 from atoll.learner.island.setup import jobs_for, saved_versions
 from atoll.learner.island.together import Together
-from atoll.learner.island.weights import Weights, reshard
+from atoll.learner.island.weights import Weights, modules_of, reshard
 from atoll.learner.island.zero import ZeroSteps, ZeroWeights, engine_of
 from atoll.learner.learner import Learner, Membership
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
+from atoll.learner.loop_checks import LoopChecks
 from atoll.learner.model_files import files_of, was_loaded_by_name
 from atoll.learner.optimizer_start import has_state, optimizer_start
 from atoll.learner.optimizer_watch import OptimizerWatch
@@ -154,7 +156,8 @@ def join(
     checked = () if local.engine else local.optimizers
     copies = CopySearch(checked)
     name = ranks.agreed(lambda: _check_setup(local, copies, name, ranks.size))
-    if len(names := set(ranks.exchange(name))) > 1:
+    names = set(ranks.exchange(name))
+    if len(names) > 1:
         said = ", ".join(sorted(names))
         raise JoinError(f"all of a learner's processes must use the same name, but got {said}")
     if ranks.size > 1:
@@ -166,36 +169,23 @@ def join(
     _close_earlier_learners(claims)
     processes = _make_processes(ranks, local, run, name, options, plan)
     access = processes.jobs.model
-    described = local.model if params is None else None
-    checks = ranks.agreed(lambda: SpotChecks(access, None if local.engine else described, checked))
-    access.installing = checks.installing
+    # With `params`, or with ZeRO, what is merged aren't the model's own parameters.
+    described = local.model if params is None and not local.engine else None
+    spots = ranks.agreed(lambda: SpotChecks(access, described, checked))
+    access.installing = spots.installing
+    checks = LoopChecks(name, copies, spots, OptimizerWatch(local.optimizers), local.frozen())
     data_group = _data_group(ranks, options.same_data)
     who = Membership(name, run.name, run.terms, options.leave_s, data_group)
-    learner = Learner(processes, who, (copies, checks))
-    learner.optimizers = local.optimizers
     ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
     scaled = [
-        ScaledSteps(each, lambda: processes.mailbox.progress.rate_factor, ceiling)
-        for each in local.optimizers
+        ScaledSteps(inner, lambda: processes.channel.progress.rate_factor, ceiling)
+        for inner in local.optimizers
     ]
-    with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
-        for each in local.optimizers:
-            learner.hooks.append(each.register_step_pre_hook(access.before_writing))
-            learner.hooks.append(each.register_step_post_hook(checks.optimizer_stepped))
-        for steps in scaled:
-            learner.hooks += steps.hook()
-        access.overlaps = bool(local.optimizers)
-    learner.optimizer_watch = OptimizerWatch(local.optimizers)
+    hooks = _hook_optimizers(local.optimizers, processes, spots, scaled)
+    learner = Learner(processes, who, local.optimizers, checks, hooks)
     _joined[learner] = claims
-    learner.frozen = local.frozen()
     own_norms = _trained_norms(access.layout, access.tensors)
-    why = learner.enter_run(options.join_s)
-    if why:
-        mailbox = processes.mailbox
-        is_late = mailbox.over is None and mailbox.cause is None
-        late = f" (gave up after {options.join_s:g} s)" if is_late else ""
-        may_pass = is_late or (mailbox.cause is not None and is_temporary(mailbox.cause))
-        raise _cannot_join(run.name, run.endpoint, f"{why}{late}", may_pass) from mailbox.cause
+    _enter(learner, processes.channel, run, options.join_s)
     site.tell("joined")
     if learner.why_over:  # the run had already ended
         if site.MUST_TRAIN in os.environ:  # or the script would save over its earlier results
@@ -204,10 +194,7 @@ def join(
         set_current(learner)
         return learner
     try:
-        # Was anything merged before this learner joined? The first process knows.
-        newest = [] if processes.driver is None else list(processes.driver.newest.values())
-        has_merged = ranks.exchange(any(each.version > 0 for each in newest))[0]
-        is_under_way = has_merged or run.terms.done_before > 0
+        is_under_way = _has_merged(ranks, processes.driver) or run.terms.done_before > 0
         keeps_state = any(ranks.exchange(has_state(local.optimizers)))
         learner.restored = optimizer_start(keeps_state, is_under_way)
         if learner.restored.source == "fresh":
@@ -217,11 +204,7 @@ def join(
         if run.endpoint is not None:
             text = "%s joined run %r at %s; %s; Python, NumPy and torch were reseeded"
             log.info(text, name, run.name, run.endpoint, learner.restored)
-            same = (  # allow for rounding between dtypes
-                torch.allclose(access.tensors[key], norm, rtol=0.01)
-                for key, norm in own_norms.items()
-            )
-            if not is_under_way and not all(same):
+            if not is_under_way and _were_replaced(own_norms, access.tensors):
                 log.warning(OTHER_WEIGHTS, name)
         learner.notice.listen(options.leave_on)
     except BaseException:
@@ -229,6 +212,47 @@ def join(
         raise
     set_current(learner)
     return learner
+
+
+def _hook_optimizers(
+    optimizers: Sequence[torch.optim.Optimizer],
+    processes: OneProcess | Together,
+    spots: SpotChecks,
+    scaled: Sequence[ScaledSteps],
+) -> list[RemovableHandle]:
+    """Register all hooks that a learner needs. It removes them when it closes."""
+    access = processes.jobs.model
+    hooks = []
+    with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
+        if optimizers and isinstance(processes, Together):
+            hooks.append(processes.count_steps_of(optimizers[-1]))
+        for optimizer in optimizers:
+            hooks.append(optimizer.register_step_pre_hook(access.before_writing))
+            hooks.append(optimizer.register_step_post_hook(spots.optimizer_stepped))
+        for steps in scaled:
+            hooks += steps.hook()
+        access.overlaps = bool(optimizers)
+    return hooks
+
+
+def _enter(learner: Learner, channel: Channel, run: _Run, limit_s: float) -> None:
+    """Wait until the model has every fragment. Raises JoinError."""
+    why = learner._enter_run(limit_s)  # noqa: SLF001  # not for users
+    if not why:
+        return
+    if channel.cause is not None:
+        retryable = is_temporary(channel.cause)
+        raise _cannot_join(run.name, run.endpoint, why, retryable) from channel.cause
+    is_late = channel.over is None
+    if is_late:
+        why += f" (gave up after {limit_s:g} s)"
+    raise _cannot_join(run.name, run.endpoint, why, retryable=is_late) from None
+
+
+def _has_merged(ranks: Ranks | Alone, driver: LearnerDriver | None) -> bool:
+    """Whether anything was merged before this learner joined. Only the first process knows."""
+    newest = [] if driver is None else list(driver.newest.values())
+    return bool(ranks.exchange(any(held.version > 0 for held in newest))[0])
 
 
 def _with_environment(options: IslandOptions) -> IslandOptions:
@@ -316,16 +340,17 @@ def _unwrapped(
     if optimizer is None:
         return ()
     found = []
-    for each in optimizer if isinstance(optimizer, Sequence) else (optimizer,):
-        inner = getattr(each, "optimizer", None)  # accelerate and Lightning wrap it like this
-        found.append(each if inner is None or inner.state is not each.state else inner)
+    optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+    for given in optimizers:
+        inner = getattr(given, "optimizer", None)  # accelerate and Lightning wrap it like this
+        found.append(given if inner is None or inner.state is not given.state else inner)
     return found
 
 
 def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processes: int) -> str:
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
     merged = local.merged()
-    modules = () if local.model is None else local.model.modules()
+    modules = modules_of(local.model)
     if any(type(module).__name__ == "FullyShardedDataParallel" for module in modules):
         raise JoinError(
             "FullyShardedDataParallel hides the model's parameters: shard the model with "
@@ -335,7 +360,7 @@ def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processe
     if local.engine is None:
         refuse_unrelated(local.optimizers, merged.values())
         refuse_fp16(local.optimizers)
-    copies.look_and_wait()
+    copies.check_and_wait()
     if not name and num_processes > 1:
         raise JoinError(
             "a multi-process learner needs a name: pass join(..., name='...'), the same in "
@@ -359,11 +384,10 @@ def _refuse_different_model(
 ) -> None:
     """Raise JoinError if this process has a different model than the first one."""
     difference = first_difference(layout, first_layout, ("this process", "rank 0"))
-    for name in dtypes if difference is None else ():
-        if dtypes[name] != first_dtypes[name]:
-            difference = (
-                f"{name} is {dtypes[name]} in this process and {first_dtypes[name]} in rank 0"
-            )
+    if difference is None:
+        for name, dtype in dtypes.items():
+            if dtype != first_dtypes[name]:
+                difference = f"{name} is {dtype} in this process and {first_dtypes[name]} in rank 0"
     if difference is not None:
         raise JoinError(
             f"this process has a different model than rank 0: {difference}. Every process needs "
@@ -430,7 +454,7 @@ def _agree_on_run(
     layout = ranks.agreed(lay_out)
     dtypes = {name: str(tensor.dtype) for name, tensor in local.tensors().items()}
     described = ranks.exchange([layout.fingerprint(), dtypes])
-    if any(each != described[0] for each in described):
+    if any(description != described[0] for description in described):
         first_layout = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
         ranks.agreed(lambda: _refuse_different_model(layout, dtypes, first_layout, described[0][1]))
     layout = replace(layout, frozen_digests=_digests(ranks, local.frozen()))
@@ -441,9 +465,18 @@ def _agree_on_run(
 
 def _digests(ranks: Ranks | Alone, frozen: Mapping[str, Tensor]) -> dict[str, str]:
     """The digests of the frozen tensors. A base model is large, so the processes take turns."""
-    turns = zip(frozen.items(), cycle(range(ranks.size)), strict=False)
-    own = ranks.agreed(lambda: [digest(*each, rank == ranks.rank) for each, rank in turns])
-    return dict(zip(frozen, map(max, zip(*ranks.exchange(own), strict=True)), strict=True))
+
+    def own_digests() -> dict[str, str]:
+        own = {}
+        for number, (name, tensor) in enumerate(frozen.items()):
+            is_my_turn = number % ranks.size == ranks.rank
+            found = digest(name, tensor, is_my_turn)  # all have to call it, to gather the tensor
+            if is_my_turn:
+                own[name] = found
+        return own
+
+    by_name = ChainMap(*ranks.exchange(ranks.agreed(own_digests)))
+    return {name: by_name[name] for name in frozen}
 
 
 @contextmanager
@@ -483,6 +516,13 @@ def _trained_norms(layout: Layout, weights: Weights) -> dict[str, Tensor]:
     return {name: norm.detach().clone() for name, norm in norms.items() if (norm != norm[:1]).any()}
 
 
+def _were_replaced(own_norms: Mapping[str, Tensor], weights: Weights) -> bool:
+    """Whether the model no longer has its `_trained_norms`, beyond rounding between dtypes."""
+    return not all(
+        torch.allclose(weights[name], norm, rtol=0.01) for name, norm in own_norms.items()
+    )
+
+
 def _start_of(ranks: Ranks | Alone, local: _LocalModel, run: _Run, weights: Weights) -> Start:
     """Whether this site's own weights are new or pretrained. On a slow link, the syncer only sees
     version 0 after much of the training.
@@ -502,10 +542,11 @@ def _make_processes(
     plan: SitePlan | None,
 ) -> OneProcess | Together:
     """Create the object that does the driver's jobs in this process."""
-    mailbox, driver, folder = Mailbox(), None, None
+    channel = Channel()
+    folder = None
     if options.checkpoint is not None:
         folder = options.checkpoint / f"{name}.{ranks.rank}.model"
-    jobs = jobs_for(ranks, run.layout, ranks.agreed(local.weights), mailbox, run.run_id, folder)
+    jobs = jobs_for(ranks, run.layout, ranks.agreed(local.weights), channel, run.run_id, folder)
     saved = saved_versions(ranks, jobs)
     jobs.saved.description = ShardDescription(
         run=run.name,
@@ -517,6 +558,7 @@ def _make_processes(
         files=run.files,
     )
     start = _start_of(ranks, local, run, jobs.model.tensors)
+    driver = None
     if run.endpoint is not None:
         process = _process_name(jobs.model.device, ranks.size)
         driver_options = DriverOptions(
@@ -530,15 +572,12 @@ def _make_processes(
             plan=plan,
             training=kind_of_training(start, local.optimizers, plan),
         )
-        driver = LearnerDriver(driver_options, jobs, mailbox)
+        driver = LearnerDriver(driver_options, jobs, channel)
         driver.newest.update(saved)
     if isinstance(ranks, Alone):
         assert driver is not None, "the first process talks to the syncer"
         return OneProcess(jobs, driver)
-    together = Together(ranks, jobs, mailbox, driver)
-    if local.optimizers:
-        together.count_steps_of(local.optimizers[-1])
-    return together
+    return Together(ranks, jobs, channel, driver)
 
 
 def _close_earlier_learners(claims: set[object]) -> None:

@@ -17,6 +17,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from atoll.learner.island.weights import modules_of
 from atoll.protocol.model_files import Dtype, ModelFiles, is_hub_name, is_sentence_layer
 from atoll.tensors.describe import describe, place_of
 
@@ -39,9 +40,10 @@ def _library_files(
     model: nn.Module | None, tensors: Mapping[str, Tensor], tokenizer: Any
 ) -> ModelFiles:
     """What `from_pretrained` needs. Empty for other kinds of model."""
-    modules = [] if model is None else [*model.modules()]
+    modules = modules_of(model)
     for module in modules:
-        if isinstance(files := getattr(module, "model_files", None), ModelFiles):
+        files = getattr(module, "model_files", None)
+        if isinstance(files, ModelFiles):
             return files  # the built-in model, which has no library
     inside: Any = next((module for module in modules if _can_save(module)), None)
     if model is None or inside is None or _num_parameters(inside) < _num_parameters(model):
@@ -55,11 +57,11 @@ def _library_files(
         stored[""] = _save_configs(inside, made)
         if tokenizer is not None:
             tokenizer.save_pretrained(made)
-        found = [each for each in made.rglob("*") if each.suffix in (".json", ".txt", ".jinja")]
+        found = [path for path in made.rglob("*") if path.suffix in (".json", ".txt", ".jinja")]
         texts = {
-            each.relative_to(made).as_posix(): each.read_text(encoding="utf-8")
-            for each in found
-            if each.parent == made or each.parent.name in stored
+            path.relative_to(made).as_posix(): path.read_text(encoding="utf-8")
+            for path in found
+            if path.parent == made or path.parent.name in stored
         }
     places: dict[int, tuple[str, str]] = {}
     for folder, state in stored.items():
@@ -67,7 +69,8 @@ def _library_files(
             places.setdefault(place_of(tensor), (folder, name))
     frozen = {} if "adapter_config.json" in texts else describe(model).frozen
     placed = {
-        name: places.get(place_of(each), ("", name)) for name, each in {**frozen, **tensors}.items()
+        name: places.get(place_of(tensor), ("", name))
+        for name, tensor in {**frozen, **tensors}.items()
     }
     names = {name: theirs for name, (_, theirs) in placed.items() if theirs != name}
     folders = {name: folder for name, (folder, _) in placed.items() if folder}
@@ -87,7 +90,7 @@ def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
         if is_wrapper:
             model = model.get_base_model()
         else:
-            stored = {f"base_model.model.{name}": each for name, each in stored.items()}
+            stored = {f"base_model.model.{name}": tensor for name, tensor in stored.items()}
     if _is_a(model, "PreTrainedModel"):  # adapters too: the base config gives the number of labels
         model.config.architectures = [type(model).__name__.removeprefix("FSDP")]
         model.config.save_pretrained(made)
@@ -120,7 +123,8 @@ def _save_sentence_layers(model: Any, made: Path) -> dict[str, Mapping[str, Tens
 
 def _hub_name(name_or_path: str) -> str:
     """The model's name on the Hub, or empty. A local path means nothing on other machines."""
-    if cached := _IN_HUB_CACHE.search(name_or_path):
+    cached = _IN_HUB_CACHE.search(name_or_path)
+    if cached:
         return cached[1].replace("--", "/")
     return name_or_path if is_hub_name(name_or_path) and not Path(name_or_path).exists() else ""
 
@@ -144,7 +148,7 @@ def _class_of(module: nn.Module) -> str:
 
 
 def _is_a(module: nn.Module, name: str) -> bool:
-    return any(each.__name__ == name for each in type(module).__mro__)
+    return any(kind.__name__ == name for kind in type(module).__mro__)
 
 
 def _num_parameters(module: nn.Module) -> int:
@@ -156,7 +160,7 @@ def was_loaded_by_name(model: nn.Module | None) -> bool:
 
     A folder proves nothing: pretraining scripts often save their random weights, and load them.
     """
-    for part in model.modules() if model is not None else ():
+    for part in modules_of(model):
         name = vars(part).get("name_or_path")
         if name and not Path(name).exists():
             # A model that was only built from a named config has the name too, but not this mark.

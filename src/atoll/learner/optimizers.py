@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ from atoll.learner.device_scalars import DeviceScalars
 from atoll.learner.errors import OptimizerError
 from atoll.tensors.describe import local_shard
 
-LOOK_AFTER = (1, 32)
+CHECK_AFTER = (1, 32)
 """When to check. Most state exists after the first step, but Lookahead's takes about five steps."""
 NEAR = 0.5
 """State this close to the parameters, relative to their norm, counts as a copy. Real copies stay
@@ -39,7 +39,9 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
     """Raise if an optimizer trains none of the merged tensors. Warn if it also trains others."""
     places = addresses_of(merged)
     for optimizer in optimizers:
-        if not any(local_shard(parameter).data_ptr() in places for parameter in _parameters(optimizer)):
+        if not any(
+            local_shard(parameter).data_ptr() in places for parameter in parameters_of(optimizer)
+        ):
             raise OptimizerError(
                 f"{type(optimizer).__name__} trains none of the model's tensors: it belongs to "
                 "another model, trains fp32 copies, or was made before the model was sharded. Pass "
@@ -48,7 +50,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
             )
         own = [
             str(tuple(parameter.shape))
-            for parameter in _parameters(optimizer)
+            for parameter in parameters_of(optimizer)
             if parameter.requires_grad and local_shard(parameter).data_ptr() not in places
         ]
         if own:
@@ -76,7 +78,7 @@ def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:
         for group in optimizer.param_groups:
             eps = group.get("eps")
             is_ruinous = isinstance(eps, float) and eps < smallest
-            in_fp16 = any(each.dtype == torch.float16 for each in group["params"])
+            in_fp16 = any(parameter.dtype == torch.float16 for parameter in group["params"])
             if is_ruinous and in_fp16 and type(optimizer).__module__.startswith("torch.optim."):
                 raise OptimizerError(
                     f"the parameters are in fp16, so {type(optimizer).__name__} would divide by 0 "
@@ -90,7 +92,12 @@ class CopySearch:
     """Looks for copies of the parameters in optimizer state."""
 
     def __init__(self, optimizers: Sequence[Optimizer]):
-        wrapped = [w for o in optimizers for w in vars(o).values() if isinstance(w, Optimizer)]
+        wrapped = [
+            inner
+            for outer in optimizers
+            for inner in vars(outer).values()
+            if isinstance(inner, Optimizer)
+        ]
         self._optimizers = (*optimizers, *wrapped)
         self._step = 0
         self._distances = DeviceScalars()
@@ -100,13 +107,13 @@ class CopySearch:
     def stepped(self) -> None:
         """Call this after each step. Raises when copies are found."""
         self._step += 1
-        if self._step in LOOK_AFTER:
+        if self._step in CHECK_AFTER:
             self._measure()
         if self._distances:
             self._raise_if_close(self._distances.take())
-        self.is_on = self._step < LOOK_AFTER[-1] or bool(self._distances)
+        self.is_on = self._step < CHECK_AFTER[-1] or bool(self._distances)
 
-    def look_and_wait(self) -> None:
+    def check_and_wait(self) -> None:
         """Check now, waiting for the device. Raises if copies are found."""
         self._measure()
         self._raise_if_close(self._distances.wait_and_take())
@@ -114,12 +121,14 @@ class CopySearch:
     def _measure(self) -> None:
         for optimizer in self._optimizers:
             what = f"{type(optimizer).__name__} keeps copies of the parameters"
-            found = {f"{what} ({k!r})": each for k, each in _distances(optimizer).items()}
+            found = {
+                f"{what} ({key!r})": distance for key, distance in _distances(optimizer).items()
+            }
             if found:
                 self._distances.give(found)
 
     def _raise_if_close(self, found: Iterable[dict[str, float]]) -> None:
-        for what, distance in ((key, each) for group in found for key, each in group.items()):
+        for what, distance in chain.from_iterable(group.items() for group in found):
             if distance < NEAR:
                 raise OptimizerError(
                     f"{what}, and those would overwrite the merged values. Instead of a "
@@ -133,7 +142,9 @@ class CopySearch:
 def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
     """The relative distance of each kind of state from the parameters, for a sample of values."""
     pairs: dict[str, list[tuple[Tensor, Tensor]]] = {}
-    trained = (each for each in _parameters(optimizer) if optimizer.state.get(each))
+    trained = (
+        parameter for parameter in parameters_of(optimizer) if optimizer.state.get(parameter)
+    )
     for parameter in islice(trained, NUM_TENSORS):
         mine = local_shard(parameter)
         here = _sample(mine)
@@ -146,11 +157,11 @@ def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
                 there = _sample(value).to(here.device) if is_alike else torch.zeros_like(here)
                 pairs.setdefault(key, []).append((here, there))
     found = {}
-    for key, each in pairs.items():
+    for key, samples in pairs.items():
         if key not in HARMLESS:
-            device = each[0][0].device  # the layers may be on different GPUs
-            here = torch.cat([sample.to(device) for sample, _ in each])
-            there = torch.cat([sample.to(device) for _, sample in each])
+            device = samples[0][0].device  # the layers may be on different GPUs
+            here = torch.cat([sample.to(device) for sample, _ in samples])
+            there = torch.cat([sample.to(device) for _, sample in samples])
             found[key] = (there - here).norm() / here.norm()
     return found
 
@@ -159,6 +170,7 @@ def _sample(tensor: Tensor) -> Tensor:
     return tensor.detach().reshape(-1)[:VALUES_PER_TENSOR].float()
 
 
-def _parameters(optimizer: Optimizer) -> Iterator[Tensor]:
+def parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
+    """The parameters in all of an optimizer's groups."""
     for group in optimizer.param_groups:
         yield from group["params"]

@@ -89,7 +89,8 @@ class FirstContact:
                     raise
         if theirs is None:
             return mine
-        if difference := first_difference(mine.beside(theirs), theirs):
+        difference = first_difference(mine.beside(theirs), theirs)
+        if difference:
             raise LinkError(
                 f"this model doesn't match the run: {difference}. Use the model that the run "
                 "started with, or start a new run with `atoll init FOLDER`",
@@ -132,7 +133,7 @@ class FirstContact:
                     is_port = isinstance(error, LinkBrokenError) and not self.endpoint.store
                     fix = f"; {CHECK_SYNCER}" if is_port else ""
                     log.warning("waiting for the syncer until %s: %s%s", until, said, fix)
-            time.sleep(min(left_s, pause_s * (0.5 + random.random())))
+            time.sleep(min(left_s, pause_s * random.uniform(0.5, 1.5)))
             pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
     def _json(self, body: bytes) -> object:

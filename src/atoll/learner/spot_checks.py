@@ -5,8 +5,8 @@ falls, its cuts are merged, and the run's model learns nothing. Two things must 
 stops if it finds that one doesn't:
 
 **What the loop trains is what Atoll cuts.** Every trained parameter must be in the memory that
-Atoll reads. This compares addresses, when the learner joins and every `LOOK_EVERY` steps. And the
-values that Atoll reads must change, or the site sends only zeros.
+Atoll reads. This compares addresses, when the learner joins and every `COMPARE_EVERY` steps. And
+the values that Atoll reads must change, or the site sends only zeros.
 
 **What Atoll installs survives the next step.** Now and then we follow a few values through an
 install and the two steps after it. Suppose that an install moves a value from 1.00 to 1.50, and
@@ -38,10 +38,10 @@ from atoll.learner.errors import LearnerOverError
 from atoll.learner.island.division import Slice
 from atoll.learner.island.model_access import ModelAccess
 from atoll.learner.island.zero import ZeroWeights, engine_of
-from atoll.learner.optimizers import addresses_of
+from atoll.learner.optimizers import addresses_of, parameters_of
 from atoll.tensors.describe import is_sharded, local_shard
 
-LOOK_EVERY = 64
+COMPARE_EVERY = 64
 """Steps between two comparisons of addresses. A large model has a thousand to compare."""
 REST_STEPS = 16
 """Steps between two installs that are followed, unless the last one was overwritten."""
@@ -84,23 +84,24 @@ class SpotChecks:
         named = {} if model is None else dict(model.named_parameters())
         self._left_out = {  # on purpose: see `tensors/describe.py`
             name
-            for name, each in named.items()
-            if not each.requires_grad or "original_module." in name
+            for name, parameter in named.items()
+            if not parameter.requires_grad or "original_module." in name
         }
-        self._sharded = {name for name, each in named.items() if is_sharded(each)}
+        self._sharded = {name for name, parameter in named.items() if is_sharded(parameter)}
         merged = addresses_of(access.tensors.values())
         self._optimized = {
-            f"parameter {number} of {type(optimizer).__name__}": each
+            f"parameter {number} of {type(optimizer).__name__}": parameter
             for optimizer in optimizers
-            for number, each in enumerate(p for g in optimizer.param_groups for p in g["params"])
-            if local_shard(each).data_ptr() in merged
+            for number, parameter in enumerate(parameters_of(optimizer))
+            if local_shard(parameter).data_ptr() in merged
         }
         self._step = self._follow_from_step = self._num_followed = self._num_idle = 0
         self._is_optimizer_idle = self._has_optimizer = bool(optimizers)
         self._followed: _Followed | None = None
         self._votes = DeviceScalars()
         self._strikes = Counter[str]()
-        if name := self._find_unmerged():
+        name = self._find_unmerged()
+        if name:
             raise ValueError(f"{name} is trained, but isn't among the tensors that would be merged")
 
     def optimizer_stepped(self, *_: object) -> None:
@@ -116,14 +117,16 @@ class SpotChecks:
                 "DeepSpeed was set up after this learner joined, and its own copy of the weights "
                 "would overwrite every merge: join after deepspeed.initialize, or after prepare"
             )
-        if self._step % LOOK_EVERY == 1 and (name := self._find_unmerged()):
+        name = self._find_unmerged() if self._step % COMPARE_EVERY == 1 else ""
+        if name:
             raise LearnerOverError(
                 f"{name} is trained, but it isn't in the memory that Atoll merges, so its training "
                 "would be lost. It was added or replaced after joining: finish loading, sharding "
                 "and changing the model before you join. With params=, pass the parameters "
                 "themselves, not their .data or a state_dict()"
             )
-        if (followed := self._followed) is not None:
+        followed = self._followed
+        if followed is not None:
             if self._access.refresh is not None:
                 pieces = self._access.layout.fragments[followed.fragment].pieces
                 self._access.refresh(sorted({piece.name for piece in pieces}))
@@ -152,29 +155,32 @@ class SpotChecks:
 
     def _find_unmerged(self) -> str:
         """The name of a trained parameter whose memory Atoll doesn't read, if there is one."""
+        named = {} if self._model is None else dict(self._model.named_parameters())
         trained: dict[str, Tensor] = {
-            name: each
-            for name, each in (() if self._model is None else self._model.named_parameters())
-            if each.requires_grad and name not in self._left_out
+            name: parameter
+            for name, parameter in named.items()
+            if parameter.requires_grad and name not in self._left_out
             # While FSDP has gathered a parameter, the model shows that temporary copy.
-            if is_sharded(each) or name not in self._sharded
+            if is_sharded(parameter) or name not in self._sharded
         }
         merged = addresses_of(self._access.tensors.values())
-        for name, each in (trained | self._optimized).items():
-            part = local_shard(each)
+        for name, parameter in (trained | self._optimized).items():
+            part = local_shard(parameter)
             if part.numel() and part.data_ptr() not in merged:
                 return str(name)
         return ""
 
     def _choose_pieces(self, fragment: int) -> list[Slice]:
         """A few pieces of parameters. Each fragment's pieces all get their turn."""
-        pieces = [each for each in self._access.slices[fragment] if not each.span.piece.is_buffer]
+        pieces = [
+            piece for piece in self._access.slices[fragment] if not piece.span.piece.is_buffer
+        ]
         # Stay with a suspect until it is cleared.
         suspects = [piece for piece in pieces if self._strikes[piece.name]]
         self._num_followed += 1
-        return suspects[:NUM_PIECES] or Random(self._num_followed).sample(
-            pieces, min(NUM_PIECES, len(pieces))
-        )
+        if suspects:
+            return suspects[:NUM_PIECES]
+        return Random(self._num_followed).sample(pieces, min(NUM_PIECES, len(pieces)))
 
     @torch.no_grad()
     def _sample(self, pieces: Sequence[Slice]) -> list[Tensor]:

@@ -149,8 +149,9 @@ class Transfers:
         fragment, version = order.fragment, order.version
 
         def own_files() -> Sequence[TileFile]:
-            with suppress(NotFiniteError):
-                return self._own_files(fragment) if is_first else ()
+            if is_first:
+                with suppress(NotFiniteError):
+                    return self._own_files(fragment)
             return ()
 
         kept_base, kept = self._kept.pop(fragment, (None, {}))

@@ -37,7 +37,7 @@ from atoll.threads import exit_on_crash, new_thread
 
 PROBE_S = 5.0
 """How long a site tries before it says so. A tunnel gets the time to try each route as well."""
-LOOK_S, LOADING_LOOK_S = 10.0, 2.0
+POLL_S, LOADING_POLL_S = 10.0, 2.0
 """A site that is still loading asks more often, because the syncer exits soon after the end."""
 
 log = logging.getLogger("atoll.run")
@@ -58,7 +58,10 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
             probe_s += 2 * CONNECT_S * len(commands)
 
         watcher, report = Watcher(invite), StateFile(home)
-        while not (look := watcher.look()).answers and look.status.get("phase") != ENDED:
+        while True:
+            look = watcher.look()
+            if look.answers or look.status.get("phase") == ENDED:
+                break
             tunnel_why = forward.why_not if forward else ""
             if look.silent_s > (PROBE_S if tunnel_why else probe_s):
                 why = f"can't reach the syncer ({tunnel_why or look.why}): {_fix(part)}"
@@ -88,7 +91,8 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         stopped_by_us: list[ExitReason] = []
 
         def stop_if_needless() -> None:
-            if reason := _await_reason_to_stop(part, watcher, report):
+            reason = _await_reason_to_stop(part, watcher, report)
+            if reason:
                 stopped_by_us.append(reason)
                 os.kill(os.getpid(), signal.SIGTERM)
 
@@ -103,15 +107,18 @@ def _is_alone(part: Part, look: Look) -> bool:
 
 def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> ExitReason | None:
     """Wait until the site only costs money, and say why. None if it will end by itself."""
-    usual_pause_s = min(LOOK_S, part.max_alone_s / 4 or LOOK_S)
+    usual_pause_s = min(POLL_S, part.max_alone_s / 4) if part.max_alone_s else POLL_S
     try:
-        while not _is_alone(part, look := watcher.look()):
+        while True:
+            look = watcher.look()
+            if _is_alone(part, look):
+                break
             # After `atoll up --continue`, the site's new config may make the run longer.
             may_reopen = part.continues and not report.state.has_stepped
             is_loading = report.state.stage != "running"
             if look.status.get("phase") == ENDED and is_loading and not may_reopen:
                 return ExitReason(0, "the run has ended before this site could join")
-            time.sleep(LOADING_LOOK_S if is_loading else usual_pause_s)
+            time.sleep(LOADING_POLL_S if is_loading else usual_pause_s)
     except (RefusedHereError, OtherRun) as error:
         return ExitReason(site.MISTAKE, str(error))
     if look.status.get("phase") == ENDED:

@@ -111,12 +111,14 @@ class Part(msgspec.Struct, frozen=True):
     def to_files(self, work: bytes | None) -> dict[str, bytes]:
         """The files for its folder."""
         lines = (f"export {name}={shlex.quote(value)}\n" for name, value in self.secrets.items())
-        return {
+        files = {
             SCRIPT: script_of(self).encode(),
             PART: msgspec.json.encode(self),
             SECRETS: "".join(lines).encode(),
-            **({} if work is None else {WORK: work}),
         }
+        if work is not None:
+            files[WORK] = work
+        return files
 
 
 def syncers_folder(run_id: str) -> PurePosixPath:

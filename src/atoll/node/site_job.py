@@ -117,7 +117,8 @@ class SiteJob:
         """See `Job`."""
         if attempt.has("over"):
             self._note_end(attempt)
-        if why := attempt.last("mistake"):
+        why = attempt.last("mistake")
+        if why:
             return ExitReason(site.MISTAKE, why)
         if attempt.has("over") and attempt.status == 0:
             return ExitReason(0, "the run is over")

@@ -36,7 +36,7 @@ REMIND_S = 45.0
 """When to say that the command hasn't joined yet. The interval then doubles."""
 EXIT_S = 3.0
 """How long the command's processes get to exit, once no learner is left among them."""
-LOOK_S = 0.1
+POLL_S = 0.1
 WARNINGS_S, MOST_WARNINGS = 2.0, 20
 """How often to look for new warnings while the command trains, and how many to pass on."""
 STARTING_AGAIN = "starting it again"
@@ -149,7 +149,8 @@ class Supervisor:
             if isinstance(command, ExitReason):
                 return command
             attempt = self._attempt(command)
-            if reason := self._job.ended(attempt) or self._after_failure(attempt):
+            reason = self._job.ended(attempt) or self._after_failure(attempt)
+            if reason:
                 return reason
         return STOPPED
 
@@ -184,7 +185,7 @@ class Supervisor:
         self._report.update(stage="restarting", why=why, num_crashes=num_crashes)
         until_s = time.monotonic() + restarts.pause_s
         while not self._is_stopping and time.monotonic() < until_s:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         return None
 
     def _attempt(self, command: CommandLine) -> Attempt:
@@ -209,7 +210,7 @@ class Supervisor:
                     is_saving = attempt.has("over") and attempt.status is None
                     if not attempt.has_learner and not is_saving:
                         break
-                    time.sleep(LOOK_S)
+                    time.sleep(POLL_S)
             finally:
                 _end(process)
             self._read(events, attempt)
@@ -236,7 +237,7 @@ class Supervisor:
         began_s, remind_s = time.monotonic(), REMIND_S
         joined_s, read_s = None, 0.0
         while not self._is_stopping and process.poll() is None:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
             took_s = time.monotonic() - began_s
             if joined_s is None or took_s > read_s + WARNINGS_S:
                 self._read(events, attempt)

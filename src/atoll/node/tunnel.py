@@ -77,7 +77,8 @@ def tunnel_commands(tunnel: SshTunnel, ports: tuple[int, int], folder: Path) -> 
     ssh += ["-oIdentitiesOnly=yes", f"-oHostKeyAlias={ALIAS}", f'-oUserKnownHostsFile="{hosts}"']
     ssh += [f"-oStrictHostKeyChecking={'yes' if known else 'accept-new'}", "-l", tunnel.user]
     jumps: list[list[str]] = [[]]
-    if login := os.environ.get("SLURM_SUBMIT_HOST"):  # compute nodes often have no route out
+    login = os.environ.get("SLURM_SUBMIT_HOST")
+    if login:  # compute nodes often have no route out
         jump = [*SSH, "-oStrictHostKeyChecking=accept-new", "-W", "[%h]:%p", login]
         jumps.append([f"-oProxyCommand={shlex.join(jump)}"])
     commands = []

@@ -59,5 +59,5 @@ def merge_s(params: int, num_learners: int, rule: Rule) -> float:
 def needs_per_gpu(params: int, P: int, num_gpus: int, value_bytes: int, codec: Codec) -> Needs:
     """For a model that is sharded over the GPUs, with this many bytes per trained value."""
     owned = ceil_div(params, num_gpus)
-    room_bytes = value_bytes * ceil_div(owned, P)
-    return process_needs(owned, value_bytes * owned, room_bytes, owned, has_gpu=True, codec=codec)
+    buffer_bytes = value_bytes * ceil_div(owned, P)
+    return process_needs(owned, value_bytes * owned, buffer_bytes, owned, has_gpu=True, codec=codec)

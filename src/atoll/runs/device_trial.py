@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 
 from atoll.learner import IslandOptions, Learner, join
-from atoll.learner.driver import Mailbox
+from atoll.learner.driver import Channel
 from atoll.learner.island.devices import has_streams
 from atoll.learner.island.jobs import CutJob, InstallJob, Job, Jobs
 from atoll.learner.island.ranks import Alone, Ranks
@@ -243,8 +243,8 @@ def time_stages(device: torch.device, params: int) -> Timed:
 
         mesh = init_device_mesh(device.type, (ranks.size,))
         tensor = DTensor.from_local(local, mesh, [Shard(0)])
-    layout, mailbox = Layout.from_tensors({"weight": tensor}, 1), Mailbox()
-    jobs = jobs_for(ranks, layout, Weights({"weight": tensor}), mailbox)
+    layout, channel = Layout.from_tensors({"weight": tensor}, 1), Channel()
+    jobs = jobs_for(ranks, layout, Weights({"weight": tensor}), channel)
     FASTEST.expect(params)
     FASTEST.settle()
     tiles = layout.tiles[0] if ranks.is_first else ()
@@ -252,7 +252,7 @@ def time_stages(device: torch.device, params: int) -> Timed:
     def timed(job: Job) -> float:
         ranks.exchange(None)
         began_s = time.monotonic()
-        _carry_out(jobs, job if ranks.is_first else None, mailbox)
+        _carry_out(jobs, job if ranks.is_first else None, channel)
         return max(ranks.exchange(time.monotonic() - began_s)) / layout.numel  # type: ignore[no-any-return]
 
     jobs.start()
@@ -273,16 +273,16 @@ def time_stages(device: torch.device, params: int) -> Timed:
         jobs.stop(LIMIT_S)
 
 
-def _carry_out(jobs: Jobs, job: Job | None, mailbox: Mailbox) -> None:
+def _carry_out(jobs: Jobs, job: Job | None, channel: Channel) -> None:
     if job is not None:
         jobs.order(job)
     while not jobs.ready:
-        mailbox.wake.wait(LIMIT_S)
-        mailbox.wake.clear()
-        mailbox.check()
+        channel.wake.wait(LIMIT_S)
+        channel.wake.clear()
+        channel.check()
     jobs.carry_out(1)
     jobs.settle()
-    mailbox.check()
+    channel.check()
 
 
 def _files(files: Future[list[TileFile]]) -> list[TileFile]:

@@ -20,7 +20,7 @@ SMALLEST_SCALE = 2.0**-126
 """A smaller scale is set to zero, because some devices flush subnormal numbers to zero."""
 INT2_SPACING = 0.85
 """The distance between int2's levels, as a share of a block's typical magnitude."""
-MAX_ROOMS = 4
+MAX_BUFFERS = 4
 """With this many buffers, a learner's jobs hardly ever wait for one."""
 LITTLE_BYTES = 32 << 20
 """Nobody misses this much memory."""
@@ -54,11 +54,11 @@ def num_blocks(codec: Codec, numel: int) -> int:
     return ceil_div(numel, BLOCK_NUMEL[codec])
 
 
-def num_rooms(room_bytes: int, num_held: int) -> int:
+def num_buffers(buffer_bytes: int, num_held: int) -> int:
     """How many buffers for a fragment a learner has on a device: as many as fit into a byte for
     each value that the device holds. Fragments aren't exactly equal, so it rounds up a little.
     """
-    return min(MAX_ROOMS, max(1, int(max(num_held, LITTLE_BYTES) / max(1, room_bytes) + 0.05)))
+    return min(MAX_BUFFERS, max(1, int(max(num_held, LITTLE_BYTES) / max(1, buffer_bytes) + 0.05)))
 
 
 class Needs(NamedTuple):
@@ -75,16 +75,16 @@ class Needs(NamedTuple):
 
 
 def process_needs(
-    num_owned: int, own_bytes: int, room_bytes: int, num_held: int, has_gpu: bool, codec: Codec
+    num_owned: int, own_bytes: int, buffer_bytes: int, num_held: int, has_gpu: bool, codec: Codec
 ) -> Needs:
     """What one process needs. It merges `num_owned` values, which take `own_bytes` in the model,
-    and at most `room_bytes` in a fragment. With DDP it holds more than it owns.
+    and at most `buffer_bytes` in a fragment. With DDP it holds more than it owns.
     """
-    rooms = num_rooms(room_bytes, num_held)
-    spare_bytes = room_bytes if rooms < MAX_ROOMS else 0  # see `ModelAccess.num_host_rooms`
+    buffers = num_buffers(buffer_bytes, num_held)
+    spare_bytes = buffer_bytes if buffers < MAX_BUFFERS else 0  # see `ModelAccess.allocate`
     shard_bytes = encoded_bytes("fp32", num_owned)
     host = shard_bytes + own_bytes + round(IN_TRANSIT * encoded_bytes(codec, num_owned))
     if not has_gpu:
-        return Needs(host + rooms * room_bytes + spare_bytes, 0, own_bytes, 0, shard_bytes)
+        return Needs(host + buffers * buffer_bytes + spare_bytes, 0, own_bytes, 0, shard_bytes)
     pinned = 1 << (spare_bytes - 1).bit_length() if spare_bytes else 0  # as torch rounds it
-    return Needs(host + pinned, pinned, own_bytes, rooms * room_bytes, shard_bytes)
+    return Needs(host + pinned, pinned, own_bytes, buffers * buffer_bytes, shard_bytes)

@@ -24,7 +24,7 @@ from atoll.core.settings import ProtocolSettings
 from atoll.learner import DataError, Learner
 from atoll.learner.data import batches
 from atoll.learner.data.batches import Batches, DataGroup, Loop
-from atoll.learner.driver import Mailbox
+from atoll.learner.driver import Channel
 from atoll.learner.join import IslandOptions
 from atoll.learner.run_terms import DataTerms
 from atoll.tensors import Layout
@@ -272,7 +272,7 @@ def test_training_continues_without_new_leases(
     learner = join()
     reader = learner.batches(Numbers(), 4)
     pull(learner, syncer, reader, 1)
-    wait(lambda: len(learner._mailbox.leases) + len(learner._reader._reader.held) > 2)  # type: ignore[union-attr]
+    wait(lambda: len(learner._channel.leases) + len(learner._reader._reader.held) > 2)  # type: ignore[union-attr]
     syncer.lends = False
     syncer.cut_all()
     caplog.set_level(logging.INFO, "atoll.learner")
@@ -499,7 +499,7 @@ def test_remaining_learner_takes_over_the_leases_of_the_other(
 def test_workers_get_new_random_seeds_after_a_restart() -> None:
     def first(own_seed: int) -> int:
         own = Batches(
-            Loop(Mailbox(), DataTerms(), DataGroup(), lambda: True, lambda _there, _limit_s: None)
+            Loop(Channel(), DataTerms(), DataGroup(), lambda: True, lambda _there, _limit_s: None)
         )
         return int(next(own.open(Noise(), 1, {"num_workers": 1}, 0, own_seed)))
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner import JoinError
-from atoll.learner.driver import Mailbox
+from atoll.learner.driver import Channel
 from atoll.learner.errors import DriverDiedError
 from atoll.learner.island import setup
 from atoll.learner.island.jobs import CutJob, InstallJob, Job, Jobs
@@ -45,7 +45,7 @@ def started(
         layout, tensors = Layout.from_module(tensors, 1), tensors_of(tensors)
     else:
         layout = replace(Layout.from_tensors(tensors, 1), tile_numel=256)
-    jobs = setup.jobs_for(Alone(), layout, Weights(tensors), Mailbox(), run_id, folder)
+    jobs = setup.jobs_for(Alone(), layout, Weights(tensors), Channel(), run_id, folder)
     jobs.start()
     try:
         yield jobs
@@ -126,11 +126,11 @@ def test_cut_before_a_prepared_install_builds_on_the_installed_version() -> None
 
 def test_more_jobs_than_rooms_take_turns() -> None:
     with started(mixed()) as jobs:
-        cuts = [CutJob(0) for _ in range(3 * jobs.model.num_rooms)]
+        cuts = [CutJob(0) for _ in range(3 * jobs.model.num_buffers)]
         for cut in cuts:
             jobs.order(cut)
         while not jobs.is_idle:
-            assert len(jobs.ready) <= jobs.model.num_rooms
+            assert len(jobs.ready) <= jobs.model.num_buffers
             jobs.carry_out(len(jobs.ready))
             time.sleep(0.001)
         assert not any(sent(jobs, cut).any() for cut in cuts)
@@ -141,7 +141,7 @@ def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch)
     layout = Layout.from_tensors(tensors, 8)
     monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**9)
     with pytest.raises(JoinError, match=r"needs 2\.6 GB for the process there.*1\.0 GB are free"):
-        setup.jobs_for(Alone(), layout, Weights(tensors), Mailbox())
+        setup.jobs_for(Alone(), layout, Weights(tensors), Channel())
 
     def full(*_: object, **__: object) -> None:
         raise torch.OutOfMemoryError
@@ -149,7 +149,7 @@ def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**10)
     monkeypatch.setattr(torch, "zeros", full)
     with pytest.raises(JoinError, match=r"too full: Atoll needs 2 buffers of 0\.12 GB"):
-        setup.jobs_for(Alone(), layout, Weights(tensors), Mailbox())
+        setup.jobs_for(Alone(), layout, Weights(tensors), Channel())
 
 
 def test_copy_that_would_crowd_the_disk_is_not_kept(
@@ -216,9 +216,9 @@ def test_saved_shard_is_only_used_if_it_is_sound(
 
 
 def test_dead_driver_raises_its_cause() -> None:
-    mailbox = Mailbox()
-    mailbox.check()
-    mailbox.die(RuntimeError("the dog ate it"))
+    channel = Channel()
+    channel.check()
+    channel.die(RuntimeError("the dog ate it"))
     with pytest.raises(DriverDiedError, match="RuntimeError: the dog ate it") as caught:
-        mailbox.check()
+        channel.check()
     assert isinstance(caught.value.__cause__, RuntimeError)

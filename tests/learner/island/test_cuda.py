@@ -31,7 +31,7 @@ def test_optimizer_with_layers_on_several_devices_is_checked() -> None:
     for weight in weights:
         weight.sum().backward()
     optimizer.step()
-    CopySearch([optimizer]).look_and_wait()
+    CopySearch([optimizer]).check_and_wait()
 
 
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two CUDA devices")

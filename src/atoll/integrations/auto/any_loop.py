@@ -22,6 +22,7 @@ from weakref import WeakSet
 from zlib import crc32
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, RandomSampler
@@ -32,7 +33,7 @@ from atoll.integrations.auto.last_lines import LastLines, drop_gradients
 from atoll.integrations.auto.script_loop import ScriptLoop, read_loop
 from atoll.integrations.trainers import leave_if_told, shuffle_per_learner
 from atoll.learner import JoinError, Learner, join
-from atoll.learner.attach import Forwards
+from atoll.learner.attach import Forwards, after_each_step
 from atoll.learner.learning_rate import current_learner
 from atoll.protocol import site
 
@@ -82,7 +83,8 @@ class AnyLoop:
         """Join, once all optimizers are known."""
         if not self.is_ours or (self._learner is not None and optimizer in self._trained):
             return
-        if not (trained := _trained_by(optimizer)):
+        trained = _trained_by(optimizer)
+        if not trained:
             return  # it optimizes something else, such as an adversarial input
         if self._learner is not None:
             site.refuse(
@@ -93,7 +95,7 @@ class AnyLoop:
         self._num_skipped += 1
         drop_gradients(optimizer)
         is_waiting = any(
-            each not in self._trained and _trained_by(each) for each in _all(Optimizer)
+            other not in self._trained and _trained_by(other) for other in _all(Optimizer)
         )
         if not is_waiting or self._num_skipped >= MAX_SKIPPED:
             self._join()
@@ -106,17 +108,18 @@ class AnyLoop:
 
     def _join(self) -> None:
         working = dict(self._trained)
-        for each in self._trained:  # a wrapper steps before the optimizers that do its work
-            if working[each] <= {
-                n for other in working if other is not each for n in working[other]
-            }:
-                del working[each]
-        modules = [each for each in _all(nn.Module) if "_modules" in vars(each)]
+        for optimizer, own in self._trained.items():
+            of_others = [ids for other, ids in working.items() if other is not optimizer]
+            if own <= set[int]().union(*of_others):  # a wrapper, which steps before its workers
+                del working[optimizer]
+        modules = [module for module in _all(nn.Module) if "_modules" in vars(module)]
         trained = set[int]().union(*working.values())
         owners = [_owner_of(own, trained, modules) for own in working.values()]
-        if len(working) > 1 and (whole := _owner_of(trained, trained, modules)):
-            owners = [whole] if hasattr(type(whole), "save_pretrained") else owners
-        models = [each for each in dict.fromkeys(owners) if each is not None]
+        if len(working) > 1:
+            whole = _owner_of(trained, trained, modules)
+            if hasattr(type(whole), "save_pretrained"):
+                owners = [whole]
+        models = [owner for owner in dict.fromkeys(owners) if owner is not None]
         if None in owners:
             site.refuse(f"an optimizer trains parameters of several separate modules. {BY_HAND}")
         self._take_part(models, list(working))
@@ -141,15 +144,15 @@ class AnyLoop:
         for watched in models:
             forwards.watch(watched)
 
-        def stepped(*_: object) -> None:
+        def report_step() -> None:
             # A loop may never call the model as a whole. Then every step counts the same.
-            tokens, forwards.tokens = forwards.tokens or 1, 0
+            tokens = forwards.take_tokens() or 1
             if not learner.step(tokens=tokens, loss=forwards.loss, applied=not self._num_skipped):
                 leave_if_told(learner)
                 last_lines.run_has_ended()
             self._num_skipped = 0
 
-        learner.hooks.append(learner.optimizers[-1].register_step_post_hook(stepped))
+        after_each_step(learner, report_step)
 
 
 def _plan_for(loop: ScriptLoop | None) -> SitePlan | None:
@@ -169,21 +172,29 @@ def shuffle_per_site(loader: DataLoader[Any]) -> None:
     if loader in _shuffled:
         return
     _shuffled.add(loader)
-    # The processes of one site need the same seed. On one machine they share the file of events,
-    # whose name is new after every restart.
-    is_one_machine = os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE")
-    seed = crc32((os.environ[site.NAME] + is_one_machine * os.environ[site.EVENTS]).encode())
     if isinstance(loader.sampler, RandomSampler) and loader.sampler.generator is None:
         loader.sampler.generator = torch.Generator().manual_seed(secrets.randbits(63))
     elif torch.is_grad_enabled():  # otherwise it is for evaluation
-        shuffle_per_learner(loader, seed)
+        shuffle_per_learner(loader, _seed_of_this_start())
+
+
+def _seed_of_this_start() -> int:
+    """A seed that all processes of this site share, and that changes with every restart."""
+    mark = os.environ[site.EVENTS].encode()  # new at each start, but different on each machine
+    if dist.is_available() and dist.is_initialized():
+        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
+        mark = store.compare_set("atoll/start", "", mark.decode())  # the first to write wins
+    return crc32(os.environ[site.NAME].encode() + mark)
 
 
 def _trained_by(optimizer: Optimizer) -> set[int]:
-    tensors = (
-        each for group in vars(optimizer).get("param_groups", ()) for each in group["params"]
-    )
-    return {id(each) for each in tensors if isinstance(each, nn.Parameter) and each.requires_grad}
+    groups = vars(optimizer).get("param_groups", ())  # it may not be initialised yet
+    return {
+        id(tensor)
+        for group in groups
+        for tensor in group["params"]
+        if isinstance(tensor, nn.Parameter) and tensor.requires_grad
+    }
 
 
 def _owner_of(own: set[int], trained: set[int], modules: list[nn.Module]) -> nn.Module | None:
@@ -225,8 +236,8 @@ def _ids_in(module: nn.Module) -> set[int]:
 
 
 def _all(kind: type[T]) -> list[T]:
-    return [each for each in gc.get_objects() if issubclass(type(each), kind)]
+    return [thing for thing in gc.get_objects() if issubclass(type(thing), kind)]
 
 
 def _names(things: Iterable[object]) -> str:
-    return " and ".join(type(each).__name__ for each in things)
+    return " and ".join(type(thing).__name__ for thing in things)

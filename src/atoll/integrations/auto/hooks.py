@@ -38,7 +38,10 @@ def watch_optimizers(torch: ModuleType) -> None:
             _any_loop().before_step(optimizer)
 
     def before_reading(loader: Any) -> None:
-        if not _has_trainer and (_loop.is_ours if _loop else not _has_learner()):
+        if _has_trainer:
+            return
+        has_joined_itself = _has_learner() if _loop is None else not _loop.is_ours
+        if not has_joined_itself:
             from atoll.integrations.auto.any_loop import shuffle_per_site
 
             shuffle_per_site(loader)
@@ -154,7 +157,7 @@ def _takes_over(callbacks: list[object], ours: type) -> bool:
     global _has_trainer
     _has_trainer = True
     _refuse_second_training()
-    return not _has_learner() and not any(isinstance(each, ours) for each in callbacks)
+    return not _has_learner() and not any(isinstance(callback, ours) for callback in callbacks)
 
 
 def _has_learner() -> bool:
@@ -165,7 +168,7 @@ def _has_learner() -> bool:
 
 
 def _refuse_second_training() -> None:
-    if any(each.kind == "over" for each in site.events_in(Path(os.environ[site.EVENTS]))):
+    if any(event.kind == "over" for event in site.events_in(Path(os.environ[site.EVENTS]))):
         site.refuse(SECOND_TRAINING)
 
 
@@ -177,7 +180,10 @@ def _before(
 
     @wraps(own)
     def method(self: object, *args: Any, **options: Any) -> Any:
-        hook(self, *args, **options) if with_arguments else hook(self)
+        if with_arguments:
+            hook(self, *args, **options)
+        else:
+            hook(self)
         return own(self, *args, **options)
 
     setattr(owner, name, method)

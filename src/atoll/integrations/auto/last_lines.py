@@ -103,7 +103,8 @@ class LastLines:
         """Skip the rest of the loop, or else end it by raising TrainingOver."""
         if self._is_settled:
             return
-        self._is_settled, loop = True, self._loop
+        self._is_settled = True
+        loop = self._loop
         # DeepSpeed keeps the gradients in buffers of its own, which we can't drop.
         is_deepspeed = isinstance(self._learner.optimizers[0], ZeroSteps)
         if loop is None or loop.loader is None or loop.num_epochs > MOST_EPOCHS or is_deepspeed:
@@ -167,7 +168,7 @@ class _ModelHook:
         self._function()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, (nullcontext(), "__exit__")  # a function that does nothing
+        return getattr, (nullcontext(), "__exit__")  # does nothing, see `Forwards.__reduce__`
 
 
 class _SkippedEpochs:

@@ -123,7 +123,8 @@ def _nodes_in(file: str) -> list[ast.stmt | ast.expr]:
 
 @lru_cache(maxsize=1024)
 def _line_at(code: CodeType, number: int) -> _Line | None:
-    if not (in_file := _nodes_in(code.co_filename)):
+    in_file = _nodes_in(code.co_filename)
+    if not in_file:
         return None
     own_lines = {line for _, _, line in code.co_lines()}  # without the functions defined inside
     nodes = [node for node in in_file if node.lineno in own_lines]

@@ -26,7 +26,7 @@ from atoll.core import events as ev
 from atoll.core.learner.lease_reader import LeaseReader, Span
 from atoll.core.order import EpochOrder
 from atoll.core.syncer.leases import LEASES_AHEAD, MOST_AHEAD
-from atoll.learner.driver import Mailbox
+from atoll.learner.driver import Channel
 from atoll.learner.errors import DataError
 from atoll.learner.run_terms import DataTerms
 
@@ -58,7 +58,7 @@ class DataGroup:
 class Loop:
     """What the data readers need to know about the loop."""
 
-    mailbox: Mailbox
+    channel: Channel
     terms: DataTerms
     data_group: DataGroup
     should_continue: Callable[[], bool]
@@ -174,7 +174,7 @@ class Batches:
     def ask(self) -> None:
         """Ask for more leases."""
         self._reader.wants = False
-        self._loop.mailbox.inbox.put(ev.DataLow(self._num_ahead))
+        self._loop.channel.inbox.put(ev.DataLow(self._num_ahead))
 
     # ------------------------------------------------------------ the sampler's side
 
@@ -218,8 +218,8 @@ class Batches:
 
     def _take_new_leases(self) -> None:
         """Take new leases, and drop those from an earlier life."""
-        self._reader.begin_life(self._loop.mailbox.incarnation)
-        leases = self._loop.mailbox.leases
+        self._reader.begin_life(self._loop.channel.incarnation)
+        leases = self._loop.channel.leases
         while leases:
             incarnation, granted = leases.popleft()
             if incarnation == self._reader.incarnation and granted.stream < 0:
@@ -235,12 +235,12 @@ class Batches:
             return
         num_own = drawn.num_own
         self.repeats += num_own
-        run = self._loop.mailbox.progress
+        run = self._loop.channel.progress
         if 0 < run.budget <= run.merged:
             return  # a run that is ending grants no leases
         if num_own and not self._is_repeating:
             self._num_ahead, self._reader.wants = min(MOST_AHEAD, 2 * self._num_ahead), True
-            trouble = self._loop.mailbox.trouble
+            trouble = self._loop.channel.trouble
             log.log(
                 logging.WARNING if trouble else logging.INFO,
                 "no shared data left for now (%s): repeating some items",

@@ -75,7 +75,10 @@ class Shard:
         if self._state is None:
             raise DataError(f"{type(stream).__name__} has no state_dict: use shard.acknowledge")
         items, num_groups = iter(stream), self._data_group.num_groups
-        while len(turn := list(islice(items, num_groups))) == num_groups:
+        while True:
+            turn = list(islice(items, num_groups))
+            if len(turn) < num_groups:  # not enough for every process
+                break
             self._is_used = True
             yield turn[self._data_group.group]
             if self.is_over():
@@ -167,7 +170,7 @@ class Shards:
         """Ask for a stream, unless this learner has one."""
         shard = self._shard
         held = shard is not None and not shard.is_repeat and not self._is_over(shard)
-        self._loop.mailbox.inbox.put(ev.DataLow(0 if held or self._has_lease() else 1))
+        self._loop.channel.inbox.put(ev.DataLow(0 if held or self._has_lease() else 1))
 
     # ------------------------------------------------------------ internals
 
@@ -183,20 +186,20 @@ class Shards:
         if last is None:
             self._loop.wait(self._has_lease, FIRST_LEASE_S)
             if not self._has_lease():
-                why = self._loop.mailbox.trouble or "other learners hold all the streams"
+                why = self._loop.channel.trouble or "other learners hold all the streams"
                 raise DataError(
                     f"got no stream within {FIRST_LEASE_S:g} s ({why}): a run needs at least as "
                     f"many streams as learners, and this one has {self._loop.terms.num_streams}"
                 )
         if self._has_lease():
-            granted = self._loop.mailbox.leases.popleft().granted
+            granted = self._loop.channel.leases.popleft().granted
             return self._hold(granted, False, granted.position)
         assert last is not None, "the first stream was waited for"
         log.warning("no stream is free right now: repeating stream %d", last.index)
         return self._hold(last.granted, True, "")
 
     def _hold(self, granted: Granted, is_repeat: bool, position: str) -> Shard:
-        shard = Shard(granted, self._loop.mailbox.incarnation, is_repeat, self._loop.data_group)
+        shard = Shard(granted, self._loop.channel.incarnation, is_repeat, self._loop.data_group)
         shard.position = position
         shard.is_over = lambda: self._is_over(shard) or not self._loop.should_continue()
         self._shard = shard
@@ -205,7 +208,7 @@ class Shards:
         return shard
 
     def _is_from_earlier_life(self, shard: Shard) -> bool:
-        return shard.incarnation != self._loop.mailbox.incarnation
+        return shard.incarnation != self._loop.channel.incarnation
 
     def _is_over(self, shard: Shard) -> bool:
         """Whether to stop reading a shard. A repeat stops as soon as a new stream arrives."""
@@ -217,7 +220,7 @@ class Shards:
 
     def _has_lease(self) -> bool:
         """Whether a new stream is waiting. Drops leases from an earlier life."""
-        mailbox = self._loop.mailbox
-        while mailbox.leases and mailbox.leases[0].incarnation != mailbox.incarnation:
-            mailbox.leases.popleft()
-        return bool(mailbox.leases)
+        channel = self._loop.channel
+        while channel.leases and channel.leases[0].incarnation != channel.incarnation:
+            channel.leases.popleft()
+        return bool(channel.leases)

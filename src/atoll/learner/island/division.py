@@ -53,7 +53,7 @@ class Box:
         if not is_sharded(tensor):
             return cls(whole, (0,) * len(whole), whole)
         placements, mesh = tensor.placements, tensor.device_mesh  # type: ignore[attr-defined]
-        if any(each.is_partial() for each in placements):
+        if any(placement.is_partial() for placement in placements):
             raise ValueError("parameters that are sums over processes (Partial) can't be merged")
         from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
@@ -139,7 +139,7 @@ class Division:
     def __init__(self, layout: Layout, boxes: Sequence[Boxes]):
         self.layout, self.boxes = layout, boxes
         teams = {spec.name: _teams(spec.name, spec.shape, boxes) for spec in layout.tensors}
-        self.teams = sorted({team for each in teams.values() for team in each.values()})
+        self.teams = sorted({team for by_box in teams.values() for team in by_box.values()})
         row_numels = {spec.name: spec.row_numel for spec in layout.tensors}
         self._origins = {
             piece: piece.row_start * row_numels[piece.name] - piece.offset
@@ -164,10 +164,10 @@ class Division:
         found: list[list[Slice]] = [[] for _ in tiles]
         dealt = Counter[Team]()
         for number, span, start, stop, team in held:
-            each, at = ceil_div(totals[team], len(team)), start
+            share, at = ceil_div(totals[team], len(team)), start
             while at < stop:
-                turn, has = divmod(dealt[team], each)
-                numel = min(stop - at, round_up(each - has, ALIGN))
+                turn, num_has = divmod(dealt[team], share)
+                numel = min(stop - at, round_up(share - num_has, ALIGN))
                 found[number].append(Slice(span, at, at + numel, team[turn], team))
                 at, dealt[team] = at + numel, dealt[team] + numel
         return found
@@ -176,21 +176,21 @@ class Division:
         """For each fragment, a process's portions of the tiles in which it has something."""
         found = []
         for tiles, of_tiles in zip(self.layout.tiles, self.slices, strict=True):
-            owned = ([each for each in slices if each.owner == rank] for slices in of_tiles)
+            owned = ([part for part in slices if part.owner == rank] for slices in of_tiles)
             pairs = zip(tiles, owned, strict=True)
             found.append([self._portion(tile, own) for tile, own in pairs if own])
         return found
 
     def _portion(self, tile: Tile, slices: Sequence[Slice]) -> Portion:
-        if sum(each.numel for each in slices) == sum(span.numel for span in tile.spans):
-            whole = [Placed(each, each.span.at, each.numel) for each in slices]
+        if sum(part.numel for part in slices) == sum(span.numel for span in tile.spans):
+            whole = [Placed(part, part.span.at, part.numel) for part in slices]
             if len(slices) == len(tile.spans):
                 return Portion(tile, slice(0, tile.size // ALIGN), tile.size, whole)
         placed, all_blocks, all_counts, size = [], [], [], 0
-        for each in slices:
-            blocks, counts, skipped, mask = self._blocks_of(each)
-            numel = each.numel if mask is None else len(mask)
-            placed.append(Placed(each, size + skipped, numel, mask))
+        for part in slices:
+            blocks, counts, skipped, mask = self._blocks_of(part)
+            numel = part.numel if mask is None else len(mask)
+            placed.append(Placed(part, size + skipped, numel, mask))
             all_blocks.append(blocks)
             all_counts.append(counts)
             size += len(blocks) * ALIGN
@@ -199,22 +199,22 @@ class Division:
         is_range = last - first + 1 == len(blocks)
         return Portion(tile, slice(first, last + 1) if is_range else blocks, size, placed, shared)
 
-    def _blocks_of(self, each: Slice) -> tuple[Tensor, Tensor, int, Tensor | None]:
+    def _blocks_of(self, part: Slice) -> tuple[Tensor, Tensor, int, Tensor | None]:
         """A slice's blocks, how many values it has in each, how many of others come before its
         first, and its mask.
         """
-        box, span = self.boxes[each.owner][each.name], each.span
+        box, span = self.boxes[part.owner][part.name], part.span
         shift = span.at - span.start - self._origins[span.piece]
-        first, last = (box.position(number) + shift for number in (each.start, each.stop - 1))
-        if last - first + 1 == each.numel:  # rows, or a part of the flattened tensor
+        first, last = (box.position(number) + shift for number in (part.start, part.stop - 1))
+        if last - first + 1 == part.numel:  # rows, or a part of the flattened tensor
             blocks = torch.arange(first // ALIGN, last // ALIGN + 1, device=HOST)
             counts = ((blocks + 1) * ALIGN).clamp(max=last + 1) - (blocks * ALIGN).clamp(min=first)
             return blocks, counts, first % ALIGN, None
-        numbers = torch.arange(each.start, each.stop, ALIGN, device=HOST)
+        numbers = torch.arange(part.start, part.stop, ALIGN, device=HOST)
         starts, ends = (box.position(numbers + more) + shift for more in (0, ALIGN - 1))
-        if not (each.numel % ALIGN or (starts % ALIGN).any() or (ends - starts >= ALIGN).any()):
+        if not (part.numel % ALIGN or (starts % ALIGN).any() or (ends - starts >= ALIGN).any()):
             return starts // ALIGN, torch.full_like(starts, ALIGN), 0, None  # columns, in blocks
-        positions = box.position(torch.arange(each.start, each.stop, device=HOST)) + shift
+        positions = box.position(torch.arange(part.start, part.stop, device=HOST)) + shift
         blocks, inverse, counts = torch.unique_consecutive(positions // ALIGN, True, True)
         mask = torch.zeros(len(blocks) * ALIGN, dtype=torch.bool, device=HOST)
         mask[inverse * ALIGN + positions % ALIGN] = True
@@ -227,15 +227,15 @@ class Division:
 
     def of_fragment(self, fragment: int) -> Iterator[Slice]:
         """The slices of all processes."""
-        return (each for slices in self.slices[fragment] for each in slices)
+        return (part for slices in self.slices[fragment] for part in slices)
 
 
 def _teams(name: str, shape: Sequence[int], boxes: Sequence[Boxes]) -> dict[Box, Team]:
     """The different boxes of a tensor, and who has each."""
     found = defaultdict[Box, Team](tuple)
-    for rank, each in enumerate(boxes):
-        if each[name].numel:
-            found[each[name]] += (rank,)
+    for rank, of_rank in enumerate(boxes):
+        if of_rank[name].numel:
+            found[of_rank[name]] += (rank,)
     if sum(box.numel for box in found) != prod(shape):
         raise ValueError(
             f"the processes' shards don't add up to {name} (shape {list(shape)}): "

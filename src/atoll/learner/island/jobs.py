@@ -2,9 +2,9 @@
 
 Each process has two threads for that. A job passes through them, and the training thread, in order:
 
-    before     get the job and its encoded blocks, take a `Room`, prepare an install in it
+    before     get the job and its encoded blocks, take a buffer, prepare an install in it
     boundary   `carry_out`, in all processes between the same two steps
-    after      encode a cut, or update the shard; report to the first process; free the room
+    after      encode a cut, or update the shard; report to the first process; free the buffer
 
 A job is always carried out once it is ordered, so all processes have the same versions. The driver
 ignores the result of one that it has `withdrawn`.
@@ -24,6 +24,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
 
+import msgspec
 import torch
 from torch import Event
 
@@ -31,7 +32,7 @@ from atoll.core.ids import CutId
 from atoll.core.messages import Granted
 from atoll.learner.island.devices import HOST, on_stream, wait_for
 from atoll.learner.island.division import Portion
-from atoll.learner.island.model_access import ModelAccess, Move, Room
+from atoll.learner.island.model_access import CopyOut, FragmentBuffer, ModelAccess, WriteIn
 from atoll.learner.island.ranks import Alone, Ranks
 from atoll.learner.island.saved_shard import SavedShard
 from atoll.learner.island.shard import (
@@ -103,23 +104,32 @@ class CarriedOut:
     leases: tuple[NewLease, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class JobHeader:
-    """Describes a job to a process. For an install, the files that it lists follow."""
+class CutHeader(msgspec.Struct, frozen=True, tag=True):
+    """Describes a `CutJob` to a process."""
 
-    fragment: int = -1
-    rule: str = ""
-    """Empty for a cut."""
-    codec: Codec | None = None
-    version: int = -1
-    digest: str = ""
-    scale: float = 0.0
-    saves: bool = False
+    fragment: int
+    codec: Codec | None
+    of_shard: bool
+
+
+class InstallHeader(msgspec.Struct, frozen=True, tag=True):
+    """Describes an `InstallJob` to a process. The files that it lists follow."""
+
+    fragment: int
+    rule: str
+    version: int
+    digest: str
+    scale: float
+    saves: bool
     """Whether to write the version to disk."""
-    files: Sequence[Sequence[Codec | None]] = ()
-    """The codecs of each portion's `_Files`."""
-    lease: NewLease | None = None
-    of_shard: bool = False
+    codecs: Sequence[Sequence[Codec | None]] = ()
+    """Those of each portion's `_Files`."""
+
+
+class LeaseHeader(msgspec.Struct, frozen=True, tag=True):
+    """Passes a lease on to a process."""
+
+    lease: NewLease
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,17 +142,28 @@ class JobResult:
 
 
 _Files = Sequence[TileFile | None]
-"""A tile's files for an install: the accepted cut, the full copy, and the steps."""
+"""A tile's files for an install: the accepted cut, the full copy, and the increments."""
 
 
 @dataclass(eq=False, slots=True)
-class _Task:
-    """This process's part of a job."""
+class _CutTask:
+    """This process's part of a cut. Only the first process has the `job`."""
 
-    header: JobHeader
-    job: Job | None
-    room: Room | None = None
-    updates: list[TileUpdate] = field(default_factory=list)
+    header: CutHeader
+    job: CutJob | None
+    buffer: FragmentBuffer
+    events: Sequence[Event] = ()
+    """The buffer is in use until these have completed."""
+
+
+@dataclass(eq=False, slots=True)
+class _InstallTask:
+    """This process's part of an install, like `_CutTask`."""
+
+    header: InstallHeader
+    job: InstallJob | None
+    buffer: FragmentBuffer
+    updates: list[TileUpdate]
     events: Sequence[Event] = ()
 
 
@@ -160,17 +181,19 @@ class Jobs:
     ):
         self.model, self.shard, self.saved = model, shard, saved
         self._ranks, self._wake, self._on_crash = ranks, wake, on_crash
-        self.ready: deque[_Task] = deque()
+        self.ready: deque[_CutTask | _InstallTask | NewLease] = deque()
         """The next jobs, in the same order in every process."""
         self.versions = [-1] * model.layout.num_fragments
         """The installed version of each fragment."""
         self.spent_s: dict[str, float] = Counter()  # type: ignore[assignment]
         """Processor time, by stage."""
-        others = range(1, ranks.size if ranks.is_first else 0)
-        self._theirs = {rank: model.division.portions(rank) for rank in others}
+        self._theirs: dict[int, list[list[Portion]]] = {}
+        """In the first process: the portions of all others, by rank."""
+        if ranks.is_first:
+            self._theirs = {rank: model.division.portions(rank) for rank in range(1, ranks.size)}
         self._open: set[Job] = set()
         self._ordered = queue.SimpleQueue[Job | NewLease | None]()
-        self._done = queue.SimpleQueue[_Task | threading.Event | None]()
+        self._done = queue.SimpleQueue[_CutTask | _InstallTask | threading.Event | None]()
         self._is_current = [threading.Semaphore() for _ in self.versions]
         """Taken while a fragment's shard is behind an install that has been prepared."""
         self._stopped = False
@@ -231,158 +254,216 @@ class Jobs:
 
     def _hand_out(self) -> None:
         """In the first process: give every process its part of each job."""
-        while not self._stopped and (job := self._ordered.get()) is not None:
-            self._hand_out_one(job)
+        while not self._stopped:
+            job = self._ordered.get()
+            match job:
+                case None:
+                    break
+                case NewLease():
+                    self._send_to_all(LeaseHeader(job))
+                    self._make_ready(job)
+                case CutJob():
+                    header = CutHeader(job.fragment, job.codec, job.of_shard)
+                    self._send_to_all(header)
+                    self._prepare_cut(header, job)
+                case InstallJob():
+                    self._hand_out_install(job)
             del job  # don't hold its memory while waiting
-        for rank in self._theirs:
-            self._ranks.send(None, (), rank)
+        self._send_to_all(None)
 
-    def _hand_out_one(self, job: Job | NewLease) -> None:
-        if isinstance(job, NewLease):
-            header = JobHeader(lease=job)
-        elif isinstance(job, CutJob):
-            header = JobHeader(job.fragment, codec=job.codec, of_shard=job.of_shard)
-        else:
-            about = (
-                job.update.version,
-                job.update.digest,
-                job.scale,
-                self.saved.is_due(job.fragment),
-            )
-            header = JobHeader(job.fragment, job.rule, None, *about)
-        for rank, portions in self._theirs.items():
+    def _send_to_all(self, header: CutHeader | LeaseHeader | None) -> None:
+        for rank in self._theirs:
             with self._timed("hand out"):
-                files = _files_of(job, portions)
-                codecs = [[file.codec if file else None for file in each] for each in files]
-                blocks = (  # views, unless the process has columns
-                    part[portion.blocks]
-                    for portion, each in zip(portions[header.fragment], files, strict=False)
-                    for file in filter(None, each)
-                    for part in by_block(file)
-                )
-                self._ranks.send(replace(header, files=codecs), blocks, rank)
-        files = _files_of(job, self.shard.portions)
-        pairs = zip(self.shard.portions[header.fragment], files, strict=False)
-        own = [[file and portion_of(file, portion) for file in each] for portion, each in pairs]
-        if isinstance(job, InstallJob):  # the job may wait for some steps
-            job.update, files = replace(job.update, tiles=()), []
-        self._prepare(_Task(header, None if isinstance(job, NewLease) else job), own)
+                self._ranks.send(header, (), rank)
+
+    def _hand_out_install(self, job: InstallJob) -> None:
+        header = InstallHeader(
+            fragment=job.fragment,
+            rule=job.rule,
+            version=job.update.version,
+            digest=job.update.digest,
+            scale=job.scale,
+            saves=self.saved.is_due(job.fragment),
+        )
+        for rank in self._theirs:
+            with self._timed("hand out"):
+                self._send_install(header, job, rank)
+        own = [
+            [file and portion_of(file, portion) for file in _files_of(job, portion)]
+            for portion in self.shard.portions[job.fragment]
+        ]
+        job.update = replace(job.update, tiles=())  # free them: the job may wait for some steps
+        self._prepare_install(header, job, own)
+
+    def _send_install(self, header: InstallHeader, job: InstallJob, rank: int) -> None:
+        portions = self._theirs[rank][job.fragment]
+        files = [_files_of(job, portion) for portion in portions]
+        codecs = [[file.codec if file else None for file in of_tile] for of_tile in files]
+        blocks = (  # views, unless the process has columns
+            array[portion.blocks]
+            for portion, of_tile in zip(portions, files, strict=True)
+            for file in filter(None, of_tile)
+            for array in by_block(file)
+        )
+        self._ranks.send(msgspec.structs.replace(header, codecs=codecs), blocks, rank)
 
     def _receive(self) -> None:
         """In the other processes: receive the jobs. Even after `stop`, or the first would wait."""
-        while (header := self._ranks.receive(JobHeader | None, 0)) is not None:
-            with self._timed("hand out"):
-                files = [
-                    [codec and self._receive_file(codec, portion, 0) for codec in codecs]
-                    for portion, codecs in zip(
-                        self.shard.portions[header.fragment], header.files, strict=False
-                    )
-                ]
-            self._prepare(_Task(header, None), files)
-            del files
+        while True:
+            header = self._ranks.receive(CutHeader | InstallHeader | LeaseHeader | None, 0)
+            match header:
+                case None:
+                    return
+                case LeaseHeader():
+                    self._make_ready(header.lease)
+                case CutHeader():
+                    self._prepare_cut(header, None)
+                case InstallHeader():
+                    self._prepare_install(header, None, self._receive_files(header))
+
+    def _receive_files(self, header: InstallHeader) -> list[_Files]:
+        portions = self.shard.portions[header.fragment]
+        with self._timed("hand out"):
+            return [
+                [codec and self._receive_file(codec, portion, 0) for codec in codecs]
+                for portion, codecs in zip(portions, header.codecs, strict=True)
+            ]
 
     def _receive_file(self, codec: Codec, portion: Portion, rank: int) -> TileFile:
         file = TileFile.empty(codec, portion.size)
-        for part in by_block(file):
-            self._ranks.fill(part, rank)
+        for array in by_block(file):
+            self._ranks.fill(array, rank)
         return file
 
-    def _prepare(self, task: _Task, files: Sequence[_Files]) -> None:
-        header, fragment = task.header, task.header.fragment
-        while header.rule and not self._stopped:
+    def _prepare_cut(self, header: CutHeader, job: CutJob | None) -> None:
+        buffer = self._await_buffer(for_install=False)
+        if buffer is not None:
+            self._make_ready(_CutTask(header, job, buffer))
+
+    def _prepare_install(
+        self, header: InstallHeader, job: InstallJob | None, files: Sequence[_Files]
+    ) -> None:
+        fragment = header.fragment
+        # An install is computed from the shard, which must have caught up with the previous one.
+        while not self._stopped:
             if self._is_current[fragment].acquire(timeout=NAP_S):
                 break
-        while header.lease is None and task.room is None and not self._stopped:
-            task.room = self.model.take_room(bool(header.rule), NAP_S)
-        if self._stopped:
+        buffer = self._await_buffer(for_install=True)
+        if buffer is None:
             return
-        if header.rule and task.room is not None:
-            task.updates = [
-                TileUpdate(full, tuple(filter(None, steps))) for _, full, *steps in files
-            ]
-            accepted, keeps = [each[0] for each in files if each[0]], header.rule == "keep"
-            out = self.model.staging(task.room, fragment)
-            with self._timed("decode"):
-                self.shard.prepare(fragment, task.updates, accepted, header.scale, keeps, out)
-        self.ready.append(task)
-        self._wake()
+        accepted, updates = [], []
+        for cut, full, *increments in files:
+            if cut is not None:
+                accepted.append(cut)
+            updates.append(TileUpdate(full, tuple(filter(None, increments))))
+        keeps, out = header.rule == "keep", self.model.staging(buffer, fragment)
+        with self._timed("decode"):
+            self.shard.prepare(fragment, updates, accepted, header.scale, keeps, out)
+        self._make_ready(_InstallTask(header, job, buffer, updates))
+
+    def _await_buffer(self, for_install: bool) -> FragmentBuffer | None:
+        """A free buffer. None if the threads are stopped first."""
+        while not self._stopped:
+            buffer = self.model.take_buffer(for_install, NAP_S)
+            if buffer is not None:
+                return buffer
+        return None
+
+    def _make_ready(self, task: _CutTask | _InstallTask | NewLease) -> None:
+        if not self._stopped:
+            self.ready.append(task)
+            self._wake()
 
     # ------------------------------------------------------------ in the training thread
 
     def carry_out(self, num_jobs: int) -> CarriedOut:
         """Do the next jobs. All processes do the same ones now."""
         taken = [self.ready.popleft() for _ in range(num_jobs)]
-        tasks = sorted((each for each in taken if each.room), key=lambda e: not e.header.rule)
-        moves = [Move(e.header.fragment, e.header.rule, e.room) for e in tasks if e.room]
-        with self._timed("between steps"):
-            events = self.model.carry_out(moves) if moves else []
-        jobs = [task.job for task in tasks if task.job is not None]
-        for task in tasks:
-            task.events = events
-            if task.header.rule:
-                self.versions[task.header.fragment] = task.header.version
-            self._done.put(task)
-        self._open.difference_update(jobs)
-        return CarriedOut(
-            tuple(job for job in jobs if isinstance(job, CutJob)),
-            tuple(job for job in jobs if isinstance(job, InstallJob)),
-            tuple(each.header.lease for each in taken if each.header.lease is not None),
+        cuts = [task for task in taken if isinstance(task, _CutTask)]
+        installs = [task for task in taken if isinstance(task, _InstallTask)]
+        if cuts or installs:
+            self._move(cuts, installs)
+        done = CarriedOut(
+            cuts=tuple(task.job for task in cuts if task.job is not None),
+            installs=tuple(task.job for task in installs if task.job is not None),
+            leases=tuple(lease for lease in taken if isinstance(lease, NewLease)),
         )
+        self._open.difference_update(done.cuts, done.installs)
+        return done
+
+    def _move(self, cuts: Sequence[_CutTask], installs: Sequence[_InstallTask]) -> None:
+        copies = [CopyOut(task.header.fragment, task.buffer) for task in cuts]
+        writes = [
+            WriteIn(task.header.fragment, task.buffer, adds=task.header.rule == "keep")
+            for task in installs
+        ]
+        with self._timed("between steps"):
+            events = self.model.carry_out(copies, writes)
+        # Installs go first: a cut is encoded as a change from the version that was just installed.
+        for install in installs:
+            install.events = events
+            self.versions[install.header.fragment] = install.header.version
+            self._done.put(install)
+        for cut in cuts:
+            cut.events = events
+            self._done.put(cut)
 
     def settle(self) -> None:
         """Wait until the shard has caught up with the last boundary."""
-        self._done.put(is_through := threading.Event())
+        is_through = threading.Event()
+        self._done.put(is_through)
         while self._threads[-1].is_alive() and not is_through.wait(NAP_S):
             pass
 
     # ------------------------------------------------------------ after
 
     def _finish(self) -> None:
-        while (task := self._done.get()) is not None:
-            if isinstance(task, threading.Event):
-                task.set()
-            elif task.header.rule:
-                self._finish_install(task)
-            else:
-                self._finish_cut(task)
-            del task
+        while True:
+            task = self._done.get()
+            match task:
+                case None:
+                    return
+                case threading.Event():  # from `settle`
+                    task.set()
+                case _InstallTask():
+                    self._finish_install(task)
+                case _CutTask():
+                    self._finish_cut(task)
+            del task  # don't hold its memory while waiting
 
-    def _finish_install(self, task: _Task) -> None:
+    def _finish_install(self, task: _InstallTask) -> None:
         header, fragment = task.header, task.header.fragment
-        assert task.room is not None
         version = Version(header.version, header.digest)
         with self._timed("decode"), self.saved.changing(fragment, version, header.saves):
             checksum = self.shard.advance(fragment, task.updates)
         self._is_current[fragment].release()
         wait_for(task.events)
-        self.model.give_back(task.room)
-        if isinstance(task.job, InstallJob):
+        self.model.give_back(task.buffer)
+        if task.job is not None:
             results = [self._ranks.receive(JobResult, rank) for rank in self._theirs]
-            task.job.update.note_checksum(checksum + sum(each.checksum for each in results))
+            task.job.update.note_checksum(checksum + sum(result.checksum for result in results))
         else:
             self._ranks.send(JobResult(checksum=checksum), (), 0)
 
-    def _finish_cut(self, task: _Task) -> None:
-        fragment, encoded, not_finite = task.header.fragment, list[Encoded](), ""
-        assert task.room is not None
+    def _finish_cut(self, task: _CutTask) -> None:
+        header = task.header
+        encoded: list[Encoded] = []
+        not_finite = ""
         wait_for(task.events)
         try:
             with self._timed("encode"):
-                copied = self.model.staging(task.room, fragment)
-                encoded = self.shard.encode(
-                    fragment, copied, task.header.codec, task.header.of_shard
-                )
+                copied = self.model.staging(task.buffer, header.fragment)
+                encoded = self.shard.encode(header.fragment, copied, header.codec, header.of_shard)
         except NotFiniteError as error:
             not_finite = str(error)
-        self.model.give_back(task.room)
+        self.model.give_back(task.buffer)
         with self._timed("collect"):
-            if isinstance(task.job, CutJob):
+            if task.job is not None:
                 self._collect(task.job, encoded, not_finite)
             else:
-                result = JobResult([each.file.codec for each in encoded], not_finite)
-                self._ranks.send(
-                    result, (t for e in encoded for t in (*by_block(e.file), e.shared)), 0
-                )
+                result = JobResult([portion.file.codec for portion in encoded], not_finite)
+                arrays = (array for file, shared in encoded for array in (*by_block(file), shared))
+                self._ranks.send(result, arrays, 0)
 
     def _collect(self, job: CutJob, own: Sequence[Encoded], not_finite: str) -> None:
         """In the first process: receive everybody's portions of a cut, and put them together."""
@@ -404,10 +485,9 @@ class Jobs:
             job.files.set_result([put_together(tile, found.pop(tile.number)) for tile in tiles])
 
 
-def _files_of(job: Job | NewLease, portions: Sequence[Sequence[Portion]]) -> list[_Files]:
-    """The whole files of which a process needs some blocks for a job."""
-    if not isinstance(job, InstallJob):
-        return []
-    cut, tiles = job.accepted.files.result() if job.accepted else None, job.update.tiles
-    numbers = (portion.tile.number for portion in portions[job.fragment])
-    return [(cut[n] if cut else None, tiles[n].full, *tiles[n].increments) for n in numbers]
+def _files_of(job: InstallJob, portion: Portion) -> _Files:
+    """The whole files from which a process needs one portion."""
+    number = portion.tile.number
+    cut = None if job.accepted is None else job.accepted.files.result()[number]
+    update = job.update.tiles[number]
+    return (cut, update.full, *update.increments)

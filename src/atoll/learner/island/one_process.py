@@ -33,7 +33,7 @@ class OneProcess:
     """A single process can send its remaining work after Ctrl-C, since it depends on no others."""
 
     def __init__(self, jobs: Jobs, driver: LearnerDriver) -> None:
-        self.jobs, self.driver, self.mailbox = jobs, driver, driver.mailbox
+        self.jobs, self.driver, self.channel = jobs, driver, driver.channel
         self._name = driver.options.name
 
     def all_tokens(self, own: int) -> int:
@@ -48,14 +48,14 @@ class OneProcess:
         """Cross a boundary: do the driver's jobs, and report the step."""
         num_ready = len(self.jobs.ready)
         done = self.jobs.carry_out(num_ready) if num_ready else NOTHING_DONE
-        self.mailbox.inbox.put(Crossed(report, done))
+        self.channel.inbox.put(Crossed(report, done))
 
     def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
         """Wait until `is_there()` is true, the run is over, or the time runs out."""
         until_s = time.monotonic() + limit_s
-        while not is_there() and self.mailbox.over is None and time.monotonic() < until_s:
-            self.mailbox.wake.wait(NAP_S)
-            self.mailbox.wake.clear()
+        while not is_there() and self.channel.over is None and time.monotonic() < until_s:
+            self.channel.wake.wait(NAP_S)
+            self.channel.wake.clear()
 
     def wait_until_joined(self, limit_s: float) -> str:
         """Install versions until every fragment is present. Returns the reason on failure.
@@ -63,39 +63,40 @@ class OneProcess:
         `limit_s` limits the time without progress, not the total time, because a large model takes
         a long time to download over a slow link.
         """
-        mailbox = self.mailbox
-        while not (mailbox.joined or mailbox.over or mailbox.cause):
-            if (left_s := self.driver.moved_s() + limit_s - time.monotonic()) <= 0:
+        channel = self.channel
+        while not (channel.joined or channel.over or channel.cause):
+            left_s = self.driver.moved_s() + limit_s - time.monotonic()
+            if left_s <= 0:
                 break
             self._wait_and_cross(StepReport(), left_s)
-        return mailbox.why_not_joined()
+        return channel.why_not_joined()
 
     def install_final(self, report: StepReport) -> None:
         """The run has ended: install the final model."""
         self.driver.order_final_model()
-        while not self.jobs.is_idle and self.mailbox.cause is None:
+        while not self.jobs.is_idle and self.channel.cause is None:
             self._wait_and_cross(report, NAP_S)
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the remaining work. Don't wait long if the syncer can't be reached."""
-        mailbox, limit_s = self.mailbox, leave.limit_s
+        channel, limit_s = self.channel, leave.limit_s
         if limit_s <= 0:
             return
         self.cross(report)
         self.driver.tell(leave)
-        if mailbox.over is None:
+        if channel.over is None:
             text = "%s is leaving; sending its remaining work (up to %.0f s, Ctrl-C to skip)"
             log.info(text, self._name, limit_s)
         until_s = time.monotonic() + limit_s + NAP_S
         give_up_at_s = math.inf
-        while mailbox.over is None and mailbox.cause is None:
+        while channel.over is None and channel.cause is None:
             now_s = time.monotonic()
-            if not mailbox.trouble:
+            if not channel.trouble:
                 give_up_at_s = math.inf
             elif give_up_at_s == math.inf:
                 give_up_at_s = now_s + UNREACHABLE_S
                 text = "%s: can't send its remaining work (%s); waiting %.1f s for the syncer"
-                log.warning(text, self._name, mailbox.trouble, min(limit_s, UNREACHABLE_S))
+                log.warning(text, self._name, channel.trouble, min(limit_s, UNREACHABLE_S))
             left_s = min(until_s, give_up_at_s) - now_s
             if left_s <= 0:
                 return
@@ -110,7 +111,7 @@ class OneProcess:
         self.jobs.stop(limit_s)
 
     def _wait_and_cross(self, report: StepReport, left_s: float) -> None:
-        self.mailbox.wake.wait(min(left_s, NAP_S))
-        self.mailbox.wake.clear()
+        self.channel.wake.wait(min(left_s, NAP_S))
+        self.channel.wake.clear()
         if self.jobs.ready:
             self.cross(report)

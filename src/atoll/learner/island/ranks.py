@@ -269,8 +269,8 @@ class Ranks:
         bodies = [torch.empty_like(padded) for _ in range(self.size)]
         dist.all_gather(bodies, padded, group=self.steps)
         return [
-            json.loads(bytes(byte_view(each[:length])))
-            for each, length in zip(bodies, lengths, strict=True)
+            json.loads(bytes(byte_view(received[:length])))
+            for received, length in zip(bodies, lengths, strict=True)
         ]
 
     def agreed(self, work: Callable[[], T]) -> T:
@@ -291,11 +291,11 @@ class Ranks:
 
     def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
         """Find the groups for `spread`: the training's own, unless its meshes have none."""
-        meshes = {getattr(each, "device_mesh", None) for each in tensors} - {None}
+        meshes = {getattr(tensor, "device_mesh", None) for tensor in tensors} - {None}
         groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]  # type: ignore[union-attr]
-        own = {tuple(sorted(dist.get_process_group_ranks(each))): each for each in groups}
-        known = {tuple(team) for each in self.exchange(list(own)) for team in each}
-        for team in (each for each in teams if len(each) > 1):
+        own = {tuple(sorted(dist.get_process_group_ranks(group))): group for group in groups}
+        known = {tuple(team) for of_rank in self.exchange(list(own)) for team in of_rank}
+        for team in (team for team in teams if len(team) > 1):
             group = own.get(team) if team in known else dist.new_group(team)
             self._teams[team, False] = self._teams[team, True] = group
             if "cpu:" not in dist.get_backend_config():  # such as buffers beside offloaded weights
@@ -315,8 +315,10 @@ class Ranks:
 
     def receive(self, kind: Any, source: int) -> Any:
         """Receive the value of a `send`. Then call `fill` for each of its tensors."""
-        self.fill(size := torch.empty(1, dtype=torch.int64, device=HOST), source)
-        self.fill(body := torch.empty(int(size), dtype=torch.uint8, device=HOST), source)
+        size = torch.empty(1, dtype=torch.int64, device=HOST)
+        self.fill(size, source)
+        body = torch.empty(int(size), dtype=torch.uint8, device=HOST)
+        self.fill(body, source)
         return msgspec.json.decode(bytes(byte_view(body)), type=kind)
 
     def fill(self, tensor: Tensor, source: int) -> None:

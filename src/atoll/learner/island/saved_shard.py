@@ -181,8 +181,10 @@ class SavedShard:
 
     def _run(self) -> None:
         assert self._folder is not None
-        while (item := self._wanted.get()) is not None and not self._is_stopped:
-            self._save(self._folder, *item)
+        for fragment, version in iter(self._wanted.get, None):
+            if self._is_stopped:
+                return
+            self._save(self._folder, fragment, version)
 
     def _save(self, folder: Path, fragment: int, version: Version) -> None:
         new = folder / "new"

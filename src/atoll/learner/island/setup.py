@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 from rich.filesize import decimal
 
-from atoll.learner.driver import Mailbox
+from atoll.learner.driver import Channel
 from atoll.learner.island.division import Box, Division
 from atoll.learner.island.jobs import Jobs
 from atoll.learner.island.model_access import ModelAccess
@@ -36,7 +36,7 @@ def jobs_for(
     ranks: Ranks | Alone,
     layout: Layout,
     weights: Weights,
-    mailbox: Mailbox,
+    channel: Channel,
     run_id: str = "",
     folder: Path | None = None,
 ) -> Jobs:
@@ -53,7 +53,7 @@ def jobs_for(
     needs = process_needs(
         num_owned=num_owned,
         own_bytes=sum(model.own_bytes),
-        room_bytes=model.room_bytes,
+        buffer_bytes=model.buffer_bytes,
         num_held=model.num_held,
         has_gpu=model.side is not None,
         codec="int4",
@@ -74,20 +74,22 @@ def jobs_for(
         folder,
         about_shard(run_id, division, ranks.rank),
         shard.values,
-        share_done=lambda: mailbox.progress.share_done,
-        machine_bytes=max(sum(process.disk for process in each) for each in machines.values()),
+        share_done=lambda: channel.progress.share_done,
+        machine_bytes=max(
+            sum(process.disk for process in machine) for machine in machines.values()
+        ),
     )
-    return Jobs(ranks, model, shard, saved, mailbox.wake.set, mailbox.die)
+    return Jobs(ranks, model, shard, saved, channel.wake.set, channel.die)
 
 
 def saved_versions(ranks: Ranks | Alone, jobs: Jobs) -> dict[int, Version]:
     """Read the shards from disk. Returns the fragments of which all have the same version."""
     own = [jobs.saved.load(fragment) for fragment in range(len(jobs.versions))]
-    return {
-        fragment: Version(*each[0])
-        for fragment, each in enumerate(zip(*ranks.exchange(own), strict=True))
-        if each[0] is not None and each.count(each[0]) == len(each)
-    }
+    versions = {}
+    for fragment, (first, *others) in enumerate(zip(*ranks.exchange(own), strict=True)):
+        if first is not None and all(other == first for other in others):
+            versions[fragment] = Version(*first)
+    return versions
 
 
 def _needs_by_machine(ranks: Ranks | Alone, own: Needs) -> dict[str, list[Needs]]:

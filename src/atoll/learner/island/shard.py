@@ -85,19 +85,20 @@ class _Window(NamedTuple):
 class ModelShard:
     """One process's shard of each fragment. Different threads may use different fragments."""
 
-    def __init__(self, portions: Sequence[Sequence[Portion]], dtypes: Dtypes, use: Kernels):
-        self.portions, self._use = portions, use
-        sizes = [[each.size for each in of_fragment] for of_fragment in portions]
-        self.values = [private_floats(sum(each)) for each in sizes]
+    def __init__(self, portions: Sequence[Sequence[Portion]], dtypes: Dtypes, kernels: Kernels):
+        self.portions, self._kernels = portions, kernels
+        sizes = [[portion.size for portion in of_fragment] for of_fragment in portions]
+        self.values = [private_floats(sum(size)) for size in sizes]
         """Each fragment's portions, one after the other."""
         self._values = [
-            flat.split_with_sizes(each) for flat, each in zip(self.values, sizes, strict=True)
+            flat.split_with_sizes(of_fragment)
+            for flat, of_fragment in zip(self.values, sizes, strict=True)
         ]
         self._windows = [
             [_windows_of(portion, dtypes) for portion in of_fragment] for of_fragment in portions
         ]
 
-    def _each(self, fragment: int) -> Iterator[tuple[Portion, Tensor, list[_Window]]]:
+    def _portions_of(self, fragment: int) -> Iterator[tuple[Portion, Tensor, list[_Window]]]:
         lists = self.portions[fragment], self._values[fragment], self._windows[fragment]
         return zip(*lists, strict=True)
 
@@ -108,7 +109,7 @@ class ModelShard:
         themselves without loss, or with `of_shard` the installed version's. Raises NotFiniteError.
         """
         found = []
-        for portion, values, windows in self._each(fragment):
+        for portion, values, windows in self._portions_of(fragment):
             is_bf16 = all(window.dtype == torch.bfloat16 for window in windows)
             exact: Codec = "bf16" if is_bf16 else "fp32"
             file = TileFile.empty(portion.tile.codec(codec) if codec else exact, portion.size)
@@ -117,7 +118,7 @@ class ModelShard:
                 published, start = values[window.at], window.at.start
                 model = _gathered(window, copied, published)
                 if codec is not None and not portion.tile.is_buffer:
-                    self._use.cut_(model, published, file, start)
+                    self._kernels.cut_(model, published, file, start)
                     if len(shared):  # that is rare, so the kernel doesn't keep the change
                         _keep_shared(portion, start, change_of(model, published), shared)
                 else:
@@ -127,7 +128,9 @@ class ModelShard:
                     encode_range(file.codec, own, file.arrays, start)
                     _keep_shared(portion, start, own, shared)
             if not file.is_finite():
-                names = (each.slice.name for each in portion.placed if _is_bad(copied[each.slice]))
+                names = (
+                    placed.slice.name for placed in portion.placed if _is_bad(copied[placed.slice])
+                )
                 raise NotFiniteError(f"{next(names, 'a tensor')} has infinite or NaN values")
             found.append(Encoded(file, shared))
         return found
@@ -142,16 +145,18 @@ class ModelShard:
         out: Staging,
     ) -> None:
         """Compute what an install has to add to the model's values, or else replace them with."""
-        for number, (portion, values, windows) in enumerate(self._each(fragment)):
-            (full, steps), adds = updates[number], keeps and not portion.tile.is_buffer
-            terms = [(step, 1.0) for step in steps]
+        for number, (portion, values, windows) in enumerate(self._portions_of(fragment)):
+            (full, increments), adds = updates[number], keeps and not portion.tile.is_buffer
+            terms = [(increment, 1.0) for increment in increments]
             if adds and accepted:
                 terms.append((accepted[number], -scale))
             for window in windows:
                 at, published = window.at, values[window.at]
                 base = published if full is None else _decoded(full, at)
                 with _scattering(window, out) as target:
-                    self._use.install_(target, base, terms, at.start, published if adds else None)
+                    self._kernels.install_(
+                        target, base, terms, at.start, published if adds else None
+                    )
 
     def advance(self, fragment: int, updates: list[TileUpdate]) -> int:
         """Become the next version. Returns this process's part of its `tile_files.checksum`.
@@ -159,20 +164,20 @@ class ModelShard:
         This empties `updates`, so that a full copy is freed as the shard fills up.
         """
         total = 0
-        for _, values, windows in self._each(fragment):
-            full, steps = updates.pop(0)
+        for _, values, windows in self._portions_of(fragment):
+            full, increments = updates.pop(0)
             for at, _, overlaps in windows:
                 window = values[at] if full is None else values[at].copy_(_decoded(full, at))
-                self._use.add_(window, [(step, 1.0) for step in steps], at.start)
+                self._kernels.add_(window, [(increment, 1.0) for increment in increments], at.start)
                 total += sum(sum_of_bits(window[overlap.here]) for overlap in overlaps)
         return total % 2**32
 
     def slices(self, fragment: int) -> Iterator[tuple[Slice, Tensor]]:
         """The published values of each slice. Don't write to them."""
-        for portion, values, _ in self._each(fragment):
-            for each in portion.placed:
-                found = values[each.at : each.at + each.numel]
-                yield each.slice, found if each.mask is None else found[each.mask]
+        for portion, values, _ in self._portions_of(fragment):
+            for placed in portion.placed:
+                found = values[placed.at : placed.at + placed.numel]
+                yield placed.slice, found if placed.mask is None else found[placed.mask]
 
 
 def portion_of(file: TileFile, portion: Portion) -> TileFile:
@@ -190,7 +195,7 @@ def put_together(tile: Tile, portions: Sequence[tuple[Portion, Encoded]]) -> Til
     files = [encoded.file for _, encoded in portions]
     if len(files) == 1:
         return files[0]
-    is_mixed = any(each.codec != files[0].codec for each in files)  # exact, from several dtypes
+    is_mixed = any(file.codec != files[0].codec for file in files)  # exact, from several dtypes
     whole = TileFile.empty("fp32" if is_mixed else files[0].codec, tile.size)
     for (portion, _), file in zip(portions, files, strict=True):
         _put(whole, portion.blocks, TileFile.of("fp32", file.values()) if is_mixed else file)
@@ -218,9 +223,9 @@ def by_block(file: TileFile) -> list[Tensor]:
 def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
     """Large slices are split, and small ones share a window."""
     windows: list[_Window] = []
-    for each in portion.placed:
-        dtype = dtypes[each.slice.name]
-        for start, stop in _bounds(each):
+    for placed in portion.placed:
+        dtype = dtypes[placed.slice.name]
+        for start, stop in _bounds(placed):
             end = round_up(stop, ALIGN)
             last = windows[-1] if windows else None
             if last is None or last.dtype != dtype or end - last.at.start > WINDOW_NUMEL:
@@ -228,12 +233,12 @@ def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
             first, overlaps = windows[-1].at.start, windows[-1].overlaps
             windows[-1] = _Window(slice(first, end), dtype, overlaps)
             here: slice | Tensor = slice(start - first, stop - first)
-            there = slice(start - each.at, stop - each.at)
-            if each.mask is not None:
-                here = each.mask[there].nonzero().flatten().add_(start - first).int()
-                done = int(each.mask[: there.start].count_nonzero())
+            there = slice(start - placed.at, stop - placed.at)
+            if placed.mask is not None:
+                here = placed.mask[there].nonzero().flatten().add_(start - first).int()
+                done = int(placed.mask[: there.start].count_nonzero())
                 there = slice(done, done + len(here))
-            overlaps.append(_Overlap(each.slice, there, here))
+            overlaps.append(_Overlap(placed.slice, there, here))
     return windows
 
 

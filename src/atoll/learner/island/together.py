@@ -15,10 +15,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from atoll.core import events as ev
 from atoll.core.reasons import Reason
-from atoll.learner.driver import Crossed, LearnerDriver, Mailbox, RunProgress, StepReport
+from atoll.learner.driver import Channel, Crossed, LearnerDriver, RunProgress, StepReport
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.island.jobs import CarriedOut, Jobs
 from atoll.learner.island.lifeline import Lifeline
@@ -39,12 +40,12 @@ class Together:
 
     can_leave_alone = False
 
-    def __init__(self, ranks: Ranks, jobs: Jobs, mailbox: Mailbox, driver: LearnerDriver | None):
+    def __init__(self, ranks: Ranks, jobs: Jobs, channel: Channel, driver: LearnerDriver | None):
         self.ranks, self.jobs, self.driver = ranks, jobs, driver
-        self._own = mailbox
+        self._own = channel
         """The driver's, in the first process. In all, it says whether a thread has crashed."""
-        self.mailbox = Mailbox()
-        """Not the driver's mailbox. It is filled from the rows, so every process sees the same."""
+        self.channel = Channel()
+        """Not the driver's channel. It is filled from the rows, so every process sees the same."""
         self.tokens = 0
         """Tokens that all processes have trained on, as of the previous boundary."""
         self.leaves_within_s = math.inf
@@ -58,13 +59,13 @@ class Together:
         self._delayed: list[object] = []
         self._rows: list[Row] = []
 
-    def count_steps_of(self, optimizer: Optimizer) -> None:
+    def count_steps_of(self, optimizer: Optimizer) -> RemovableHandle:
         """Count the optimizer's steps, to notice when processes are out of step."""
 
         def stepped(*_: object) -> None:
             self._num_trained += 1
 
-        optimizer.register_step_post_hook(stepped)
+        return optimizer.register_step_post_hook(stepped)
 
     # ------------------------------------------------------------ in the training thread
 
@@ -89,16 +90,16 @@ class Together:
             num_done = min(row.ready for row in rows)
             if num_done > self._num_done:
                 done = self.jobs.carry_out(num_done - self._num_done)
-                self.mailbox.leases.extend(done.leases)
+                self.channel.leases.extend(done.leases)
                 self._num_done = num_done
         if self.driver is not None:
-            tell, leases = self.driver.tell, self.driver.mailbox.leases
+            tell, leases = self.driver.tell, self.driver.channel.leases
             while leases:
                 self.jobs.order(leases.popleft())
             for item in self._delayed:  # held back one step, until that step's tokens are known
                 tell(item)
             tell(Crossed(report._replace(tokens=self.tokens), done))
-        self._delayed = [self.mailbox.inbox.get() for _ in range(self.mailbox.inbox.qsize())]
+        self._delayed = [self.channel.inbox.get() for _ in range(self.channel.inbox.qsize())]
         self.ranks.start_gather(self._row(report, is_closing, stop))
 
     def cross_until(
@@ -108,7 +109,7 @@ class Together:
         while True:
             stop = self.driver is not None and should_stop(self.driver)
             self.cross(report, is_closing=is_closing, stop=stop)
-            if self.mailbox.cause is not None:
+            if self.channel.cause is not None:
                 return
             if self._rows and self._rows[0].stop and self._rows[0].is_closing == is_closing:
                 return
@@ -118,7 +119,7 @@ class Together:
         """Keep doing jobs, without training, until `is_there()`. All processes stop together."""
         self.cross(report)
         until_s = self.now_s + limit_s
-        while not is_there() and self.now_s < until_s and self.mailbox.over is None:
+        while not is_there() and self.now_s < until_s and self.channel.over is None:
             time.sleep(PAUSE_S)
             self.cross(report)
 
@@ -126,13 +127,13 @@ class Together:
         """See `OneProcess`. From here on, the processes watch each other."""
 
         def should_stop(driver: LearnerDriver) -> bool:
-            theirs = driver.mailbox
+            theirs = driver.channel
             is_late = time.monotonic() > driver.moved_s() + limit_s
             return theirs.joined or theirs.over is not None or is_late
 
         self._lifeline.start()
         self.cross_until(StepReport(), should_stop, is_closing=False)
-        return self.mailbox.why_not_joined()
+        return self.channel.why_not_joined()
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the remaining work once every process has ended its loop."""
@@ -140,16 +141,16 @@ class Together:
 
         def should_stop(driver: LearnerDriver) -> bool:
             nonlocal until_s
-            mailbox = driver.mailbox
+            channel = driver.channel
             if math.isinf(until_s) and self._rows and all(row.is_closing for row in self._rows):
                 left_s = min(limit_s, self.leaves_within_s)
                 until_s = time.monotonic() + left_s
                 driver.tell(replace(leave, limit_s=left_s))
-            is_over = mailbox.over is not None and self.jobs.is_idle
+            is_over = channel.over is not None and self.jobs.is_idle
             return is_over or time.monotonic() > until_s
 
         # After the run's end, every loop has ended, and a process that is late is saving.
-        if self.mailbox.over is None:
+        if self.channel.over is None:
             self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)
         report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
         self.cross_until(report, should_stop, is_closing=True)
@@ -173,7 +174,7 @@ class Together:
         self.jobs.stop(limit_s if is_in_order else 0.1)
 
     def _apply_rows(self, rows: Sequence[Row]) -> None:
-        mailbox, first = self.mailbox, rows[0]
+        channel, first = self.channel, rows[0]
         # All processes have to be at the same step. Otherwise their parameters differ.
         trained = [row.trained for row in rows if not row.is_closing]
         if len(set(trained)) > 1 and not self._out_of_step:
@@ -186,15 +187,15 @@ class Together:
         self.tokens = sum(row.tokens for row in rows)
         self.leaves_within_s = min(row.leaves_within_s for row in rows)
         self.now_s = first.now_s
-        mailbox.joined, mailbox.incarnation = first.joined, first.incarnation
-        mailbox.progress = RunProgress._make(getattr(first, name) for name in RunProgress._fields)
+        channel.joined, channel.incarnation = first.joined, first.incarnation
+        channel.progress = RunProgress._make(getattr(first, name) for name in RunProgress._fields)
         for rank, row in enumerate(rows):
             if row.end == HAS_DIED:
-                mailbox.cause = mailbox.cause or LinkError(f"in process {rank}: {row.text}")
+                channel.cause = channel.cause or LinkError(f"in process {rank}: {row.text}")
         if first.end == GOES_ON:
-            mailbox.trouble = first.text
+            channel.trouble = first.text
         elif first.end != HAS_DIED:
-            mailbox.over, mailbox.failed = Reason(first.code, first.text), first.end == HAS_FAILED
+            channel.over, channel.failed = Reason(first.code, first.text), first.end == HAS_FAILED
 
     def _raise_if_out_of_step(self) -> None:
         """Raise after the same step in every process, so that none of them hangs."""
@@ -203,21 +204,29 @@ class Together:
 
     def _row(self, report: StepReport, is_closing: bool, stop: bool) -> Row:
         able = self._num_done + len(self.jobs.ready)
-        row = Row(able, self._num_trained, report.tokens, report.leaves_within_s, is_closing)
-        if (cause := self._own.cause) is not None:
+        row = Row(
+            ready=able,
+            trained=self._num_trained,
+            tokens=report.tokens,
+            leaves_within_s=report.leaves_within_s,
+            is_closing=is_closing,
+        )
+        cause = self._own.cause
+        if cause is not None:
             row = row._replace(end=HAS_DIED, text=f"{type(cause).__name__}: {cause}")
         if self.driver is None:
             return row
-        mailbox = self.driver.mailbox
-        if cause is None and (over := mailbox.over) is not None:
-            end = HAS_FAILED if mailbox.failed else IS_OVER
+        channel = self.driver.channel
+        over = channel.over
+        if cause is None and over is not None:
+            end = HAS_FAILED if channel.failed else IS_OVER
             row = row._replace(end=end, code=over.code, text=over.sentence)
         elif cause is None:
-            row = row._replace(text=mailbox.trouble)
+            row = row._replace(text=channel.trouble)
         return row._replace(
             stop=stop,
             now_s=time.monotonic(),
-            joined=mailbox.joined,
-            incarnation=mailbox.incarnation,
-            **mailbox.progress._asdict(),
+            joined=channel.joined,
+            incarnation=channel.incarnation,
+            **channel.progress._asdict(),
         )

@@ -22,7 +22,7 @@ class Weights(Mapping[str, Tensor]):
         self.given, self._model = dict(tensors), model
         names = {id(tensor): name for name, tensor in tensors.items()}
         self._owners: dict[str, tuple[nn.Module, str]] = {}
-        for module in () if model is None else model.modules():
+        for module in modules_of(model):
             for attribute, buffer in module.named_buffers(recurse=False):
                 if id(buffer) in names:
                     self._owners.setdefault(names[id(buffer)], (module, attribute))
@@ -50,9 +50,16 @@ class Weights(Mapping[str, Tensor]):
             reshard(self._model)
 
 
+def modules_of(model: nn.Module | None) -> list[nn.Module]:
+    """A model and all modules inside it. A script that merges bare tensors has none."""
+    return [] if model is None else list(model.modules())
+
+
 def reshard(model: nn.Module | None) -> None:
     """Make FSDP gather its parameters again, because the gathered copies may be out of date."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
-    for module in model.modules() if model is not None and fsdp is not None else ():
-        if isinstance(module, fsdp.FSDPModule):  # type: ignore[union-attr]
+    if fsdp is None:
+        return
+    for module in modules_of(model):
+        if isinstance(module, fsdp.FSDPModule):
             module.reshard()

@@ -49,9 +49,10 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
     # objects would crash any other thread that is in the middle of building a tuple.
     places = set(map(place_of, parameters))
     referrers = gc.get_referrers(*_with_subclasses(kind))
-    for engine in [each for each in referrers if issubclass(type(each), kind)]:
+    for engine in [referrer for referrer in referrers if issubclass(type(referrer), kind)]:
         if not places.isdisjoint(map(place_of, engine.parameters())):
-            if why := _why_not(engine):
+            why = _why_not(engine)
+            if why:
                 raise JoinError(f"this DeepSpeed setup can't join a run: {why}")
             return engine if _flat_copies(engine.optimizer) else None
     return None
@@ -70,8 +71,8 @@ def _why_not(engine: Any) -> str:
         return "pipeline parallelism isn't supported. Use ZeRO stage 3 instead of a PipelineModule"
     if engine.has_moe_layers or engine.mp_world_size > 1:
         return "its processes hold different experts or columns. Use ZeRO alone, or FSDP2"
-    if getattr(optimizer, "swap_optimizer", False) or getattr(
-        optimizer, "params_in_nvme_and_cpu", 0
+    if any(
+        getattr(optimizer, name, False) for name in ("swap_optimizer", "params_in_nvme_and_cpu")
     ):
         return 'it swaps weights out to a disk. Offload with "device": "cpu" instead of "nvme"'
     if getattr(optimizer, "zenflow", False):
@@ -93,35 +94,41 @@ class ZeroWeights(Weights):
         super().__init__(tensors, engine.module)
         self._optimizer, self._is_stage_3 = engine.optimizer, engine.zero_optimization_stage() == 3
         self._trained: dict[str, Any] = {
-            name: each for name, each in tensors.items() if isinstance(each, nn.Parameter)
+            name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)
         }
-        for name, each in self._trained.items():
-            if not hasattr(each, "_z3_optimizer" if self._is_stage_3 else "_hp_mapping"):
+        for name, tensor in self._trained.items():
+            if not hasattr(tensor, "_z3_optimizer" if self._is_stage_3 else "_hp_mapping"):
                 raise ValueError(f"DeepSpeed's optimizer doesn't train {name}: freeze it")
 
     def __getitem__(self, name: str) -> Tensor:
-        if (parameter := self._trained.get(name)) is None:
+        if name not in self._trained:
             return super().__getitem__(name)
+        parameter = self._trained[name]
         if self._is_stage_3:
             optimizer = self._optimizer
             group, start, _ = optimizer.grad_position[optimizer.get_param_id(parameter)]
             flat: Tensor = _flat_copies(optimizer)[group]
             return flat.detach().narrow(0, start, self.box(name).numel)
-        if (mapping := parameter._hp_mapping) is None:  # noqa: SLF001
+        mapping = parameter._hp_mapping  # noqa: SLF001
+        if mapping is None:  # other processes have all of this parameter
             return _flat_copies(self._optimizer)[0].detach()[:0]
         found: Tensor = mapping.hp_fragment.detach()
         return found
 
     def box(self, name: str) -> Box:
         """See `Weights`."""
-        if (parameter := self._trained.get(name)) is None:
+        if name not in self._trained:
             return super().box(name)
-        whole, start, numel = torch.Size(shape_of(parameter)).numel(), 0, 0
+        parameter = self._trained[name]
+        whole = torch.Size(shape_of(parameter)).numel()
+        mapping = getattr(parameter, "_hp_mapping", None)
         if self._is_stage_3:  # the last ranges are padded
             numel = parameter.ds_tensor.ds_numel
             start = min(whole, numel * dist.get_rank(parameter.ds_process_group))
-        elif (mapping := parameter._hp_mapping) is not None:  # noqa: SLF001
+        elif mapping is not None:
             start, numel = mapping.lp_fragment_address.start, mapping.lp_fragment_address.numel
+        else:
+            start, numel = 0, 0
         return Box((whole,), (start,), (min(numel, whole - start),))
 
     def changed(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
@@ -136,7 +143,8 @@ class ZeroWeights(Weights):
 
     def _update_whole(self, name: str, flat: Tensor, boxes: Sequence[Boxes]) -> None:
         for rank, of_rank in enumerate(boxes):
-            if (box := of_rank[name]).numel:
+            box = of_rank[name]
+            if box.numel:
                 values = flat.narrow(0, box.start[0], box.numel)
                 if rank == dist.get_rank():
                     values.copy_(self[name])
@@ -149,7 +157,8 @@ class ZeroWeights(Weights):
         for name, parameter in trained.items():
             values = self[name]
             parameter.ds_tensor.detach()[: len(values)].copy_(values)
-        if small := optimizer.persistent_parameters:  # these always stay gathered
+        small = optimizer.persistent_parameters  # these always stay gathered
+        if small:
             small[0].all_gather(small)
         optimizer.invalidate_secondary_tensor()
 
@@ -166,7 +175,7 @@ class ZeroSteps(Optimizer):
         self._zero, self._step, self.state = zero, zero.step, zero.optimizer.state
         self.inner_name = type(zero.optimizer).__name__
         # Stage 3 fills its groups only during a step.
-        rest = [] if any(each["params"] for each in zero.optimizer.param_groups) else flats
+        rest = [] if any(group["params"] for group in zero.optimizer.param_groups) else flats
         self.param_groups = [*zero.optimizer.param_groups, {"params": rest}]
         zero.step = self.step
 

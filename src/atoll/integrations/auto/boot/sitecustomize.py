@@ -38,7 +38,7 @@ class AfterImport:
         if name not in HOOKS:
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        spec = next(filter(None, (each.find_spec(name, path, target) for each in later)), None)
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
         if spec is None or spec.loader is None:
             return spec
         run = spec.loader.exec_module
@@ -76,7 +76,7 @@ def _tell(kind: str, text: str) -> None:
 
 
 def _run_the_hidden_one() -> None:
-    others = [each for each in sys.path if Path(each) != Path(__file__).parent]
+    others = [folder for folder in sys.path if Path(folder) != Path(__file__).parent]
     spec = PathFinder.find_spec(__name__, others)
     if spec is not None and spec.loader is not None:
         module = sys.modules[__name__] = module_from_spec(spec)
