@@ -254,7 +254,7 @@ class Atoll(OneMachine):
             self.optimizer,
             invite=site.home / "run" / "run.invite",
             name=f"site-{site.number}",
-            options=atoll.IslandOptions(checkpoint=site.file("copy")),
+            options=atoll.SiteOptions(checkpoint=site.file("copy")),
         )
 
     def progress(self) -> float:

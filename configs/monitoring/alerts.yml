@@ -15,7 +15,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} of the run's sites are missing"
-          description: "The run's page and `atoll watch` say which ones and why. If a site won't come back: atoll retire RUN SITE"
+          description: "The run's page and `atoll watch` say which ones and why. If a site won't come back: atoll remove RUN SITE"
       - alert: AtollDegraded
         expr: (atoll_health{state="degraded"} == 1) unless on (instance) (atoll_sites_missing > 0)
         for: 10m

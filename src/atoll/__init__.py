@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.learner.attach import attach as attach
-    from atoll.learner.join import IslandOptions as IslandOptions
+    from atoll.learner.join import SiteOptions as SiteOptions
     from atoll.learner.join import join as join
     from atoll.learner.learning_rate import lr_by_progress as lr_by_progress
     from atoll.learner.learning_rate import lr_lambda as lr_lambda
@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
 __version__: Final = "0.3.0"
 
 _PUBLIC: Final[dict[str, str]] = {
-    "IslandOptions": "atoll.learner",
+    "SiteOptions": "atoll.learner",
     "LinkError": "atoll.links",
     "attach": "atoll.learner",
     "begin": "atoll.runs.begin",
@@ -32,10 +32,13 @@ _PUBLIC: Final[dict[str, str]] = {
     "lr_lambda": "atoll.learner",
 }
 """Maps each public name to the module that provides it."""
+_RENAMED: Final = {"IslandOptions": "SiteOptions"}
 
 
 def __getattr__(name: str) -> Any:
     """Import a public name from its module."""
+    if name in _RENAMED:  # `from atoll import ...` would drop the text of an AttributeError
+        raise ImportError(f"atoll.{name} is now atoll.{_RENAMED[name]}")
     if name not in _PUBLIC:
         raise AttributeError(f"module 'atoll' has no attribute '{name}'")
     return getattr(importlib.import_module(_PUBLIC[name]), name)

@@ -112,6 +112,6 @@ def test_killed_learner_is_back_when_its_new_work_is_merged(
     ]
     back = []
     for look in looks:
-        injector.look(look)
+        injector.note(look)
         back.append((kill.is_back, syncer.is_back))
     assert back == [(False, False), (False, False), (False, True), (False, True), (True, True)]

@@ -1,4 +1,4 @@
-"""`atoll invite` and `atoll revoke`, with and without a running syncer."""
+"""`atoll invite` and `atoll remove --revoke`, with and without a running syncer."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def test_revoked_invite_can_be_replaced(
         old = read_invite(run / "gpu-any.invite").pass_
         assert old.learners == 8
         assert command("invite", run, "gpu-*", "--learners", 3) == 2
-        assert f"`atoll revoke {run} 'gpu-*'`" in " ".join(capsys.readouterr().err.split())
-        assert command("revoke", run, "gpu-*", "run") == 0
+        assert f"`atoll remove {run} 'gpu-*' --revoke`" in " ".join(capsys.readouterr().err.split())
+        assert command("remove", "--revoke", run, "gpu-*", "run") == 0
         assert (run / "run.invite").exists(), "the run needs it"
         assert command("invite", run, "gpu-*", "--learners", 3) == 0
         assert read_invite(run / "gpu-any.invite").pass_.learners == 3
@@ -56,13 +56,13 @@ def test_invite_says_who_is_a_guest(run: Path, capsys: pytest.CaptureFixture[str
 def test_next_syncer_knows_what_was_revoked_without_one(
     run: Path, port: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert command("revoke", run, "site-a") == 1, "nobody has begun the run"
+    assert command("remove", "--revoke", run, "site-a") == 1, "nobody has begun the run"
     assert "restart the syncer" in capsys.readouterr().err
     with serving(run / "state", settings_of(port=port), new=True):
         begun(port).leave()
     assert command("invite", run, "site-a") == 0
     old = read_invite(run / "site-a.invite").pass_
-    assert command("revoke", run, "site-a") == 0
+    assert command("remove", "--revoke", run, "site-a") == 0
     with serving(run / "state", settings_of(port=port)) as service:
         revoked = service.driver.context.revocations
         assert old.issued_ms <= revoked["site-a"]
@@ -77,11 +77,15 @@ def test_a_misspelt_name_is_an_error_that_names_the_known_ones(
         until(lambda: "site-a" in history_of(watcher_at(run)).carried, "that it is known")
         for misspelt in ("stie-b", "site-B"):
             capsys.readouterr()
-            assert command("revoke", run, misspelt) == 2
+            assert command("remove", "--revoke", run, misspelt) == 2
             said = " ".join(capsys.readouterr().err.split())
             assert "Did you mean 'site-b'? Known names: site-a, site-b" in said
-        assert command("revoke", run, "site-b") == 0, "it was invited, but has never joined"
+        assert command("remove", "--revoke", run, "site-b") == 0, (
+            "it was invited, but has never joined"
+        )
         assert "run.invite" not in capsys.readouterr().out
-        assert command("revoke", run, "site-a") == 0
-        assert f"`atoll revoke {run} '*'`" in capsys.readouterr().out, "it may have run.invite"
+        assert command("remove", "--revoke", run, "site-a") == 0
+        assert f"`atoll remove {run} '*' --revoke`" in capsys.readouterr().out, (
+            "it may have run.invite"
+        )
         learner.close()

@@ -15,17 +15,17 @@ from atoll import cli
 from atoll.core.settings import SettingsError
 from atoll.demo.trainer import loop
 from atoll.demo.trainer.settings import train_settings_from
-from atoll.learner import IslandOptions, JoinError
+from atoll.learner import JoinError, SiteOptions
 from atoll.runs.run_folder import free_port
 from atoll.runs.template import run_file_text
 from cli.served import atoll, environment, served
 
 
-def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> IslandOptions:
+def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> SiteOptions:
     """The options with which the command calls `join`, which then fails."""
-    seen: list[IslandOptions] = []
+    seen: list[SiteOptions] = []
 
-    def join(*_: object, options: IslandOptions, **__: Any) -> None:
+    def join(*_: object, options: SiteOptions, **__: Any) -> None:
         seen.append(options)
         raise JoinError("as far as this goes")
 
@@ -49,7 +49,7 @@ def test_learner_options_reach_join(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_command_and_python_leave_before_kubernetes_kills(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert options_of(tmp_path, monkeypatch).leave_s == IslandOptions().leave_s < 30
+    assert options_of(tmp_path, monkeypatch).leave_s == SiteOptions().leave_s < 30
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from atoll.protocol.invite import invite_to, read_invite, write_invite
 from atoll.protocol.passes import new_secret
 from atoll.runs.run_folder import RunFolder, free_port
 from atoll.runs.template import run_file_text
-from atoll.runs.watcher import Look, Watcher
+from atoll.runs.watcher import Poll, Watcher
 from atoll.store.log import documents
 from cli.served import command, served
 
@@ -70,7 +70,7 @@ def watch(*options: object) -> int:
     return command("watch", *options)
 
 
-def shown(look: Look) -> str:
+def shown(look: Poll) -> str:
     console = Console(width=120)
     with console.capture() as capture:
         console.print(view(look, "reef"))
@@ -78,7 +78,7 @@ def shown(look: Look) -> str:
 
 
 def test_watch_shows_state_learners_and_traffic():
-    text = shown(Look(STATUS))
+    text = shown(Poll(STATUS))
     for words in (
         f"run 'reef' stopped for 90 s, 24%, last merge 95 s ago\n{WAITING}",
         "1 of 2 learners live, 12 merges (with 75% of live learners on average)",
@@ -88,36 +88,36 @@ def test_watch_shows_state_learners_and_traffic():
         assert words in text
     assert "not answered" not in text
     left = {**STATUS["health"], "state": "healthy", "why": "", "left_s": 200.0}
-    assert shown(Look({**STATUS, "health": left})).startswith("run 'reef' healthy, 24%, 3 min left")
+    assert shown(Poll({**STATUS, "health": left})).startswith("run 'reef' healthy, 24%, 3 min left")
 
 
 def test_silent_syncer_is_shown_with_the_last_figures():
-    text = shown(Look(STATUS, "connection refused", 42.0))
+    text = shown(Poll(STATUS, "connection refused", 42.0))
     assert "unknown\nits syncer hasn't answered for 42 s (connection refused)" in text
     assert "stopped" not in text and "site-b" in text
-    assert "unknown" in shown(Look({}, "connection refused"))
-    assert summary(Look({}, "x"), "reef")["answers"] is False
-    assert summary(Look(STATUS, "x"), "reef")["health"]["state"] == "unknown"
+    assert "unknown" in shown(Poll({}, "connection refused"))
+    assert summary(Poll({}, "x"), "reef")["answers"] is False
+    assert summary(Poll(STATUS, "x"), "reef")["health"]["state"] == "unknown"
 
 
 def test_a_run_whose_learners_have_all_left_is_stopped_and_had_learners():
     why = "0 of 1 required learners are live\nmissing site-a, site-b"
     health = {**STATUS["health"], "why": why}
     gone = {"registered": 0, "live": 0, "away": 0, "expected": 2, "learners": {}}
-    text = shown(Look({**STATUS, **gone, "health": health}))
+    text = shown(Poll({**STATUS, **gone, "health": health}))
     assert why in text and "0 of 2 learners live, 12 merges" in text
     assert "merging" not in text and "joined" not in text
 
 
 def test_lost_work_of_a_learner_is_not_shown_as_merged():
-    learner = summary(Look(STATUS), "reef")["learners"]["site-a"]
+    learner = summary(Poll(STATUS), "reef")["learners"]["site-a"]
     assert (learner["tokens"], learner["tokens_since_merge"]) == (1000, 100)
     assert "merged" not in learner, "that counts lost work, too"
 
 
 def test_only_an_ended_run_is_over():
-    assert not is_over(Look(STATUS)) and not is_over(Look({}, "gone"))
-    assert is_over(Look({"phase": "ended"}))
+    assert not is_over(Poll(STATUS)) and not is_over(Poll({}, "gone"))
+    assert is_over(Poll({"phase": "ended"}))
 
 
 def prepared(tmp_path: Path) -> tuple[Path, RunFolder]:
@@ -139,7 +139,7 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
         document = json.loads(capsys.readouterr().out)
         assert document["answers"] and document["phase"] == "starting"
         assert "waiting for the first learner" in document["waiting"]
-        assert watcher.look().answers
+        assert watcher.poll().answers
         assert watch(folder.invite, "--save", tmp_path / "page.html") == 0
         assert "waiting for the first learner" in (tmp_path / "page.html").read_text()
         assert watch(folder.invite, "--save", tmp_path / "nowhere" / "page.html") == 2
@@ -148,11 +148,11 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
         write_invite(tmp_path / "stranger.invite", stranger)
         assert watch(tmp_path / "stranger.invite", "--once") == 2
         assert "doesn't accept this invite" in capsys.readouterr().err
-    assert watcher.look().silent_s == 0.0 < watcher.look().silent_s
+    assert watcher.poll().silent_s == 0.0 < watcher.poll().silent_s
     assert watch(folder.invite, "--once") == 1
     assert "no syncer is responding" in capsys.readouterr().out
     with served(run_file, folder.root):
-        look = watcher.look()
+        look = watcher.poll()
         assert look.answers and look.silent_s == 0.0
 
 

@@ -100,7 +100,7 @@ class Reader:
         if command == "move" or not self._run:
             self._init("reef", ["--tokens", "1000000"])
             self._start("syncer", "reef")
-        if command == "retire":
+        if command == "remove" and "--revoke" not in words:
             self._start_learner("site-b")
             self._running.pop(self._key("site-b")).kill()
             self._wait(lambda status: status["learners"]["site-b"]["state"] == "away")
@@ -139,7 +139,7 @@ class Reader:
         return next(key for key in self._running if f"--name {name}" in key)
 
     def _status(self) -> dict[str, Any]:
-        look = watcher_at(Path(self._run)).look()
+        look = watcher_at(Path(self._run)).poll()
         return look.status if look.answers or look.status.get("phase") == "ended" else {}
 
     def _wait_for_merge_of(self, name: str) -> None:

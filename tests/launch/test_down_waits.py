@@ -23,7 +23,7 @@ class LastRound:
     def sleep(self, for_s: float) -> None:
         self.now_s += for_s
 
-    def look(self) -> SimpleNamespace:
+    def poll(self) -> SimpleNamespace:
         merged = self.now_s // self.fragment_s
         status = {"phase": FINISHING if merged < 8 else ENDED, "merged": merged}
         return SimpleNamespace(status=status, answers=True, silent_s=0.0)

@@ -42,7 +42,7 @@ def test_site_that_cannot_be_stopped_does_not_fail_a_finished_run(
     ended: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Ssh, "stop", refuse)
-    ended._look_after("box", None)
+    ended._tend_site("box", None)
     assert not ended.states["box"].is_active
     assert [incident.name for incident in ended.progress.incidents] == ["box"]
 
@@ -50,10 +50,10 @@ def test_site_that_cannot_be_stopped_does_not_fail_a_finished_run(
 def test_site_is_not_stopped_because_of_old_news(
     ended: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Ssh, "look", refuse)
+    monkeypatch.setattr(Ssh, "states", refuse)
     monkeypatch.setattr(Ssh, "stop", lambda *_: pytest.fail("it may be saving its results"))
-    ended._look_at(ON)
-    ended._look_after("box", None)
+    ended._poll_place(ON)
+    ended._tend_site("box", None)
     assert ended.states["box"].is_active
 
 

@@ -305,7 +305,7 @@ def test_tied_part_whose_processes_were_killed_is_not_running() -> None:
     wait_until(lambda: Path("supervisor").exists() and Path("supervisor").read_text())
     for file in ("folder/up/here/ann/pid", "supervisor"):
         os.kill(int(Path(file).read_text()), signal.SIGKILL)
-    wait_until(lambda: here.look()["ann"].phase == "stopped")
+    wait_until(lambda: here.states()["ann"].phase == "stopped")
     here.close()
     wait_until(lambda: not processes_of(Path.cwd()))
 
@@ -321,7 +321,7 @@ def test_site_that_is_still_loading_at_the_end_stops_without_up() -> None:
     os.kill(pid_of(status()["learners"]["here-2"]), signal.SIGKILL)
     wait_until(lambda: "starting it again" in (RUN / "logs/here-2.log").read_text())
     ask_to_stop(invite_at(RUN))
-    wait_until(lambda: Here("here", "reef", RunFolder(RUN)).look()["here-2"].phase == "over")
+    wait_until(lambda: Here("here", "reef", RunFolder(RUN)).states()["here-2"].phase == "over")
     assert command("down", "reef", "--discard") == 0
 
 

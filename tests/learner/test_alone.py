@@ -15,7 +15,7 @@ from atoll.core.events import NEVER
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import JoinError, Learner
 from atoll.learner.driver import LearnerDriver
-from atoll.learner.join import IslandOptions
+from atoll.learner.join import SiteOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from learner.scripted_syncer import ScriptedSyncer, greet
@@ -44,7 +44,7 @@ def syncer() -> Iterator[ScriptedSyncer]:
 
 
 def joined(syncer: ScriptedSyncer, max_alone_s: float) -> Learner:
-    options = IslandOptions(join_s=LIMIT_S, max_alone_s=max_alone_s)
+    options = SiteOptions(join_s=LIMIT_S, max_alone_s=max_alone_s)
     return atoll.join(tiny(), invite=syncer.invite, name="ann", options=options)
 
 
@@ -96,7 +96,7 @@ def test_joining_without_a_syncer_waits_without_spinning(
     take = LearnerDriver._dispatch
     monkeypatch.setattr(LearnerDriver, "_dispatch", lambda *given: (turns.append(0), take(*given)))
     syncer.on_message = lambda syncer, _message: syncer.cut_all()
-    options = IslandOptions(join_s=2.0, max_alone_s=0.01)
+    options = SiteOptions(join_s=2.0, max_alone_s=0.01)
     with pytest.raises(JoinError):
         atoll.join(tiny(), invite=syncer.invite, name="ann", options=options)
     assert len(turns) < 1000

@@ -18,7 +18,7 @@ import atoll
 import forked
 import words
 from atoll.core.syncer.causes import OUTLIER, sentence
-from atoll.learner import IslandOptions
+from atoll.learner import SiteOptions
 from atoll.learner.follower import follow_run
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
@@ -160,7 +160,7 @@ def test_next_learner_completes_version_0_if_the_first_one_dies(tmp_path: Path) 
         gone.close()
         invite = invite_to(RUN, (Address("127.0.0.1", port),), "", SECRET)
         rest = gather(layout, 1, tensors_of(next_one))
-        options = IslandOptions(join_s=20.0)
+        options = SiteOptions(join_s=20.0)
         with atoll.join(next_one, invite=invite, name="a", options=options):
             held = [gather(layout, p, tensors_of(next_one)) for p in range(2)]
     assert all(map(torch.equal, held, [brought, rest]))
@@ -171,7 +171,7 @@ def test_joining_with_a_large_model_may_take_longer_than_the_limit(tmp_path: Pat
     model = nn.Sequential(*(nn.Linear(512, 1024, bias=False) for _ in range(8)))
     with serving(tmp_path, settings_of(P=8), new=True) as service:
         invite = invite_to(RUN, (Address("127.0.0.1", service.address.port),), "", SECRET)
-        options = IslandOptions(join_s=2.5, max_up_mbit_s=32.0)
+        options = SiteOptions(join_s=2.5, max_up_mbit_s=32.0)
         began_s = time.monotonic()
         atoll.join(model, invite=invite, name="a", options=options).close(0.0)
         assert time.monotonic() - began_s > options.join_s
@@ -181,7 +181,7 @@ def test_joining_with_a_large_model_may_take_longer_than_the_limit(tmp_path: Pat
 def test_loop_that_ends_on_a_thin_link_gets_the_time_to_send_its_work(tmp_path: Path) -> None:
     """An upload of the whole model takes two seconds, far more than `leave_s`."""
     model = nn.Sequential(*(nn.Linear(128, 128, bias=False) for _ in range(2)))
-    options = IslandOptions(leave_s=0.2, max_up_mbit_s=0.26)
+    options = SiteOptions(leave_s=0.2, max_up_mbit_s=0.26)
     with serving(tmp_path, settings_of(), new=True) as service:
         invite = invite_to(RUN, (Address("127.0.0.1", service.address.port),), "", SECRET)
         with atoll.join(model, invite=invite, name="a", options=options) as learner:
@@ -200,7 +200,7 @@ def test_sites_with_the_same_pretrained_model_do_not_download_it(tmp_path: Path)
         for name, seed in (("first", 1), ("same", 1), ("other", 2)):
             torch.manual_seed(seed)
             model = nn.Linear(1000, 500)
-            with atoll.join(model, invite=invite, name=name, options=IslandOptions(join_s=20.0)):
+            with atoll.join(model, invite=invite, name=name, options=SiteOptions(join_s=20.0)):
                 num_bytes = fetch_status(invite)["learners"][name]["bytes_out"]
             assert (num_bytes > 1e6) == (name == "other")
 
@@ -277,7 +277,7 @@ def test_broken_device_of_one_learner_does_not_harm_the_model(
     assert world.invite is not None
     world.start_island("ann")
     model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
-    options = IslandOptions(join_s=LIMIT_S)
+    options = SiteOptions(join_s=LIMIT_S)
     with atoll.join(model, invite=world.invite, name="bob", options=options) as learner:
 
         def is_found_out() -> bool:

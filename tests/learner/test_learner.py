@@ -26,8 +26,8 @@ from atoll.core.ids import Mark
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import DriverDiedError, JoinError, Learner, LearnerOverError
 from atoll.learner.errors import OptimizerError
-from atoll.learner.join import IslandOptions
-from atoll.learner.learner import FROZEN_STEPS
+from atoll.learner.join import SiteOptions
+from atoll.learner.loop_checks import FROZEN_STEPS
 from atoll.learner.transfers import FetchedVersion
 from atoll.links import LinkBrokenError
 from atoll.links.packets import Counted
@@ -45,7 +45,7 @@ SETTINGS = ProtocolSettings(
     M=1, P=2, H=4, tau=1, receipt="keep", beat_s=0.2, silence_s=1.0, retry_s=0.05
 )
 LIMIT_S = 20.0
-SOON = IslandOptions(join_s=LIMIT_S)
+SOON = SiteOptions(join_s=LIMIT_S)
 
 
 def tiny(seed: int = 0) -> nn.Sequential:
@@ -203,7 +203,7 @@ def test_missing_syncer_is_an_error_with_address_and_fix(
         caplog.at_level("WARNING", "atoll.learner"),
         pytest.raises(JoinError, match=r"refused.*check that `atoll syncer` is running") as caught,
     ):
-        atoll.join(tiny(), invite=syncer.invite, options=IslandOptions(join_s=0.3))
+        atoll.join(tiny(), invite=syncer.invite, options=SiteOptions(join_s=0.3))
     assert str(caught.value).count(syncer.address) == 1
     assert caught.value.retryable, "a restart may help"
     assert "waiting for the syncer until" in caplog.text
@@ -250,7 +250,7 @@ def test_final_rejection_has_the_syncers_reason(syncer: ScriptedSyncer) -> None:
 def test_join_ends_at_the_deadline_without_version_0(syncer: ScriptedSyncer) -> None:
     syncer.chains = {}
     with pytest.raises(JoinError, match="the run's parameters didn't arrive"):
-        atoll.join(tiny(), invite=syncer.invite, options=IslandOptions(join_s=0.5))
+        atoll.join(tiny(), invite=syncer.invite, options=SiteOptions(join_s=0.5))
 
 
 def test_model_with_nan_cannot_be_version_0(
@@ -432,13 +432,13 @@ def test_packets_that_waited_while_the_link_was_down_are_not_called_lost(
     stuck = Counted(waiting=5, moved=0, again=5, sent=22)
     monkeypatch.setattr("atoll.links.packets.counted", lambda _: stuck)
     steps_until(learner, lambda: bool(driver._packets._known))
-    driver._look_at_s = math.inf  # until the link is back
+    driver._poll_at_s = math.inf  # until the link is back
     known = driver._packets._known
     known |= {sock: each._replace(since_s=-math.inf) for sock, each in known.items()}
     syncer.cut_all()
     steps_until(learner, lambda: driver._lost_s < math.inf)
-    driver._look_at_s = 0.0
-    steps_until(learner, lambda: driver._look_at_s > 0.0)
+    driver._poll_at_s = 0.0
+    steps_until(learner, lambda: driver._poll_at_s > 0.0)
     assert not driver.core.state.troubles
 
 
@@ -829,7 +829,7 @@ def test_forked_child_has_no_sockets_of_the_learner(
 
 
 def test_link_options_reach_the_driver(syncer: ScriptedSyncer) -> None:
-    options = IslandOptions(max_up_mbit_s=80.0, leave_s=1.0)
+    options = SiteOptions(max_up_mbit_s=80.0, leave_s=1.0)
     with atoll.join(tiny(), invite=syncer.invite, options=options) as learner:
         assert learner._processes.driver.transfers.transport.up_limit.bytes_per_s == 1e7
 
@@ -900,7 +900,7 @@ def test_buffers_are_still_merged_after_the_model_was_moved(syncer: ScriptedSync
 def test_restart_with_its_disk_only_downloads_what_it_missed(
     syncer: ScriptedSyncer, tmp_path: Path
 ) -> None:
-    options = IslandOptions(join_s=LIMIT_S, checkpoint=tmp_path)
+    options = SiteOptions(join_s=LIMIT_S, checkpoint=tmp_path)
     for num_missed, wanted in ((9, "folded"), (2, "step"), (0, "")):
         for chain in [*syncer.chains.values()] * num_missed:
             chain.move_to(chain.published.values + 1, "bf16")

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.learner import IslandOptions, JoinError, Learner, LearnerOverError
+from atoll.learner import JoinError, Learner, LearnerOverError, SiteOptions
 from atoll.learner.follower import follow_run
 from atoll.learner.run_terms import FirstContact
 from atoll.links import conversation
@@ -75,7 +75,7 @@ def model_of(seed: int) -> nn.Module:
 
 @contextmanager
 def joined(place: object, name: str, invite: Invite | None = None) -> Iterator[Learner]:
-    options = IslandOptions(join_s=60.0, leave_s=5.0)
+    options = SiteOptions(join_s=60.0, leave_s=5.0)
     found = invite or find_invite(f"{place}/{RUN}")
     with atoll.join(model_of(1), invite=found, name=name, options=options) as learner:
         yield learner

@@ -1,4 +1,4 @@
-"""Upgrades since 0.3.0 don't end a run: new versions read its files and understand its messages.
+"""Upgrades since 0.3.0 don't end a run: new versions read its files.
 
 `kept/0.3.0/` has a small run of version 0.3.0, its run file, and the schemas of its messages. If a
 version has to break compatibility, raise FORMAT or PROTOCOL, say so in the changelog, and make a
@@ -22,6 +22,8 @@ import pytest
 import torch
 
 from atoll.core.messages import News, Standing
+from atoll.learner.run_terms import terms_from
+from atoll.links import LinkError
 from atoll.protocol.constants import FORMAT, PROTOCOL, Formatted
 from atoll.runs.run_file import parse, read_run_file, write_resolved
 from atoll.runs.template import run_file_text
@@ -89,6 +91,16 @@ def test_messages_of_old_and_new_versions_are_compatible(version: str) -> None:
 def test_run_file_of_an_older_version_can_be_read(version: str) -> None:
     """A run's folder lists every setting, so renaming one would stop it from resuming."""
     assert read_run_file(KEPT / version / "run.toml").name == RUN
+
+
+def test_learner_ignores_a_new_setting_unless_it_is_required() -> None:
+    sent = SETTINGS.for_learners(epoch=1, layout="")
+    newer = sent | {"tide": 1, "protocol": sent["protocol"] | {"swell": 2}}
+    assert terms_from(newer) == terms_from(sent)
+    for setting in ("tide", "protocol.swell"):
+        with pytest.raises(LinkError, match=f"{setting}, which needs Atoll 0.9.0") as refused:
+            terms_from(newer | {"required": {"protocol.H": "0.1.0", setting: "0.9.0"}})
+        assert not refused.value.retryable
 
 
 def keep(version: str) -> None:

@@ -38,7 +38,7 @@ from atoll.errors import is_temporary
 
 GROUPS: Final[dict[str, dict[str, str]]] = {
     "Start here": {
-        "demo": "Train on three learners, kill one, and watch the run heal.",
+        "demo": "Train at three sites, kill one, and watch the run heal.",
         "up": "Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.",
         "ls": "List the runs in this folder, and what is still running.",
         "watch": "Show how a run is doing, and what to do if something is wrong.",
@@ -49,7 +49,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "init": "Prepare a run: run file, certificates, invite.",
         "syncer": "Start a run's syncer.",
         "run": "Make a training command one site of a run, without changing it.",
-        "invite": "Write an invite for a single learner.",
+        "invite": "Write an invite for a single site.",
         "export": "Save the merged model in a folder that from_pretrained can load.",
     },
     "Before a run": {
@@ -57,22 +57,21 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "doctor": "Check whether this machine is ready.",
     },
     "When something goes wrong": {
-        "retire": "Tell a run that a site won't come back.",
-        "revoke": "Remove a learner, and cancel its invites.",
+        "remove": "Go on without a site that won't come back, or cancel its invites.",
         "rollback": "Return to an earlier snapshot of the model.",
         "move": "Move a run into a bucket or a shared folder.",
-    },
-    "To test Atoll itself": {
-        "learner": "Train a built-in model as one learner of a run.",
-        "chaos": "Break a run on purpose, and check that it recovers.",
-        "verify": "Check a run's recordings for wrong decisions and double-counted work.",
     },
 }
 """Every command and its line in `atoll --help`, in the order shown there."""
 COMMANDS: Final = {name: line for group in GROUPS.values() for name, line in group.items()}
-HIDDEN: Final = ("part",)
-"""Commands that only Atoll itself calls."""
-REPLACED: Final = {"stop": "atoll down RUN --only-stop", "rm": "atoll down RUN --discard"}
+HIDDEN: Final = ("part", "learner", "chaos", "verify")
+"""Commands that only Atoll itself calls, or those who work on it."""
+REPLACED: Final = {
+    "stop": "atoll down RUN --only-stop",
+    "rm": "atoll down RUN --discard",
+    "retire": "atoll remove RUN SITE",
+    "revoke": "atoll remove RUN SITE --revoke",
+}
 """Commands of earlier versions, and what to type instead."""
 OTHER_FOLDER = "use a folder that you can write to"
 FREE_SPACE = "free some disk space, or use another disk"
@@ -90,7 +89,7 @@ DISK_FIXES: Final[dict[int | None, str]] = {
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and turn errors into messages and exit codes."""
     everything = list(sys.argv[1:] if argv is None else argv)
-    arguments = list(takewhile("--".__ne__, everything))  # the rest is another program's
+    arguments = list(takewhile(lambda word: word != "--", everything))  # the rest isn't ours
     try:
         _refuse_replaced(arguments)
         build_app(arguments)(args=everything, prog_name="atoll")
@@ -124,7 +123,8 @@ def _report(arguments: list[str], error: Exception, message: str, fix: str) -> N
         kind = type(error).__name__
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
-        if output := str(getattr(error, "output", "")).rstrip():  # of a command that has failed
+        output = str(getattr(error, "output", "")).rstrip()
+        if output:  # of a command that has failed
             print(*(f"  | {line}" for line in output.splitlines()[-30:]), sep="\n", file=sys.stderr)
         print("atoll:", *message.split(), file=sys.stderr)  # on one line
         if fix:
@@ -137,10 +137,11 @@ def build_app(arguments: Sequence[str]) -> typer.Typer:
         help="Train one model on machines in different places.",
         no_args_is_help=True,
         add_completion=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
         pretty_exceptions_enable=False,
     )
     app.callback()(_options)
-    named = next((each for each in arguments if each in (*COMMANDS, *HIDDEN)), "")
+    named = next((argument for argument in arguments if argument in (*COMMANDS, *HIDDEN)), "")
     if named in HIDDEN:
         app.command(named, hidden=True)(load(named))
     for group, commands in GROUPS.items():

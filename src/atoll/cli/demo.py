@@ -30,7 +30,7 @@ def demo(
     as_json: JsonLines = False,
     opens: Opens = False,
 ) -> None:
-    """Train on three learners, kill one, and watch the run heal.
+    """Train at three sites, kill one, and watch the run heal.
 
     Everything runs on this machine, in real processes. The final report shows the loss, how much of
     the training was merged, and the traffic.
@@ -39,7 +39,7 @@ def demo(
     name = f"{settings.syncer.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     folder = RunFolder(directory or RUNS / name)
     session = Session(settings, Launch(settings.sites(folder), folder), _kill_one)
-    show_run(session.run(), as_json, lambda: session.launch.page * opens)
+    show_run(session.run(), as_json, session.launch if opens else None)
     finish(session.report(), as_json)
 
 

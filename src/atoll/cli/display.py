@@ -37,12 +37,12 @@ class RunDisplay:
 
     def show(self, progress: Progress) -> None:
         """Print new incidents, and update the state below them."""
-        for each in progress.incidents[self._seen :]:
+        for incident in progress.incidents[self._seen :]:
             line = Table.grid(padding=(0, 2))
-            at = Text(f"{each.at_s:6.1f} s", style="yellow")
-            line.add_row(at, Text(f"{each.name} {each.what}"))
+            at = Text(f"{incident.at_s:6.1f} s", style="yellow")
+            line.add_row(at, Text(f"{incident.name} {incident.what}"))
             self.console.print(line)
-            for printed in each.output.splitlines():
+            for printed in incident.output.splitlines():
                 self.console.print(Text(f"  | {printed}"), soft_wrap=True)
             self._seen += 1
         if not progress.status:
@@ -70,7 +70,8 @@ class RunDisplay:
         self._tenths = tenths
         line = f"{tenths / 10:.0%} of the run is done"
         line = ", ".join([line, *_time_and_loss(progress)])
-        if why := progress.health.get("why"):
+        why = progress.health.get("why")
+        if why:
             line += f": {why}"
         self.console.print(Text(line), soft_wrap=True)
 
@@ -131,7 +132,8 @@ def _time_and_loss(progress: Progress) -> list[str]:
     if not math.isnan(progress.loss):  # the demo measures it by itself
         return [*words, f"loss {progress.loss:.3f}"]
     for label, names in (("loss", ("loss",)), ("held-out", HELD_OUT)):
-        if (loss := progress.sites_mean(*names)) is not None:
+        loss = progress.sites_mean(*names)
+        if loss is not None:
             words.append(f"{label} {loss:.4g}")
     return words
 
@@ -188,17 +190,18 @@ def _faults(report: Report) -> str:
     if not report.fault_list:
         return "none"
     kinds: dict[str, list[Fault]] = {}
-    for each in report.fault_list:
-        kinds.setdefault(each.kind, []).append(each)
+    for fault in report.fault_list:
+        kinds.setdefault(fault.kind, []).append(fault)
     lines = [f"{report.healed} of {report.faults} healed"]
     for kind, faults in kinds.items():
-        healed_s = [each.heal_s for each in faults if each.heal_s >= 0]
+        healed_s = [fault.heal_s for fault in faults if fault.heal_s >= 0]
         text = f"{kind} of {faults[0].who}" if len(faults) == 1 else f"{kind} x {len(faults)}"
         if healed_s:
             text += f": merged again after {median(healed_s):.1f} s"
         if len(healed_s) < len(faults):
             text += f", {len(faults) - len(healed_s)} NOT healed"
-        if skipped := sum(each.at_s < 0 for each in faults):
+        skipped = sum(fault.at_s < 0 for fault in faults)
+        if skipped:
             text += f" ({skipped} skipped, because the target was gone)"
         lines.append(text)
     return "\n".join(lines)

@@ -74,11 +74,11 @@ def doctor(
         findings.append(examine_place(place))
     if device:
         findings += examine_device(device, int(params), directory)
-    is_ready = all(each.status != "fail" for each in findings)
+    is_ready = all(finding.status != "fail" for finding in findings)
     if device and os.environ.get("RANK", "0") != "0":
         return  # the first process reports
     if as_json:
-        rows = [asdict(each) for each in findings]
+        rows = [asdict(finding) for finding in findings]
         print_json({"command": "doctor", "ok": is_ready, "findings": rows})
     else:
         show(findings, page())
@@ -111,7 +111,7 @@ def examine_place(place: str) -> Finding:
         blobs.delete(names)
     except StoreError as error:
         return Finding("place", "fail", str(error))
-    took = ", ".join(f"{what} {1000 * median(each):.0f} ms" for what, each in times.items())
+    took = ", ".join(f"{what} {1000 * median(times_s):.0f} ms" for what, times_s in times.items())
     note = (
         "it works. Turn off versioning in this bucket (Atoll can't check that): otherwise "
         "you keep paying for deleted files"
@@ -154,7 +154,7 @@ def _progress(doing: str) -> None:
 
 def _speed(timed: Timed, params: int) -> Finding:
     round_s, H = (timed.cut_s + timed.install_s) * params, ProtocolSettings().H
-    stages = ", ".join(f"{name} {each * params:.1f}" for name, each in timed.stages_s.items())
+    stages = ", ".join(f"{name} {stage_s * params:.1f}" for name, stage_s in timed.stages_s.items())
     value = (
         f"{params:.3g} parameters: a round needs {round_s:.1f} s (cuts {timed.cut_s * params:.1f}, "
         f"installs {timed.install_s * params:.1f})\nprocessor seconds in rank 0: {stages}"
@@ -192,11 +192,14 @@ def _copy(needed_bytes: int, directory: Path) -> Finding:
 def show(findings: list[Finding], console: Console) -> None:
     """Print the findings, and whether the machine is ready."""
     table = Table(box=None, show_header=False, pad_edge=False)
-    for each in findings:
-        status = f"[{_COLOURS[each.status]}]{each.status}[/]"
-        table.add_row(status, each.name, escape("\n".join(filter(None, [each.value, each.note]))))
+    for finding in findings:
+        status = f"[{_COLOURS[finding.status]}]{finding.status}[/]"
+        table.add_row(
+            status, finding.name, escape("\n".join(filter(None, [finding.value, finding.note])))
+        )
     console.print(table)
-    if names := [each.name for each in findings if each.status == "fail"]:
+    names = [finding.name for finding in findings if finding.status == "fail"]
+    if names:
         console.print(f"Not ready: {', '.join(names)}.")
     else:
         console.print("Ready.")

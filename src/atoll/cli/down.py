@@ -68,13 +68,14 @@ def launched_run(
     """Find a run by its file, its name or its folder."""
     name, known, store = run, list(sites or ()), ""
     folders = [directory] if directory else [folder_named(run).root, Path(run)]
-    root = next((each for each in folders if RunFolder(each).invite.exists()), None)
-    if (root is None or Path(run).is_file()) and (path := file_of_run(run, directory)):
+    root = next((root for root in folders if RunFolder(root).invite.exists()), None)
+    path = file_of_run(run, directory) if root is None or Path(run).is_file() else None
+    if path is not None:
         file = read_sites(path, path.stem)
         name = file.name
         store = f"{checked_place(file.launch.at)}/{name}" if file.launch.at else ""
         if not RunFolder(directory or folder_named(name).root).places.exists():
-            known += [each.on for each in (file.syncer, *file.sites) if each.on]
+            known += [table.on for table in (file.syncer, *file.sites) if table.on]
     elif root == Path(run):
         name = invite_at(root).run
     try:
@@ -84,5 +85,6 @@ def launched_run(
     if folder.invite.exists() and invite_at(folder.invite).run != name:
         raise SettingsError(f"{folder.root} isn't the folder of run {name!r}: correct --dir")
     # A cluster's syncer may be on its login node.
-    known += [on for each in known if (on := engine_at(each, name, folder).syncer_on) != HERE]
+    hosts = [engine_at(place, name, folder).syncer_on for place in known]
+    known += [on for on in hosts if on != HERE]
     return found_run(name, folder, known, store)

@@ -131,7 +131,7 @@ def _is_out_of_reach(folder: RunFolder) -> bool:
 
 def _show(run: Path, kept: list[KeptSnapshot], as_json: bool) -> None:
     if as_json:
-        print_json({"command": "export", "snapshots": [asdict(each) for each in kept]})
+        print_json({"command": "export", "snapshots": [asdict(snapshot) for snapshot in kept]})
         return
     if not kept:
         print(f"{run} has no snapshots yet: omit --snapshot to export the newest model")
@@ -140,7 +140,13 @@ def _show(run: Path, kept: list[KeptSnapshot], as_json: bool) -> None:
     for heading in ("snapshot", "tokens", "size", "written", "why kept"):
         right = heading in ("snapshot", "tokens", "size")
         table.add_column(heading, justify="right" if right else "left")
-    for each in kept:
-        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.written_s))
-        table.add_row(str(each.number), f"{each.tokens:,}", mega(each.num_bytes), when, each.why)
+    for snapshot in kept:
+        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.written_s))
+        table.add_row(
+            str(snapshot.number),
+            f"{snapshot.tokens:,}",
+            mega(snapshot.num_bytes),
+            when,
+            snapshot.why,
+        )
     page().print(table)

@@ -39,7 +39,8 @@ def headline(status: Status) -> str:
 
 def summary(status: Status) -> str:
     """For a run that has ended: tokens, time, and if it ended early, the reason."""
-    merged, budget, unit, times = status["merged"], status["budget"], "tokens", status["times"]
+    times = status["times"]
+    merged, budget, unit = status["merged"], status["budget"], "tokens"
     if status.get("budget_steps"):
         merged, budget, unit = status["merged_steps"], status["budget_steps"], "steps"
     is_whole = merged >= budget
@@ -71,7 +72,8 @@ def data_seen(status: Status) -> list[str]:
     for names in list(holders.values())[:MAX_SITES]:
         steps = sum(seen[name]["counted"] for name in names)
         line = f"the model has seen {steps:,.0f} steps of the data of {enumerated(names)}"
-        if passes := sum(seen[name]["passes"] for name in names):
+        passes = sum(seen[name]["passes"] for name in names)
+        if passes:
             line += f" ({passes:.1f} passes)"
         if status["by_shares"]:
             line += f", {steps / all_steps:.0%} of its training"

@@ -99,7 +99,7 @@ def _parse(text: str, option: str) -> Address:
 
 
 def _needs_tls(addresses: list[Address]) -> bool:
-    return not all(is_loopback(each.host) for each in addresses)
+    return not all(is_loopback(address.host) for address in addresses)
 
 
 def _host(public: Address) -> str:

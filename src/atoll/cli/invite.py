@@ -56,9 +56,10 @@ def invite(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write an invite for a single learner.
+    """Write an invite for a single site.
 
-    Unlike `run.invite`, it only admits this name, and `atoll revoke` cancels it. Choose its role:
+    Unlike `run.invite`, it only admits this name, and `atoll remove --revoke` cancels it. Choose
+    its role:
 
     `--role trusted` is for your own sites, and for partners with data of their own. Their work
     counts in full, so they could also ruin the model. A run needs at least one trusted learner.
@@ -83,7 +84,7 @@ def invite(
     if out is None and file.exists():
         raise SettingsError(
             f"{file} already exists: use it, write another one with --out FILE, or cancel it "
-            f"first with `atoll revoke {run} '{name}'`"
+            f"first with `atoll remove {run} '{name}' --revoke`"
         )
     write_invite(file, new_invite)
     if as_json:

@@ -74,7 +74,7 @@ def learner(
     """
     train = train_settings_from(table_in(settings or ()))
     from atoll.demo.trainer import loop
-    from atoll.learner import IslandOptions  # deferred: importing torch takes seconds
+    from atoll.learner import SiteOptions  # deferred: importing torch takes seconds
 
     log_to_stderr("info")
     if checkpoint is None:  # use a fixed path, so that the same command finds it after a crash
@@ -87,18 +87,18 @@ def learner(
     is_first = loop.is_first()
     if not is_first:
         metrics = tapes = None
-    options = IslandOptions(
+    options = SiteOptions(
         tapes=tapes,
         checkpoint=checkpoint,
         leave_s=leave_s,
         leave_on=(signal.SIGTERM, signal.SIGINT),
     )
     how = loop.LoopOptions(shard, min_step_s, metrics, as_json)
-    me = loop.take_part(train, invite, name, options, how)
+    done = loop.take_part(train, invite, name, options, how)
     # `atoll run` would take the exit code 0 for a loop that is shorter than the run.
-    code = site.TOLD_TO_STOP if site.is_supervised() and not me.has_ended else 0
+    code = site.TOLD_TO_STOP if site.is_supervised() and not done.has_ended else 0
     if not is_first:
         raise typer.Exit(code)
-    why = f": {me.why_over}" if me.why_over else ", but the syncer hasn't confirmed it yet"
+    why = f": {done.why_over}" if done.why_over else ", but the syncer hasn't confirmed it yet"
     loop.say(f"this learner has left{why}", sys.stderr)
     raise typer.Exit(code)

@@ -30,20 +30,22 @@ def logs(
         parts = found.parts()
         if not site:
             rows = [
-                (name, on, f"{each.phase} {each.why}".strip()) for name, (on, each) in parts.items()
+                (name, on, f"{state.phase} {state.why}".strip())
+                for name, (on, state) in parts.items()
             ]
             rows += [(", ".join(found.names_at(on)), on, why) for on, why in found.left.items()]
             text = "".join(f"{name:<16} {on:<32} {state}\n" for name, on, state in rows)
         elif site in parts:
             text = found.places[parts[site][0]].logs(site, lines)
         else:
-            for on in (on for on in found.left if site in found.names_at(on)):
-                raise EngineError(f"{site} ({on}): {found.left[on]}")
+            for on, why in found.left.items():
+                if site in found.names_at(on):
+                    raise EngineError(f"{site} ({on}): {why}")
             raise SettingsError(
                 f"run {found.name!r} has no {site!r}: use one of {', '.join(parts)}"
             )
     if as_json:
-        states = {name: {"on": on, "state": each.phase} for name, (on, each) in parts.items()}
+        states = {name: {"on": on, "state": state.phase} for name, (on, state) in parts.items()}
         print_json({"command": "logs", "parts": states, "text": text})
     else:
         print(text, end="")

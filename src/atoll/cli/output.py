@@ -26,7 +26,8 @@ def _run_argument(text: str) -> Any:
         named = folder_named(path.name)
         if named.invite.exists():
             return named.root
-        if not path.exists() and (others := [folder.root.name for folder in folders_here()]):
+        others = [] if path.exists() else [folder.root.name for folder in folders_here()]
+        if others:
             raise SettingsError(f"there is no run {path}. The runs here are: {', '.join(others)}")
         return path
 

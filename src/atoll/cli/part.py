@@ -21,7 +21,10 @@ def part(
 ) -> None:
     """Run the syncer or a site of a run on this node."""
     log_to_stderr("info")
-    me = read_private(file, part_in)
-    code, why = keep_syncer(me, file.parent) if me.is_syncer else keep_site(me, file.parent, probe)
+    own = read_private(file, part_in)
+    if own.is_syncer:
+        code, why = keep_syncer(own, file.parent)
+    else:
+        code, why = keep_site(own, file.parent, probe)
     print(f"atoll: {why}", file=sys.stderr)
     raise typer.Exit(code)

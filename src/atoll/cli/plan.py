@@ -171,6 +171,16 @@ def _show(plan: Plan) -> None:
     is_assumed = not (setup.tokens or setup.steps or setup.budget_money)
     assumed = " (assumed: set `tokens` or `steps`)" if is_assumed else ""
     length = f"{tokens:.3g} tokens{assumed} at {plan.tokens_s:,.0f} per second"
+    uploads = f"{_size(plan.waiting_bytes)} of it for uploads"
+    if on_disk:
+        uploads += f"; {_size(on_disk)} of state go to its disk"
+    merging = f"a merge takes {plan.merge_s:.2g} s on its {setup.syncer.cores} cores"
+    if plan.num_mergers > 1:
+        merging += f", in {plan.num_mergers} processes"
+    rollbacks = f"and {_size(plan.rollback_bytes)} for rollbacks"
+    if setup.bucket is None:
+        rollbacks += f" if there is room; {plan.disk_bytes_s / 1e6:,.1f} MB/s"
+    processes = f"over its {num_gpus} processes, " if num_gpus > 1 else ""
     rows = {
         "a round": (f"{plan.H:,} steps", _why_that_long(plan)),
         "time": (
@@ -199,24 +209,12 @@ def _show(plan: Plan) -> None:
             if setup.pretrained
             else "for a new model of this size; for fine-tuning, set `pretrained`",
         ),
-        "syncer's memory": (
-            _size(plan.memory_bytes),
-            f"{_size(plan.waiting_bytes)} of it for uploads"
-            + f"; {_size(on_disk)} of state go to its disk" * bool(on_disk),
-        ),
-        "syncer's cores": (
-            str(plan.cores),
-            f"a merge takes {plan.merge_s:.2g} s on its {setup.syncer.cores} cores"
-            + f", in {plan.num_mergers} processes" * (plan.num_mergers > 1),
-        ),
-        "bucket" if setup.bucket else "syncer's disk": (
-            _size(plan.disk_bytes),
-            f"and {_size(plan.rollback_bytes)} for rollbacks"
-            + f" if there is room; {plan.disk_bytes_s / 1e6:,.1f} MB/s" * (not setup.bucket),
-        ),
+        "syncer's memory": (_size(plan.memory_bytes), uploads),
+        "syncer's cores": (str(plan.cores), merging),
+        "bucket" if setup.bucket else "syncer's disk": (_size(plan.disk_bytes), rollbacks),
         "learner's host memory": (
             _size(memory["host"]),
-            f"over its {num_gpus} processes, on top of training; {_size(memory['pinned'])} pinned",
+            f"{processes}on top of training; {_size(memory['pinned'])} pinned",
         ),
         "learner's disk": (
             _size(memory["disk"]),

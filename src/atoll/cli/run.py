@@ -76,7 +76,14 @@ def run(
     place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
     checkpoint = checkpoint.absolute()
     job = SiteJob(
-        command, find_invite(place, WAIT_S), place, name, checkpoint, leave_s, start_s, as_json
+        words=command,
+        invite=find_invite(place, WAIT_S),
+        place=place,
+        name=name,
+        checkpoint=checkpoint,
+        leave_s=leave_s,
+        start_s=start_s,
+        keeps_stdout=as_json,
     )
     code, why = Supervisor(job, Restarts(may_move=True), StateFile()).run()
     print(f"atoll: {name}: {why}", file=sys.stderr)

@@ -142,7 +142,7 @@ def _refuse_second_syncer(folder: RunFolder) -> None:
 def _mention_other_port(folder: RunFolder, port: int) -> None:
     """Say so if the invite has another port. That is only right behind port forwarding."""
     addresses = invite_at(folder.invite).addresses
-    if all(each.port != port for each in addresses):
+    if all(address.port != port for address in addresses):
         print(
             f"learners will look for the syncer at {addresses[0]}, as the invite says: forward "
             f"{addresses[0]} to port {port}, or restart with --port {addresses[0].port}",

@@ -12,7 +12,7 @@ from atoll.cli.output import print_json
 from atoll.cli.watch import first_line, is_over, summary
 from atoll.launch.down import Teardown, WantedExport, end_and_wait
 from atoll.launch.found_run import FoundRun
-from atoll.runs.watcher import Look, watcher_at
+from atoll.runs.watcher import Poll, watcher_at
 
 
 def warn(text: str) -> None:
@@ -23,8 +23,8 @@ def warn(text: str) -> None:
 def stop(found: FoundRun, as_json: bool) -> None:
     """End a run, and stop its parts. Exits with 1 if one may still be running."""
     with found.folder.locked():
-        look = Teardown(found, say=warn).stop()
-    _print_end(look, found.name, found.folder.root, as_json)
+        poll = Teardown(found, say=warn).stop()
+    _print_end(poll, found.name, found.folder.root, as_json)
     _warn_of_left_parts(found)
     if found.left:
         raise typer.Exit(1)
@@ -36,11 +36,11 @@ def stop_with_invite(path: Path, as_json: bool) -> None:
     _print_end(end_and_wait(watcher, warn), watcher.invite.run, path, as_json)
 
 
-def _print_end(look: Look, name: str, path: Path, as_json: bool) -> None:
+def _print_end(poll: Poll, name: str, path: Path, as_json: bool) -> None:
     if as_json:
-        print_json(summary(look, name))
-    elif is_over(look):
-        print(f"{first_line(look, name)}\n{next_step(path)}")
+        print_json(summary(poll, name))
+    elif is_over(poll):
+        print(f"{first_line(poll, name)}\n{next_step(path)}")
     else:
         print(f"run {name!r} is stopped\n{next_step(path)}")
 

@@ -8,7 +8,7 @@ import signal
 import sys
 import tomllib
 import webbrowser
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import takewhile
@@ -114,7 +114,7 @@ def up(
         launch["command"] = shlex.join(words)
         name = name or re.sub(r"[^\w.-]+", "-", Path.cwd().name, flags=re.ASCII).strip("._-")
         text = _file_of(
-            name, steps, {key: each for key, each in launch.items() if each}, sites, gpus
+            name, steps, {key: value for key, value in launch.items() if value}, sites, gpus
         )
         file = sites_in(tomllib.loads(text))
         folder = RunFolder(directory) if directory else folder_named(file.name)
@@ -133,11 +133,15 @@ def up(
         file, text = read_sites(path, path.stem), path.read_text(encoding="utf-8")
         folder = RunFolder(directory) if directory else _folder_of(path) or folder_named(file.name)
     if only_print:
-        print(f"# ======== the run file\n{text}\n" * bool(sites) + Launch(file, folder).render())
+        rendered = Launch(file, folder).render()
+        if sites:
+            print(f"# ======== the run file\n{text}")
+        print(rendered)
         return
     experiment, earlier = experiment_of(file, path, folder), saved_experiment(folder)
     if earlier is not None and not (continues or is_new):
-        if changes := experiment.changes_since(earlier):
+        changes = experiment.changes_since(earlier)
+        if changes:
             continues = _asked_to_continue(file.name, changes)
             is_new = not continues
         else:  # files that have appeared since are no reason to restart the sites
@@ -169,7 +173,7 @@ def up(
 
 def _show(launched: Launch, as_json: bool, opens: bool) -> None:
     try:
-        show_run(launched.run(), as_json, lambda: launched.page if opens else "")
+        show_run(launched.run(), as_json, launched if opens else None)
     except KeyboardInterrupt:
         what = "goes on at the other sites" if launched.has_remote_parts else "is stopped"
         warn(f"run {launched.file.name!r} {what}; {_next(launched)}")
@@ -179,7 +183,7 @@ def _show(launched: Launch, as_json: bool, opens: bool) -> None:
 def _print_result(launched: Launch, as_json: bool) -> None:
     file, status = launched.file, launched.progress.status
     if as_json:
-        states = {name: each.phase for name, each in launched.states.items()}
+        states = {name: state.phase for name, state in launched.states.items()}
         result = {"command": "up", "run": file.name, "over": launched.has_ended, "parts": states}
         print_json(result | {"cost": status.get("cost", 0.0)})
     elif launched.has_ended:
@@ -203,9 +207,10 @@ def _asked_to_continue(name: str, changes: list[str]) -> bool:
         )
     print(text, file=sys.stderr)
     question = "[c]ontinue its model with these changes, or fetch it and start a [n]ew run?"
-    while (answer := typer.prompt(question, err=True).lower()[:1]) not in ("c", "n"):
-        pass
-    return bool(answer == "c")
+    answer = ""
+    while answer not in ("c", "n"):
+        answer = typer.prompt(question, err=True).lower()[:1]
+    return answer == "c"
 
 
 def _confirm_rescue(error: LogLostError, name: str) -> None:
@@ -223,7 +228,8 @@ def _can_ask() -> bool:
 
 
 def _take_down_earlier(name: str, folder: RunFolder, wanted: WantedExport, as_json: bool) -> None:
-    if (other := invite_at(folder.invite).run) != name:
+    other = invite_at(folder.invite).run
+    if other != name:
         raise SettingsError(f"{folder.root} belongs to run {other!r}: use another --dir")
     with found_run(name, folder, [], "") as found:
         take_down(found, wanted, discards=False, as_json=as_json)
@@ -262,15 +268,26 @@ def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], g
     """The run file that says the same as these options."""
     text = dump({"run": {"run": name, "budget_steps": steps}, "launch": launch})
     taken = [SYNCER]
-    for place in places:  # named after its machine, cluster or cloud
-        kind, _, target = place.partition("://")
-        host = re.split(r"[:,]", target.partition("/")[0].partition(",")[0].rpartition("@")[2])[0]
-        host = host if host[:1].isdigit() else host.partition(".")[0]
-        stem = "-".join(re.findall(r"[A-Za-z0-9]+", host[:30])) or kind
-        taken.append(next(each for each in names_of(stem, len(taken) + 1) if each not in taken))
+    for place in places:
+        stem = _name_for(place)
+        taken.append(
+            next(
+                candidate for candidate in names_of(stem, len(taken) + 1) if candidate not in taken
+            )
+        )
         site = {"name": taken[-1], "on": place} | ({"gpus": gpus} if gpus else {})
         text += f"\n[[site]]\n{dump(site)}"
     return text
+
+
+def _name_for(place: str) -> str:
+    """A site is named after its machine, cluster or cloud: "box" for ssh://me@box.lab.org:22."""
+    kind, _, target = place.partition("://")
+    first_login = target.partition("/")[0].partition(",")[0]
+    host = first_login.rpartition("@")[2].partition(":")[0]
+    if not host[:1].isdigit():  # an IP address stays whole
+        host = host.partition(".")[0]
+    return "-".join(re.findall(r"[A-Za-z0-9]+", host[:30])) or kind
 
 
 def _folder_of(path: Path) -> RunFolder | None:
@@ -280,14 +297,14 @@ def _folder_of(path: Path) -> RunFolder | None:
 
 
 def show_run(
-    looks: Generator[Progress, None, None], as_json: bool, address: Callable[[], str] = str
+    updates: Generator[Progress, None, None], as_json: bool, to_open: Launch | None = None
 ) -> None:
-    """Show a run until it ends. Once `address` returns a URL, open that in a browser."""
-    with _stopped_by_sigterm(), closing(looks), RunDisplay() as display:
-        for progress in looks:
-            if address():
-                webbrowser.open(address())
-                address = str
+    """Show a run until it ends. Once `to_open` has a page, open that in a browser."""
+    with _stopped_by_sigterm(), closing(updates), RunDisplay() as display:
+        for progress in updates:
+            if to_open is not None and to_open.page:
+                webbrowser.open(to_open.page)
+                to_open = None
             display.show(progress)
             if as_json:
                 state = {"event": "progress", "phase": progress.phase, "share": progress.share}

@@ -28,7 +28,7 @@ from atoll.protocol import AccessError
 from atoll.runs.run_file import parse
 from atoll.runs.run_folder import RunFolder
 from atoll.runs.sites import read_settings
-from atoll.runs.watcher import Look, Watcher, history_of, page_address, watcher_at
+from atoll.runs.watcher import Poll, Watcher, history_of, page_address, watcher_at
 from atoll.store import StoreError
 from atoll.store.log import documents
 
@@ -62,38 +62,40 @@ def watch(
     if opens:
         open_page(watcher, run)
     name = watcher.invite.run
-    looks = islice(_looks(watcher, run, max(0.1, every_s)), 1 if once else None)
+    polls = islice(_polls(watcher, run, max(0.1, every_s)), 1 if once else None)
     if as_json:
-        for look in looks:
-            print_json(summary(look, name))
+        for poll in polls:
+            print_json(summary(poll, name))
     elif once:
-        look = next(looks)
-        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(view(look, name))
+        poll = next(polls)
+        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(view(poll, name))
     elif Console().is_terminal:
         with Live(auto_refresh=False) as live:
-            for look in looks:
-                live.update(view(look, name), refresh=True)
+            for poll in polls:
+                live.update(view(poll, name), refresh=True)
     else:  # a file or a pipe gets a line whenever the state changes
         before = None
-        for look in looks:
-            state = (look.answers, look.status.get("health", {}).get("state"))
+        for poll in polls:
+            state = (poll.answers, poll.status.get("health", {}).get("state"))
             if state != before:
-                print(first_line(look, name), flush=True)
+                print(first_line(poll, name), flush=True)
                 before = state
-    if not (look.answers or is_over(look)):  # only with --once
+    if not (poll.answers or is_over(poll)):  # only with --once
         raise typer.Exit(1)
-    if is_over(look) and not as_json:
+    if is_over(poll) and not as_json:
         print(next_step(run))
 
 
-def _looks(watcher: Watcher, run: Path, every_s: float) -> Iterator[Look]:
+def _polls(watcher: Watcher, run: Path, every_s: float) -> Iterator[Poll]:
     """Poll the status until the run has ended."""
     while True:
-        look = watcher.look()
-        if is_over(look) and not look.answers and (raised := _raised_budget(RunFolder(run))):
-            look = Look({}, raised)  # the saved status is out of date
-        yield look
-        if is_over(look):
+        poll = watcher.poll()
+        if is_over(poll) and not poll.answers:
+            raised = _raised_budget(RunFolder(run))
+            if raised:
+                poll = Poll({}, raised)  # the saved status is out of date
+        yield poll
+        if is_over(poll):
             return
         time.sleep(every_s)
 
@@ -124,7 +126,7 @@ def save_page(watcher: Watcher, file: Path) -> None:
 def open_page(watcher: Watcher, run: Path) -> None:
     """Open the run's page in a browser: the live one if possible, otherwise a saved copy."""
     address = page_address(watcher.invite)
-    if not (address and watcher.look().answers):
+    if not (address and watcher.poll().answers):
         # `run` may also be an invite or a bucket.
         file = (run if run.is_dir() else Path(mkdtemp(prefix="atoll-"))) / "page.html"
         save_page(watcher, file)
@@ -133,23 +135,23 @@ def open_page(watcher: Watcher, run: Path) -> None:
         print(f"can't open a browser here; the page is at {address}", file=sys.stderr)
 
 
-def is_over(look: Look) -> bool:
+def is_over(poll: Poll) -> bool:
     """Whether the run has ended."""
-    return look.status.get("phase") == "ended"
+    return poll.status.get("phase") == "ended"
 
 
-def summary(look: Look, run: str) -> dict[str, Any]:
+def summary(poll: Poll, run: str) -> dict[str, Any]:
     """The document that `--json` prints."""
-    status = look.status
+    status = poll.status
     counts, tally = status.get("counts", {}), status.get("tally", {})
     health = status.get("health", {})
-    if not look.answers and not is_over(look):
-        health = {**health, "state": "unknown", "why": look.why}
+    if not poll.answers and not is_over(poll):
+        health = {**health, "state": "unknown", "why": poll.why}
     return {
         "run": run,
-        "answers": look.answers,
-        "silent_s": round(look.silent_s, 1),
-        "why_silent": look.why,
+        "answers": poll.answers,
+        "silent_s": round(poll.silent_s, 1),
+        "why_silent": poll.why,
         "phase": str(status.get("phase", "unknown")),
         "health": health,
         "waiting": str(status.get("waiting", "")),
@@ -169,42 +171,44 @@ def summary(look: Look, run: str) -> dict[str, Any]:
         "leases_held": int(status.get("leases_held", 0)),
         "bytes_in": int(counts.get("bytes_in", 0)),
         "bytes_out": int(counts.get("bytes_out", 0)),
-        "learners": {name: _learner(each) for name, each in status.get("learners", {}).items()},
+        "learners": {
+            name: _learner(learner) for name, learner in status.get("learners", {}).items()
+        },
     }
 
 
-def _learner(each: LearnerStatus) -> dict[str, Any]:
+def _learner(learner: LearnerStatus) -> dict[str, Any]:
     """A learner's status without `merged`, which also counts overwritten and lost work."""
-    plain = {key: value for key, value in each.items() if key != "merged"}
-    return plain | {"tokens_since_merge": each["tokens"] - each["merged"]}
+    plain = {key: value for key, value in learner.items() if key != "merged"}
+    return plain | {"tokens_since_merge": learner["tokens"] - learner["merged"]}
 
 
-def first_line(look: Look, run: str) -> str:
+def first_line(poll: Poll, run: str) -> str:
     """The headline, or an explanation if the syncer doesn't answer."""
-    if look.answers or is_over(look):
-        return f"run '{run}' {headline(look.status)}"
-    if look.is_store_at_fault:
-        return f"run '{run}' unknown: {look.why}"
-    if not look.silent_s:  # this is the first poll that went unanswered
+    if poll.answers or is_over(poll):
+        return f"run '{run}' {headline(poll.status)}"
+    if poll.is_store_at_fault:
+        return f"run '{run}' unknown: {poll.why}"
+    if not poll.silent_s:  # this is the first poll that went unanswered
         return (
-            f"run '{run}' unknown: no syncer is responding ({look.why}); start one if none is "
+            f"run '{run}' unknown: no syncer is responding ({poll.why}); start one if none is "
             "running"
         )
     fix = "the run may be over. If not, its learners are still training: restart the syncer"
-    since = f"its syncer hasn't answered for {short_duration(look.silent_s)}"
-    return f"run '{run}' unknown: {since} ({look.why}); {fix}"
+    since = f"its syncer hasn't answered for {short_duration(poll.silent_s)}"
+    return f"run '{run}' unknown: {since} ({poll.why}); {fix}"
 
 
-def view(look: Look, run: str) -> Group:
+def view(poll: Poll, run: str) -> Group:
     """What the terminal shows."""
-    style = COLOURS.get(look.status["health"]["state"], "bold") if look.answers else "bold"
-    first, _, why = first_line(look, run).partition(": ")
+    style = COLOURS.get(poll.status["health"]["state"], "bold") if poll.answers else "bold"
+    first, _, why = first_line(poll, run).partition(": ")
     parts: list[Text | Table] = [Text(first, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
-    if "tally" in look.status and not is_over(look):
-        parts += [truncated(line) for line in figures(look.status)]
-        parts.append(_learners(look.status))
+    if "tally" in poll.status and not is_over(poll):
+        parts += [truncated(line) for line in figures(poll.status)]
+        parts.append(_learners(poll.status))
     return Group(*parts)
 
 
@@ -214,10 +218,10 @@ def _learners(status: Status) -> Table:
     unit = "inputs" if status.get("budget_steps") else "tokens"  # they may be images, or rows
     for heading in ("learner", "state", "step", unit, "s/step", "loss", "merged in"):
         table.add_column(heading, justify="left" if heading in ("learner", "state") else "right")
-    for name, each in status["learners"].items():
-        state = Text(each["state"], style=STATE_COLOURS.get(each["state"], "red"))
-        tokens, pace = f"{each['tokens']:,}", f"{each['pace_s']:.2f}"
-        merged_in = f"{each['merged_in']} of {num_fragments}"
-        loss = f"{each['figures']['loss']:.3f}" if "loss" in each["figures"] else ""
-        table.add_row(name, state, str(each["step"]), tokens, pace, loss, merged_in)
+    for name, learner in status["learners"].items():
+        state = Text(learner["state"], style=STATE_COLOURS.get(learner["state"], "red"))
+        tokens, pace = f"{learner['tokens']:,}", f"{learner['pace_s']:.2f}"
+        merged_in = f"{learner['merged_in']} of {num_fragments}"
+        loss = f"{learner['figures']['loss']:.3f}" if "loss" in learner["figures"] else ""
+        table.add_row(name, state, str(learner["step"]), tokens, pace, loss, merged_in)
     return table

@@ -51,7 +51,8 @@ class PublishedLoss:
             raise
         loss = self.last = self._evaluate()
         self.best = min(self.best, loss)
-        (before, before_s), self._before = self._before, (tokens, seconds)
+        before, before_s = self._before
+        self._before = (tokens, seconds)
         tokens_per_s = (tokens - before) / (seconds - before_s) if seconds > before_s else 0.0
         figures = {"seconds": round(seconds, 1), "tokens_per_s": round(tokens_per_s, 1)}
         self._lines.add({"tokens": tokens, **figures, "loss": loss})

@@ -145,15 +145,16 @@ def build_report(
 
 def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
     """Set `heal_s` for each fault that the syncer's tapes show has healed."""
-    coming = sorted((each for each in faults if each.at_s >= 0), key=lambda each: -each.at_s)
+    coming = [fault for fault in faults if fault.at_s >= 0]
+    coming.sort(key=lambda fault: -fault.at_s)  # the next one is last
     unhealed: list[tuple[Fault, int]] = []
     """Each fault, with its learner's incarnation when the fault began."""
     lives: dict[str, int] = {}
     arrived: dict[tuple[CutId, int], float] = {}
     orders: dict[tuple[int, int], fx.Merge] = {}
 
-    def heals(each: fx.Contribution, fault: Fault, life: int) -> bool:
-        cut = each.cut
+    def heals(contribution: fx.Contribution, fault: Fault, life: int) -> bool:
+        cut = contribution.cut
         if fault.who not in (cut.id.learner, SYNCER):
             return False
         if fault.kind == KILL:
@@ -171,8 +172,10 @@ def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
             arrived[event.cut.id, event.cut.fragment] = at_s
         elif isinstance(event, ev.Merged) and (event.fragment, event.version) in orders:
             contributions = orders.pop((event.fragment, event.version)).contributions
-            for fault, life in [each for each in unhealed if each[0].over_s <= at_s]:
-                if any(heals(each, fault, life) for each in contributions):
+            for fault, life in list(unhealed):
+                if fault.over_s > at_s:
+                    continue
+                if any(heals(contribution, fault, life) for contribution in contributions):
                     fault.heal_s = round(at_s - fault.at_s, 2)
                     unhealed.remove((fault, life))
         for effect in entry.effects:

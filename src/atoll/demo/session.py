@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import closing
 from dataclasses import dataclass, field
-from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from atoll.demo.file import DemoFile
@@ -36,6 +35,8 @@ class Session:
     faults: list[Fault] = field(default_factory=list)
     """The injected faults."""
     published: PublishedLoss | None = None
+    _measure_at_s: float | None = None
+    _has_seen_end: bool = False
 
     @property
     def folder(self) -> RunFolder:
@@ -44,32 +45,39 @@ class Session:
 
     def run(self) -> Generator[Progress, None, None]:
         """Start everything, and yield the progress until all learners have exited."""
-        look_at_s, every_s, has_seen_end = 0.0, self.file.local.evaluate_every_s, False
         try:
-            with closing(self.launch.run()) as looks:
-                for progress in looks:
+            with closing(self.launch.run()) as updates:
+                for progress in updates:
                     if progress.status and not self.folder.report.exists():
-                        now_s, has_ended = time.monotonic(), progress.phase == "ended"
-                        look_at_s = look_at_s or now_s + every_s
-                        is_due = progress.trained and now_s >= look_at_s
-                        if not has_seen_end and (has_ended or is_due):
-                            look_at_s, has_seen_end = now_s + every_s, has_ended
-                            self.look(progress)
+                        self._measure_if_due(progress)
                         self.disturb(self)
                     yield progress
         finally:
             if self.published is not None:
                 self.published.close()
 
+    def _measure_if_due(self, progress: Progress) -> None:
+        """Measure at regular times, and once more at the run's end."""
+        next_s = time.monotonic() + self.file.local.evaluate_every_s
+        if self._measure_at_s is None:
+            self._measure_at_s = next_s
+        has_ended = progress.phase == "ended"
+        is_due = progress.trained > 0 and time.monotonic() >= self._measure_at_s
+        if (has_ended or is_due) and not self._has_seen_end:
+            self._measure_at_s = next_s
+            self._has_seen_end = has_ended
+            self.measure_loss(progress)
+
     def kill(self, learner: str) -> None:
         """Kill a learner, as if its machine had failed."""
         process = self.launch.progress.status["learners"][learner]["process"]
         at_s = round(time.monotonic() - self.launch.began_s, 2)
         self.faults.append(Fault(learner, KILL, at_s, at_s))
-        os.kill(int("".join(takewhile(str.isdigit, process))), signal.SIGKILL)
+        pid = int(process.partition("-")[0])  # see `join._process_name`
+        os.kill(pid, signal.SIGKILL)
         self.launch.say(learner, "was killed on purpose (SIGKILL)")
 
-    def look(self, progress: Progress) -> None:
+    def measure_loss(self, progress: Progress) -> None:
         """Measure the loss of the merged model, and show it on the run's page."""
         seconds = time.monotonic() - self.launch.began_s
         try:

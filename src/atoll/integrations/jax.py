@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import torch
 from torch import Tensor
 
-from atoll.learner import IslandOptions, JoinError, Learner
+from atoll.learner import JoinError, Learner, SiteOptions
 from atoll.learner import join as join_tensors
 from atoll.protocol.invite import Invite
 
@@ -39,7 +39,7 @@ def join(
     invite: str | Path | Invite,
     name: str = "",
     to_run: Callable[[Params], dict[str, jax.Array]] = by_path,
-    options: IslandOptions | None = None,
+    options: SiteOptions | None = None,
 ) -> tuple[JaxLearner, Params]:
     """Join a run. Returns the learner and the run's current parameters.
 
@@ -57,7 +57,7 @@ def join(
             "exactly once"
         )
     copies = {key: _to_torch(array) for key, array in arrays.items()}
-    options = options or IslandOptions()
+    options = options or SiteOptions()
     learner = join_tensors(None, invite=invite, name=name, params=copies, options=options)
     jax_learner = JaxLearner(learner, copies, to_run)
     return jax_learner, jax_learner.with_copies(params, tuple(copies))

@@ -30,7 +30,7 @@ from atoll.integrations.trainers import (
     step_of_run,
     with_default_checkpoint,
 )
-from atoll.learner import IslandOptions, Learner, join, lr_by_progress
+from atoll.learner import Learner, SiteOptions, join, lr_by_progress
 from atoll.learner.attach import num_tokens
 from atoll.protocol.invite import Invite
 
@@ -50,10 +50,10 @@ class AtollCallback(Callback):
     learner: Learner
 
     def __init__(
-        self, invite: str | Path | Invite = "", name: str = "", options: IslandOptions | None = None
+        self, invite: str | Path | Invite = "", name: str = "", options: SiteOptions | None = None
     ):
         self._join = partial(join, invite=check_invite(invite), name=name)
-        self._options = options or IslandOptions()
+        self._options = options or SiteOptions()
         self._pause = ExitStack()
         self._changes = ExitStack()
         """Undoes what was changed in the script's own objects."""

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from atoll.learner.join import IslandOptions
+from atoll.learner.join import SiteOptions
 from atoll.learner.learner import Learner
 from atoll.protocol import site
 from atoll.protocol.invite import Invite, read_invite
@@ -35,7 +35,7 @@ def check_invite(invite: str | Path | Invite) -> str | Path | Invite:
     return invite
 
 
-def with_default_checkpoint(folder: str, options: IslandOptions) -> IslandOptions:
+def with_default_checkpoint(folder: str, options: SiteOptions) -> SiteOptions:
     """By default, keep the model's copy in the library's own checkpoint folder.
 
     The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push it to the hub.

@@ -37,7 +37,7 @@ from atoll.integrations.trainers import (
     step_of_run,
     with_default_checkpoint,
 )
-from atoll.learner import IslandOptions, JoinError, Learner, join, lr_by_progress
+from atoll.learner import JoinError, Learner, SiteOptions, join, lr_by_progress
 from atoll.learner.attach import Forwards
 from atoll.protocol.invite import Invite
 
@@ -57,10 +57,10 @@ class AtollCallback(TrainerCallback):
     learner: Learner
 
     def __init__(
-        self, invite: str | Path | Invite = "", name: str = "", options: IslandOptions | None = None
+        self, invite: str | Path | Invite = "", name: str = "", options: SiteOptions | None = None
     ):
         self._join = partial(join, invite=check_invite(invite), name=name)
-        self._options = options or IslandOptions()
+        self._options = options or SiteOptions()
         self._merged = ExitStack()
         """Holds the merged model in place, from the end of a step to the start of the next."""
         self._trainer: Any = None

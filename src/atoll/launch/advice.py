@@ -10,7 +10,7 @@ import re
 
 REPEAT = "repeat this command"
 UNDER_UP = {
-    r"atoll retire RUN ([\w-]+)": r"{repeat} without \1",
+    r"atoll remove RUN ([\w-]+)": r"{repeat} without \1",
     r"start a new run with `atoll init FOLDER`": "start a new run with --new",
     r"--steps on the command line that creates it, or budget_steps in its run file": "add --steps",
     r"restart the (learners|syncer)": "{repeat}",

@@ -33,7 +33,7 @@ from atoll.protocol.passes import Role
 from atoll.runs.run_folder import delete_stored_run, refuse_taken
 from atoll.runs.sites import HERE, SYNCER
 from atoll.runs.watcher import (
-    Look,
+    Poll,
     RefusedHereError,
     UnreachableError,
     Watcher,
@@ -47,36 +47,37 @@ END_S = 600.0
 """How long the last round may go without a merge, and how long the trainers may take to save.
 After that, the sites are stopped anyway."""
 FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
-NO_SYNCER = Look({}, "it isn't running")
+NO_SYNCER = Poll({}, "it isn't running")
 
 
-def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Look:
+def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Poll:
     """End a run whose parts no engine can stop. Raises UnreachableError unless it ends."""
-    if watcher.look().status.get("phase") != ENDED:
+    if watcher.poll().status.get("phase") != ENDED:
         ask_to_stop(watcher.invite)
         say("ending the run")
-    look = _await_end(watcher, lambda _: False)
-    if look.status.get("phase") != ENDED:
-        why = look.why or "its last round is stuck"
+    poll = _await_end(watcher, lambda _: False)
+    if poll.status.get("phase") != ENDED:
+        why = poll.why or "its last round is stuck"
         raise UnreachableError(f"the run hasn't ended yet ({why}): see the syncer's log")
-    return look
+    return poll
 
 
-def _await_end(watcher: Watcher, is_pointless: Callable[[Look], bool]) -> Look:
+def _await_end(watcher: Watcher, is_pointless: Callable[[Poll], bool]) -> Poll:
     """Ask the syncer to end the run, until it has, or no longer gets on with it."""
     until_s, merged = time.monotonic() + END_S, 0
-    while (look := watcher.look()).status.get("phase") != ENDED:
-        if is_pointless(look) or look.silent_s > ANSWER_S:
+    while True:
+        poll = watcher.poll()
+        if poll.status.get("phase") == ENDED or is_pointless(poll) or poll.silent_s > ANSWER_S:
             break
-        if look.answers and look.status["phase"] != FINISHING:
+        if poll.answers and poll.status["phase"] != FINISHING:
             with suppress(UnreachableError):
                 ask_to_stop(watcher.invite)
-        if look.status.get("phase") == FINISHING and look.status["merged"] > merged:
-            until_s, merged = time.monotonic() + END_S, look.status["merged"]
+        if poll.status.get("phase") == FINISHING and poll.status["merged"] > merged:
+            until_s, merged = time.monotonic() + END_S, poll.status["merged"]
         if time.monotonic() > until_s:
             break
         time.sleep(2 * POLL_S)
-    return look
+    return poll
 
 
 @dataclass(frozen=True)
@@ -135,7 +136,7 @@ class Teardown:
         if not self.problems:
             self._delete(invite)
 
-    def stop(self) -> Look:
+    def stop(self) -> Poll:
         """Only end the run and stop its parts. Returns the syncer's last status."""
         invite = self.run.invite()
         try:
@@ -157,23 +158,23 @@ class Teardown:
 
     # ------------------------------------------------------------ end
 
-    def _end_in_order(self, invite: Invite) -> Look:
+    def _end_in_order(self, invite: Invite) -> Poll:
         """Have the syncer merge the sites' remaining work. Returns its last status, if it runs."""
-        run, look = self.run, NO_SYNCER
+        run, poll = self.run, NO_SYNCER
         syncer = run.found.get(run.syncer_on, {}).get(SYNCER)
         if syncer is None or syncer.phase != "running":
-            return look
+            return poll
         self.say("ending the run")
         with suppress(EngineError, RefusedHereError):
             with run.reaching(invite) as watcher:
-                look = _await_end(watcher, self._is_pointless_to_wait)
-            if look.status.get("phase") == ENDED:
+                poll = _await_end(watcher, self._is_pointless_to_wait)
+            if poll.status.get("phase") == ENDED:
                 self._await_trainers()
-        return look
+        return poll
 
-    def _is_pointless_to_wait(self, look: Look) -> bool:
-        has_no_model = look.status.get("phase") in ("starting", INITIAL)
-        return has_no_model or (look.silent_s > 5 and not self._is_syncer_active())
+    def _is_pointless_to_wait(self, poll: Poll) -> bool:
+        has_no_model = poll.status.get("phase") in ("starting", INITIAL)
+        return has_no_model or (poll.silent_s > 5 and not self._is_syncer_active())
 
     def _is_syncer_active(self) -> bool:
         return self.run.state_now(SYNCER, self.run.syncer_on).is_active
@@ -184,7 +185,8 @@ class Teardown:
         The syncer stays until the sites that had joined are done. So once it has exited, a site
         that still runs is only starting, and isn't worth waiting for.
         """
-        run, until_s, has_said = self.run, time.monotonic() + END_S, False
+        run, until_s = self.run, time.monotonic() + END_S
+        has_said = False
         sites = {name: on for name, (on, _) in run.parts().items() if name != SYNCER}
         while time.monotonic() < until_s:
             time.sleep(max(4 * POLL_S, run.places[run.syncer_on].poll_s))
@@ -258,8 +260,9 @@ class Teardown:
 
     def _save_run_file(self, output: OutputFolder) -> None:
         """It is deleted with the run's folder, and the user may have edited it."""
-        if self.run.folder.invite.exists() and (path := self.run.folder.run_file).exists():
-            output.save(path.name, path.read_text(encoding="utf-8"))
+        folder = self.run.folder
+        if folder.invite.exists() and folder.run_file.exists():
+            output.save(folder.run_file.name, folder.run_file.read_text(encoding="utf-8"))
 
     def _fetch_model(self, output: OutputFolder, wanted: WantedExport) -> None:
         from atoll.launch.model_search import found_model  # deferred: torch takes seconds

@@ -44,7 +44,7 @@ class FoundRun:
 
     def find(self, known: Iterable[str]) -> None:
         """Look at these places, and at every other that the run may use."""
-        self._look([*known, *(on for _, on in self._recorded)])
+        self._ask_places([*known, *(on for _, on in self._recorded)])
         for on in [on for on, parts in self.found.items() if SYNCER in parts]:
             with self.noting(on):
                 self.syncer = self.syncer or self.places[on].read_syncer()
@@ -56,22 +56,21 @@ class FoundRun:
                     f"{self.folder.root}. To end it anyway, use --dir with a folder that is empty"
                 )
             self.syncer_on = self.syncer.table.on
-            self._look([self.syncer_on, *self.syncer.places])
+            self._ask_places([self.syncer_on, *self.syncer.places])
         if not (any(self.found.values()) or self.left or self.folder.invite.exists()):
             others = [folder.root.name for folder in folders_here()]
-            raise SettingsError(
-                f"there is no run {self.name!r} in {self.folder.root}"
-                + "".join(f" or on {on}" for on in self.found)
-                + ": pass its file, its --dir, or the place of its syncer with --site"
-                + (f". The runs here are: {', '.join(others)}" if others else "")
-            )
+            where = " or on ".join([str(self.folder.root), *self.found])
+            fix = "pass its file, its --dir, or the place of its syncer with --site"
+            if others:
+                fix += f". The runs here are: {', '.join(others)}"
+            raise SettingsError(f"there is no run {self.name!r} in {where}: {fix}")
 
-    def _look(self, places: Iterable[str]) -> None:
-        def look(on: str) -> None:
+    def _ask_places(self, places: Iterable[str]) -> None:
+        def ask(on: str) -> None:
             with self.noting(on):
-                self.found[on] = self.places[on].look()
+                self.found[on] = self.places[on].states()
 
-        at_once(look, [on for on in dict.fromkeys(places) if on not in (*self.found, *self.left)])
+        at_once(ask, [on for on in dict.fromkeys(places) if on not in (*self.found, *self.left)])
 
     @contextmanager
     def noting(self, on: str) -> Iterator[None]:
@@ -97,7 +96,7 @@ class FoundRun:
 
     def state_now(self, name: str, on: str) -> PartState:
         """Look at a part again. Raises EngineError."""
-        return self.places[on].look().get(name, PartState("stopped"))
+        return self.places[on].states().get(name, PartState("stopped"))
 
     @property
     def is_by_hand(self) -> bool:

@@ -166,19 +166,22 @@ class ModelSearch:
             engine.start(syncer)
         watcher = self.stack.enter_context(self.run.reaching(invite))
         limit_s = START_S if self.may_restart else ANSWER_S
-        while not (look := watcher.look()).answers:
-            if not self.run.state_now(SYNCER, engine.on).is_active or look.silent_s > limit_s:
+        while True:
+            poll = watcher.poll()
+            if poll.answers:
+                break
+            if not self.run.state_now(SYNCER, engine.on).is_active or poll.silent_s > limit_s:
                 said = engine.logs(SYNCER, NUM_LINES)
                 raise EngineError(f"it doesn't serve the model: {last_line(said)}", said)
             time.sleep(max(POLL_S, engine.poll_s / 3))
-        if look.status["phase"] == ENDED and not self.may_restart:
+        if poll.status["phase"] == ENDED and not self.may_restart:
             time.sleep(LINGER_S)
-            if not watcher.look().answers:
+            if not watcher.poll().answers:
                 raise EngineError("it has exited, because the run is over")
         self.has_read_log = True
         with suppress(UnreachableError):
             self.past = history_of(watcher)
-        if look.status["phase"] not in ("starting", INITIAL):
+        if poll.status["phase"] not in ("starting", INITIAL):
             self.parameters = from_syncer(watcher.invite, self.fp32)
 
     def _download_log(self, node: PartFiles, invite: Invite) -> Blobs:

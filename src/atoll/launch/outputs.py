@@ -102,8 +102,10 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
     """Remove a stopped part, except for the command's files that weren't fetched. Returns a
     sentence for each folder that has such files. Raises EngineError.
     """
+    if nodes is None:
+        nodes = nodes_of(engine, name)
     sentences = []
-    for node in nodes_of(engine, name) if nodes is None else nodes:
+    for node in nodes:
         left = {file: path for file, path in node.written.items() if file not in node.fetched}
         if left:
             folder = node.files.move_away(left, f"{engine.run}-{node.label}")

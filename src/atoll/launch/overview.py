@@ -19,7 +19,7 @@ from atoll.observe.status import Status, load_status
 from atoll.protocol.invite import Invite
 from atoll.runs.run_folder import RunFolder, invite_at
 from atoll.runs.sites import HERE, SYNCER
-from atoll.runs.watcher import Look, RefusedHereError
+from atoll.runs.watcher import Poll, RefusedHereError
 from atoll.store.interface import Blobs
 from atoll.store.log.documents import HISTORY, STATUS
 from atoll.store.places import store_at
@@ -44,13 +44,13 @@ def overview_of(folder: RunFolder) -> Overview:
     """Ask the run's places and its syncer."""
     invite = invite_at(folder.root)
     with found_run(invite.run, folder, [], "") as run:
-        look = _look(run, invite)
-        status = look.status if look.answers else _saved_status(run, invite)
+        poll = _poll(run, invite)
+        status = poll.status if poll.answers else _saved_status(run, invite)
         running = [name for name, (_, state) in run.parts().items() if state.is_active]
-    if run.is_by_hand and look.answers:
+    if run.is_by_hand and poll.answers:
         learners = status.get("learners", {})
         running = [SYNCER, *(name for name in learners if learners[name]["connected"])]
-    if look.answers:
+    if poll.answers:
         state = status["health"]["state"]
     elif status.get("phase") == ENDED:
         state = "finished"
@@ -59,18 +59,20 @@ def overview_of(folder: RunFolder) -> Overview:
     return Overview(invite.run, folder.root, state, status, running, run.left)
 
 
-def _look(run: FoundRun, invite: Invite) -> Look:
+def _poll(run: FoundRun, invite: Invite) -> Poll:
     parts = run.parts()
     if not (run.is_by_hand or (SYNCER in parts and parts[SYNCER][1].is_active)):
-        return Look({}, "its syncer isn't running")
+        return Poll({}, "its syncer isn't running")
     tunnel_s = 0 if run.syncer_on in ("", HERE) else 2 * CONNECT_S
     try:
         with run.reaching(invite) as watcher:
-            while not (look := watcher.look()).answers and look.silent_s < tunnel_s:
+            poll = watcher.poll()
+            while not poll.answers and poll.silent_s < tunnel_s:
                 time.sleep(POLL_S)
+                poll = watcher.poll()
     except (EngineError, RefusedHereError) as error:
-        return Look({}, str(error))
-    return look
+        return Poll({}, str(error))
+    return poll
 
 
 def _saved_status(run: FoundRun, invite: Invite) -> Status:

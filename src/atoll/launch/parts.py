@@ -60,8 +60,8 @@ class Places:
 def at_once(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Call a function for all items in threads. An error is raised once all calls are over."""
     with thread_pool("engine", NUM_CALLS) as threads:
-        calls = [threads.submit(function, each) for each in items]
-    return [each.result() for each in calls]
+        calls = [threads.submit(function, item) for item in items]
+    return [call.result() for call in calls]
 
 
 @contextmanager
@@ -76,12 +76,13 @@ def about(names: str, on: str) -> Iterator[None]:
 def syncer_table(file: SitesFile, places: Places, earlier_on: str) -> SiteTable:
     """The syncer's table, with its place. By default it stays where it was, or goes with a site."""
     # Every engine can reach an SSH machine. This machine comes last, as it may be switched off.
-    hosts = [each for each in file.sites if file.launch.at or not each.spot] or list(file.sites)
-    hosts.sort(key=lambda each: (each.spot, each.on == HERE, not each.on.startswith("ssh:")))
+    hosts = [site for site in file.sites if file.launch.at or not site.spot] or list(file.sites)
+    hosts.sort(key=lambda site: (site.spot, site.on == HERE, not site.on.startswith("ssh:")))
     table = file.syncer
     on = table.on or earlier_on or places[hosts[0].on].syncer_on
     table = replace(table, on=on)
-    if host := next((each for each in hosts if places[each.on].syncer_on == on), None):
+    host = next((site for site in hosts if places[site.on].syncer_on == on), None)
+    if host:
         # It needs Atoll installed in the same way as that site.
         setup = host.setup if table.setup == file.launch.setup else table.setup
         image = host.image if table.image == file.launch.image else table.image
@@ -111,11 +112,11 @@ def _without_resources(options: dict[str, object]) -> dict[str, object]:
 
 def prices_of(file: SitesFile, places: Places) -> dict[str, object]:
     """The settings with which the syncer counts what the machines cost."""
-    always = [each.price_per_hour for each in file.sites if places[each.on].is_always_paid]
+    always = [site.price_per_hour for site in file.sites if places[site.on].is_always_paid]
     others = {
-        each.name: each.price_per_hour
-        for each in file.sites
-        if each.price_per_hour and not places[each.on].is_always_paid
+        site.name: site.price_per_hour
+        for site in file.sites
+        if site.price_per_hour and not places[site.on].is_always_paid
     }
     return {"price_per_hour": file.syncer.price_per_hour + sum(always), "site_prices": others}
 
@@ -139,10 +140,11 @@ def bare_parts(
             share_left = 1 - run.run.share_skipped
             env[NUM_LOOPS] = str(run.protocol.M / share_left)
         atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
+        num_named = len(table.on.split(",")) if table.on.startswith("ssh:") else 1
         table = replace(
             table,
             command=shlex.join([*atoll, "syncer"]) if table is syncer else table.command,
-            nodes=max(table.nodes, table.on.count(",") + 1 if table.on.startswith("ssh:") else 1),
+            nodes=max(table.nodes, num_named),
             image=table.image if "image" in engine.keys else "",
             folder=str(engine.folder.root.absolute()) if is_here else table.folder,
             env=env,
@@ -172,8 +174,11 @@ def secrets_of(file: SitesFile) -> dict[str, str]:
 
 def ways_of(parts: list[Part], places: Places) -> dict[str, Address | SshTunnel]:
     """How each site reaches the syncer, which is the first part. Empty if the run has a store."""
-    syncer, ways = parts[0], dict[str, Address | SshTunnel]()
-    for part in () if syncer.has_store else parts[1:]:
+    syncer, *sites = parts
+    if syncer.has_store:
+        return {}
+    ways: dict[str, Address | SshTunnel] = {}
+    for part in sites:
         if syncer.table.address and part.table.on != syncer.table.on:
             ways[part.name] = parse_address(syncer.table.address)
             continue
@@ -192,14 +197,15 @@ def with_keys(
         if not folder.tunnel_key.exists():
             write_private(folder.tunnel_key, new_key().encode())
         key = folder.tunnel_key.read_text()
-    is_open = syncer.table.address or not syncer.table.on.startswith((HERE, "ssh:"))
-    is_open = is_open or any(
+    is_in_cluster = not syncer.table.on.startswith((HERE, "ssh:"))
+    has_callers = any(
         isinstance(way, Address) and not is_loopback(way.host) for way in ways.values()
     )
+    is_open = bool(syncer.table.address) or is_in_cluster or has_callers
     host = "0.0.0.0" if is_open and not syncer.has_store else LOOPBACK
     paths = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
     files = {
-        str(each.relative_to(folder.root)): each.read_text() for each in paths if each.exists()
+        str(path.relative_to(folder.root)): path.read_text() for path in paths if path.exists()
     }
     settings = dump(to_plain(read_run_file(folder.resolved).with_table("service", host=host)))
     lent = public_key(key) if key and not syncer.table.address else ""
@@ -210,7 +216,7 @@ def with_keys(
             own = replace(own, addresses=(way,))
         tunnel = msgspec.structs.replace(way, key=key) if isinstance(way, SshTunnel) else None
         found.append(_with(part, invite=text_of(own).decode(), tunnel=tunnel))
-    return [_with(each, run_id=invite.run_id) for each in found]
+    return [_with(part, run_id=invite.run_id) for part in found]
 
 
 def _own_invite(folder: RunFolder, name: str) -> Invite:

@@ -143,7 +143,7 @@ class Launch:
         self._prepared: list[Part] = []
         self._started: list[Part] = []
         self._news = SiteNews(self.say, self._log_of)
-        self._looked_s: dict[str, float] = {}
+        self._polled_s: dict[str, float] = {}
         self._failing_since_s: dict[str, float] = {}
         self._silent: set[str] = set()
         """The places that don't answer. Their parts keep the states that were last seen."""
@@ -164,8 +164,8 @@ class Launch:
         """What would be started. This contacts nothing."""
         _, parts = self._plan()
         return "\n".join(
-            f"# ======== {each.name} on {each.table.on}\n{self.places[each.table.on].render(each)}"
-            for each in parts
+            f"# ======== {part.name} on {part.table.on}\n{self.places[part.table.on].render(part)}"
+            for part in parts
         )
 
     def run(self) -> Generator[Progress, None, None]:
@@ -193,7 +193,7 @@ class Launch:
     @property
     def has_remote_parts(self) -> bool:
         """Whether anything runs on another machine."""
-        return any(each.table.on != HERE for each in self.parts.values())
+        return any(part.table.on != HERE for part in self.parts.values())
 
     # ------------------------------------------------------------ starting
 
@@ -202,15 +202,8 @@ class Launch:
         file, folder = self.file, self.folder
         if self._is_new:
             refuse_taken(folder.root, "--dir")
-        elif (found := invite_at(folder.invite)).run != file.name:
-            raise SettingsError(f"{folder.root} belongs to run {found.run!r}: use another --dir")
-        elif found.store != self._store:
-            raise SettingsError(
-                f"the run's log is in {found.store or 'the folder of its syncer'}, and can't move: "
-                "restore [launch] at"
-            )
-        elif not folder.places.exists():
-            self._check_prepared_by_hand(found)
+        else:
+            self._check_folder()
         kept = read_run_file(folder.resolved) if folder.resolved.exists() else None
         earlier_on = dict(self._recorded).get(SYNCER, "")
         if kept and not (earlier_on or self._store) and has_begun(folder.blobs()):
@@ -225,8 +218,10 @@ class Launch:
         if run.service.ray and not self._store:
             raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
         if self._store and not is_bucket(self._store):
-            for each in (each for each in (syncer, *file.sites) if each.on.startswith("sky:")):
-                raise SettingsError(f"{each.name} ({each.on}) can't see a folder: {USE_BUCKET}")
+            for table in (syncer, *file.sites):
+                if table.on.startswith("sky:"):
+                    who = f"{table.name} ({table.on})"
+                    raise SettingsError(f"{who} can't see a folder: {USE_BUCKET}")
         return run, making.bare_parts(file, syncer, run, self.places)
 
     def _as_continuation(self, run: SyncerSettings, kept: SyncerSettings | None) -> SyncerSettings:
@@ -235,7 +230,8 @@ class Launch:
         if self.earlier_model is not None:
             note = note_in(self.earlier_model)
             # By its weights, the model would now count as pretrained, and learn more slowly.
-            done, start = note.share_done, "new" if note.merges_as_new else "auto"
+            start = "new" if note.merges_as_new else "auto"
+            done = note.share_done
         elif kept is not None and kept.run.done_before:
             done, start = kept.run.done_before, kept.run.start
         else:
@@ -243,6 +239,17 @@ class Launch:
         if run.run.start != "auto":
             start = run.run.start
         return run.with_table("run", done_before=done, start=start)
+
+    def _check_folder(self) -> None:
+        """Raise SettingsError unless this file can continue the run that is in the folder."""
+        root, invite = self.folder.root, invite_at(self.folder.invite)
+        if invite.run != self.file.name:
+            raise SettingsError(f"{root} belongs to run {invite.run!r}: use another --dir")
+        if invite.store != self._store:
+            place = invite.store or "the folder of its syncer"
+            raise SettingsError(f"the run's log is in {place}, and can't move: restore [launch] at")
+        if not self.folder.places.exists():
+            self._check_prepared_by_hand(invite)
 
     def _check_prepared_by_hand(self, invite: Invite) -> None:
         """A run of `atoll init` can be started from its own run file, unless it is running."""
@@ -274,29 +281,23 @@ class Launch:
             of_sites = {} if part.is_syncer else {"experiment": digest, "continues": self.continues}
             self.parts[part.name] = msgspec.structs.replace(part, secrets=secrets, **of_sites)
         yield self._doing("checking the sites")
-        at_once(self._check, dict.fromkeys(each.table.on for each in parts))
+        at_once(self._check, dict.fromkeys(part.table.on for part in parts))
         ways = making.ways_of(parts, self.places)
         work = self._pack_work() if self.has_remote_parts else None
         self._write_folder(run)
         parts = making.with_keys(list(self.parts.values()), ways, self.folder)
-        self.parts = {each.name: self.adapt(each) for each in parts}
+        self.parts = {part.name: self.adapt(part) for part in parts}
         yield from self._remove_old_sites()
         self._tie()
 
-        due = [each for each in self.parts.values() if not self._is_current(each)]
+        due = [part for part in self.parts.values() if not self._is_current(part)]
         syncer = self.parts[SYNCER]
         if syncer not in due and self.states[SYNCER].phase == "over":
             return
         if due:
             yield self._doing(f"copying and setting up: {_names(due)}")
             self._prepared = due
-            groups: dict[str, list[Part]] = {}
-            for each in due:
-                groups.setdefault(each.table.on, []).append(each)
-            # In turn at each place, and the syncer first: two setups may install into one folder.
-            if syncer in due:
-                self._prepare([groups[syncer.table.on].pop(0)], work)
-            at_once(lambda group: self._prepare(group, work), groups.values())
+            self._prepare_all(due, work)
         if syncer not in due and {*syncer.places} != {on for _, on in self._recorded}:
             self._prepare([syncer], None)
 
@@ -311,7 +312,7 @@ class Launch:
             return
         yield from self._send_earlier_model()
         self._forget_old_sites()
-        sites = [each for each in due if each is not syncer]
+        sites = [part for part in due if part is not syncer]
         at_once(self._probe, sites)
         at_once(self._restart, sites)
         if not due:
@@ -345,12 +346,12 @@ class Launch:
 
     def _check(self, on: str) -> None:
         """Check a place, and look at what runs there."""
-        parts = [each for each in self.parts.values() if each.table.on == on]
+        parts = [part for part in self.parts.values() if part.table.on == on]
         engine = self.places[on]
         with about(_names(parts), on):
-            self.parts.update({each.name: each for each in engine.check(parts)})
-            found = engine.look()
-            run_ids = {each.stamp.partition("-")[0] for each in found.values()}
+            self.parts.update({part.name: part for part in engine.check(parts)})
+            found = engine.states()
+            run_ids = {state.stamp.partition("-")[0] for state in found.values()}
             if run_ids - {"", self.folder.run_id}:
                 raise EngineError(
                     f"a run named {self.file.name!r} is already up there, but its folder isn't "
@@ -360,7 +361,7 @@ class Launch:
             has_log_there = (SYNCER, on) in self._recorded and not self._store
             if has_log_there and has_lost_log(engine, has_syncer_part=SYNCER in found):
                 raise LogLostError(f"the syncer's disk ({on}) no longer has the run's log")
-        self.states.update({each.name: found[each.name] for each in parts if each.name in found})
+        self.states.update({part.name: found[part.name] for part in parts if part.name in found})
 
     def _write_folder(self, run: SyncerSettings) -> None:
         """Create the run's folder on this machine, or bring it up to date."""
@@ -397,9 +398,11 @@ class Launch:
 
     def _remove_old_sites(self) -> Iterator[Progress]:
         """Remove the parts that the file no longer has, and record the places of the others."""
-        wanted = [(each.name, each.table.on) for each in self.parts.values()]
+        wanted = [(part.name, part.table.on) for part in self.parts.values()]
         left = []
-        for name, on in (each for each in self._recorded if each not in wanted):
+        for name, on in self._recorded:
+            if (name, on) in wanted:
+                continue
             yield self._doing(f"removing {name}")
             try:
                 self.places[on].stop(name)
@@ -421,7 +424,8 @@ class Launch:
         """Cancel the invites of removed sites, and tell the run that they won't come back."""
         assert self._watcher is not None
         for path in self.folder.own_invite("*").parents[1].glob("*/run.invite"):
-            if (name := path.parent.name) not in self.parts:
+            name = path.parent.name
+            if name not in self.parts:
                 with suppress(RefusedHereError):  # it may never have joined
                     ask_to_revoke(self._watcher.invite, name, read_invite(path).pass_.issued_ms)
                 with suppress(RefusedHereError):
@@ -435,6 +439,15 @@ class Launch:
         if state.phase == "over":  # a new syncer may have a larger budget for the site
             return part.is_syncer or self._is_current(self.parts[SYNCER])
         return state.is_active
+
+    def _prepare_all(self, parts: list[Part], work: bytes | None) -> None:
+        """In turn at each place, and the syncer first: two setups may install into one folder."""
+        self._prepare([part for part in parts if part.is_syncer], work)
+        by_place: dict[str, list[Part]] = {}
+        for part in parts:
+            if not part.is_syncer:
+                by_place.setdefault(part.table.on, []).append(part)
+        at_once(lambda sites: self._prepare(sites, work), by_place.values())
 
     def _prepare(self, parts: list[Part], work: bytes | None) -> None:
         for part in parts:
@@ -467,10 +480,13 @@ class Launch:
             )
         watcher = Watcher(invite, self.folder.blobs() if engine.on == HERE else None)
         until_s = time.monotonic() + START_S
-        while not (look := watcher.look()).answers:
-            if self._look_at(engine.on):
+        while True:
+            poll = watcher.poll()
+            if poll.answers:
+                break
+            if self._poll_place(engine.on):
                 if self.states[SYNCER].phase == "over":
-                    self.progress.status = look.status
+                    self.progress.status = poll.status
                     return
                 state = self.states[SYNCER]
                 if not state.is_active or (self._is_new and state.node.num_crashes):
@@ -481,15 +497,16 @@ class Launch:
                     until_s = min(until_s, time.monotonic() + ANSWER_S)
                 if time.monotonic() > until_s:
                     raise EngineError(
-                        f"syncer ({engine.on}): it doesn't answer this machine ({look.why}): see "
+                        f"syncer ({engine.on}): it doesn't answer this machine ({poll.why}): see "
                         f"its log above. If it is running, {USE_BUCKET}",
                         self._log_of(SYNCER),
                     )
             yield self.progress
             time.sleep(POLL_S)
-        self._watcher, self.progress.status = watcher, look.status
+        self._watcher, self.progress.status = watcher, poll.status
         self.folder.has_run.touch()
-        if page := page_address(invite):
+        page = page_address(invite)
+        if page:
             self.page = page
             # With TLS the address contains a pass, which mustn't end up in a log.
             run = self.file.name if self.folder.root.parent == RUNS else self.folder.root
@@ -503,7 +520,7 @@ class Launch:
         processes = {name: site["process"] for name, site in known.items()}
         reached_s = dict.fromkeys(new, time.monotonic())
         while new and (self.continues or not self.has_ended):
-            looked = self._poll(1, starting=new)
+            answered = self._poll(1, starting=new)
             if not self.states[SYNCER].is_active and not self.has_ended:
                 raise self._failure(SYNCER)
             for name in list(new):
@@ -514,7 +531,7 @@ class Launch:
                 if has_stepped or state.phase in ("waiting", "over") or self._is_silent(name):
                     new.remove(name)
                     self.progress.last_lines.pop(name, None)
-                elif self.parts[name].table.on in looked:
+                elif self.parts[name].table.on in answered:
                     if state.node.stage != "unreachable":
                         reached_s[name] = time.monotonic()
                     is_cut_off = time.monotonic() > reached_s[name] + CUT_OFF_S
@@ -560,16 +577,16 @@ class Launch:
                 return False
             return True
 
-        sites = [each for each in self._started if not each.is_syncer]
+        sites = [part for part in self._started if not part.is_syncer]
         done = at_once(lambda part: attempt(stop, part), sites)
-        look = self._watcher.look() if sites and self._watcher else None
-        has_merged = look is not None and (not look.answers or look.status.get("merged", 0) > 0)
-        done += [attempt(stop, each) for each in self._started if each.is_syncer]
+        poll = self._watcher.poll() if sites and self._watcher else None
+        has_merged = poll is not None and (not poll.answers or poll.status.get("merged", 0) > 0)
+        done += [attempt(stop, part) for part in self._started if part.is_syncer]
         # Otherwise the next `up` would begin with an untrained model.
         has_model = has_merged or self.earlier_model is not None
         if self._is_new and self.folder.invite.exists():
             if not has_model and all(done):
-                done = [attempt(self._remove, each) for each in self._prepared]
+                done = [attempt(self._remove, part) for part in self._prepared]
             if has_model or not all(done):
                 self.say("run", f"is stopped: {self.repeat}, or `atoll down {self.file.name}`")
             else:
@@ -584,7 +601,9 @@ class Launch:
         here = self.places[HERE]
         assert isinstance(here, Here)
         if not self.detaches:
-            here.to_tie = {*self.parts} - ({SYNCER} if self.has_remote_parts else set())
+            here.to_tie = set(self.parts)
+            if self.has_remote_parts:
+                here.to_tie.remove(SYNCER)
         if self.parts[SYNCER].table.on == HERE and self.has_remote_parts:
             self.say("syncer", "runs on this machine: the run only goes on while this stays on")
 
@@ -596,12 +615,12 @@ class Launch:
         while self._watcher is not None:
             before = dict(self.states)
             self._poll(1 if self.has_ended else CALM)
-            self._look_after_syncer(before[SYNCER])
+            self._tend_syncer(before[SYNCER])
             for name in sites:
-                self._look_after(name, before.get(name))
+                self._tend_site(name, before.get(name))
             yield self.progress
             if not any(map(self._is_awaited, sites)):
-                self._looked_s.clear()
+                self._polled_s.clear()
                 self._poll(1)
                 if not self._is_about_to_end(sites):
                     break
@@ -646,7 +665,7 @@ class Launch:
         if lines:
             self.say(finished[0], "has finished with these lines:", lines)
 
-    def _look_after_syncer(self, before: PartState) -> None:
+    def _tend_syncer(self, before: PartState) -> None:
         state = self.states[SYNCER]
         if state.phase == "failed":
             raise self._failure(SYNCER)
@@ -654,7 +673,7 @@ class Launch:
         if before.is_active and not state.is_active and not self.has_ended:
             self.say(SYNCER, f"has stopped. If it doesn't come back, {self.repeat}")
 
-    def _look_after(self, name: str, before: PartState | None) -> None:
+    def _tend_site(self, name: str, before: PartState | None) -> None:
         """Show what has happened to a site, and stop it if it is no longer needed."""
         state = self.states.setdefault(name, PartState("stopped"))
         if state.is_active:
@@ -691,7 +710,7 @@ class Launch:
         The syncer can't know that we are `starting` a site again, and would report an outage.
         """
         assert self._watcher is not None
-        status, had_ended = self._watcher.look().status, self.has_ended
+        status, had_ended = self._watcher.poll().status, self.has_ended
         missing = set(status.get("missing", ()))
         is_our_doing = bool(missing) and missing.issubset(starting)
         if is_our_doing:
@@ -701,26 +720,26 @@ class Launch:
         self.progress.status = status or self.progress.status
         self._news.show_warnings(SYNCER, status.get("warnings", ()))
         if self.has_ended and not had_ended:
-            self._looked_s.clear()  # sites that are starting get stopped, so see which still are
+            self._polled_s.clear()  # sites that are starting get stopped, so see which still are
         for at, kind, who, what in status.get("events", ()):
             is_about_run = not who
             is_expected = who in starting or (is_about_run and is_our_doing)
             if at > self._last_event_at and kind in SHOWN_EVENTS and not is_expected:
                 self.say(who or "run", what)
             self._last_event_at = max(self._last_event_at, at)
-        places = {each.table.on for each in self.parts.values()}
-        looked = {on for on in sorted(places) if self._look_at(on, calm)}
-        sites = (each for name, each in self.states.items() if name != SYNCER)
-        self.progress.running = sum(each.phase == "running" for each in sites)
-        return looked
+        places = {part.table.on for part in self.parts.values()}
+        answered = {on for on in sorted(places) if self._poll_place(on, calm)}
+        sites = (state for name, state in self.states.items() if name != SYNCER)
+        self.progress.running = sum(site.phase == "running" for site in sites)
+        return answered
 
-    def _look_at(self, on: str, calm: int = 1) -> bool:
+    def _poll_place(self, on: str, calm: int = 1) -> bool:
         """Update the states of the parts at a place, if that is due. Returns whether it worked."""
         engine = self.places[on]
-        if time.monotonic() < self._looked_s.get(on, -math.inf) + calm * engine.poll_s:
+        if time.monotonic() < self._polled_s.get(on, -math.inf) + calm * engine.poll_s:
             return False
         try:
-            found = engine.look()
+            found = engine.states()
         except EngineError as error:  # this machine may be offline for a while
             since_s = self._failing_since_s.setdefault(on, time.monotonic())
             if on not in self._silent and time.monotonic() > since_s + SILENT_S:
@@ -728,12 +747,15 @@ class Launch:
                 self.say(on, f"doesn't answer, so its sites may be gone: {error}")
             return False
         finally:
-            self._looked_s[on] = time.monotonic()
+            self._polled_s[on] = time.monotonic()
         self._failing_since_s.pop(on, None)
         self._silent.discard(on)
-        for name in (name for name, each in self.parts.items() if each.table.on == on):
+        for name, part in self.parts.items():
+            if part.table.on != on:
+                continue
             state = found.get(name, PartState("stopped"))
-            if state.phase == "waiting" != self.states.get(name, PartState("stopped")).phase:
+            before = self.states.get(name, PartState("stopped"))
+            if state.phase == "waiting" and before.phase != "waiting":
                 self.say(name, f"is waiting {state.why}")
             self.states[name] = state
             self._news.show_warnings(name, state.node.warnings)
@@ -741,4 +763,4 @@ class Launch:
 
 
 def _names(parts: list[Part]) -> str:
-    return ", ".join(each.name for each in parts)
+    return ", ".join(part.name for part in parts)

@@ -98,13 +98,16 @@ def _ignored_in(root: Path) -> set[Path]:
 def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> Iterator[Path]:
     """What the `.gitignore` files list. `outer` has those of the folders around this one."""
     specs = dict(outer)
-    if (file := folder / ".gitignore").is_file():
+    file = folder / ".gitignore"
+    if file.is_file():
         specs[folder] = GitIgnoreSpec.from_lines(os.fsdecode(file.read_bytes()).splitlines())
     for path in folder.iterdir():
-        is_folder, is_listed = path.is_dir() and not path.is_symlink(), False
+        is_folder = path.is_dir() and not path.is_symlink()
+        is_listed = False
         for base, spec in specs.items():  # the innermost file has the last word
             name = path.relative_to(base).as_posix() + ("/" if is_folder else "")
-            if (answer := spec.check_file(name).include) is not None:
+            answer = spec.check_file(name).include
+            if answer is not None:
                 is_listed = answer
         if is_listed:
             yield path

@@ -6,7 +6,7 @@ wait, up to a deadline.
 """
 
 from atoll.learner.attach import attach
-from atoll.learner.data.shards import Shard
+from atoll.learner.data.streams import DataStream
 from atoll.learner.errors import (
     DataError,
     DriverDiedError,
@@ -14,20 +14,20 @@ from atoll.learner.errors import (
     LearnerOverError,
     TrainingOver,
 )
-from atoll.learner.join import IslandOptions, join
+from atoll.learner.join import SiteOptions, join
 from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import lr_by_progress, lr_lambda
 from atoll.learner.optimizer_start import Restored
 
 __all__ = [
     "DataError",
+    "DataStream",
     "DriverDiedError",
-    "IslandOptions",
     "JoinError",
     "Learner",
     "LearnerOverError",
     "Restored",
-    "Shard",
+    "SiteOptions",
     "TrainingOver",
     "attach",
     "join",

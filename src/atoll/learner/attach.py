@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.errors import LearnerOverError, TrainingOver, short_traceback
-from atoll.learner.join import IslandOptions, join
+from atoll.learner.join import SiteOptions, join
 from atoll.learner.learner import Learner
 from atoll.protocol.invite import Invite
 
@@ -41,7 +41,7 @@ def attach(
     invite: str | Path | Invite = "",
     name: str = "",
     tokenizer: Any = None,
-    options: IslandOptions | None = None,
+    options: SiteOptions | None = None,
 ) -> Learner:
     """Turn the training loop that follows into a learner. The loop itself is unchanged.
 
@@ -57,7 +57,7 @@ def attach(
 
     If the model doesn't return its loss, report it with `learner.show(loss=loss)`.
     """
-    options = options or IslandOptions()
+    options = options or SiteOptions()
     learner = join(model, optimizer, invite=invite, name=name, tokenizer=tokenizer, options=options)
     forwards = Forwards(learner)
     is_list = isinstance(model, nn.ModuleList | nn.ModuleDict)  # only its modules are called

@@ -84,7 +84,7 @@ one process can't share any of these."""
 
 
 @dataclass(frozen=True, slots=True)
-class IslandOptions:
+class SiteOptions:
     """Options that can differ between sites."""
 
     max_up_mbit_s: float = 0.0
@@ -119,7 +119,7 @@ def join(
     name: str = "",
     params: Mapping[str, Tensor] | None = None,
     tokenizer: Any = None,
-    options: IslandOptions = IslandOptions(),
+    options: SiteOptions = SiteOptions(),
     plan: SitePlan | None = None,
 ) -> Learner:
     """Join a run. When this returns, the model has the run's current parameters.
@@ -255,9 +255,10 @@ def _has_merged(ranks: Ranks | Alone, driver: LearnerDriver | None) -> bool:
     return bool(ranks.exchange(any(held.version > 0 for held in newest))[0])
 
 
-def _with_environment(options: IslandOptions) -> IslandOptions:
+def _with_environment(options: SiteOptions) -> SiteOptions:
     """Add what the environment asks for: keeping a copy of the model, and leaving in order."""
-    if options.checkpoint is None and (path := os.environ.get(site.CHECKPOINT)):
+    path = os.environ.get(site.CHECKPOINT)
+    if options.checkpoint is None and path:
         options = replace(options, checkpoint=Path(path))
     if site.is_supervised() and threading.current_thread() is threading.main_thread():
         leave_on = tuple({*options.leave_on, signal.SIGTERM})
@@ -265,7 +266,7 @@ def _with_environment(options: IslandOptions) -> IslandOptions:
     return options
 
 
-def endpoint_to(invite: str | Path | Invite, options: IslandOptions, name: str = "") -> Endpoint:
+def endpoint_to(invite: str | Path | Invite, options: SiteOptions, name: str = "") -> Endpoint:
     """The route to the syncer, for the learner called `name`. Raises JoinError."""
     try:
         found = invite if isinstance(invite, Invite) else find_invite(invite, options.join_s)
@@ -538,7 +539,7 @@ def _make_processes(
     local: _LocalModel,
     run: _Run,
     name: str,
-    options: IslandOptions,
+    options: SiteOptions,
     plan: SitePlan | None,
 ) -> OneProcess | Together:
     """Create the object that does the driver's jobs in this process."""

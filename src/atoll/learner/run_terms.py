@@ -1,7 +1,8 @@
 """Before joining: gets the run's settings from the syncer, and sends or compares the layout.
 
 These requests block the thread that called `join`, until its deadline. Temporary errors are retried
-with backoff; all others are raised immediately. Unknown settings are refused.
+with backoff; all others are raised immediately. Unknown settings are ignored, unless the syncer
+says that they are required.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ import json
 import logging
 import random
 import time
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Annotated, Any
 
 import msgspec
 
+from atoll import __version__
 from atoll.core.backoff import next_pause_s
-from atoll.core.settings import ProtocolSettings, SettingsError, StartSetting, from_mapping
+from atoll.core.settings import ProtocolSettings, SettingsError, StartSetting
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Request
 from atoll.links.choice import transport_for
@@ -184,18 +186,43 @@ class RunTerms:
         return self if self.layout else replace(self, protocol=self.protocol.for_model(numel))
 
 
-msgspec.json.Decoder(RunTerms)  # msgspec may crash if two threads race to first use a class
+@dataclass(frozen=True, slots=True)
+class _Required:
+    """The settings that a learner mustn't ignore, each with the version that introduced it."""
+
+    required: dict[str, str] = field(default_factory=dict)
+
+
+for _kind in (RunTerms, _Required):  # msgspec may crash if two threads race to first use a class
+    msgspec.json.Decoder(_kind)
 
 
 def terms_from(plain: Any) -> RunTerms:
-    """Read the syncer's settings. Raises LinkError if one of them is unknown."""
+    """Read the syncer's settings. Raises LinkError if this version can't follow them."""
     try:
-        terms = msgspec.convert(plain, RunTerms)
-        from_mapping(plain["protocol"])  # refuses unknown settings
+        # First, because a newer syncer may also use values that this version would refuse.
+        required = msgspec.convert(plain, _Required).required
+        for setting, version in required.items():
+            if not _is_known(setting):
+                raise LinkError(
+                    f"this run uses the setting {setting}, which needs Atoll {version} or newer: "
+                    f"upgrade this site, which has {__version__}",
+                    retryable=False,
+                )
+        return msgspec.convert(plain, RunTerms)
     except (msgspec.ValidationError, SettingsError) as error:
         raise LinkError(
             f"can't use the syncer's settings ({error}): install the same version of Atoll on both "
             "sides",
             retryable=False,
         ) from error
-    return terms
+
+
+def _is_known(setting: str) -> bool:
+    """Whether `RunTerms` has a setting, such as `seed` or `protocol.H`."""
+    table: object = asdict(RunTerms(ProtocolSettings()))
+    for key in setting.split("."):
+        if not isinstance(table, dict) or key not in table:
+            return False
+        table = table[key]
+    return True

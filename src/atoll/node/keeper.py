@@ -31,7 +31,7 @@ from atoll.protocol.invite import invite_in, text_of
 from atoll.protocol.private import replace_private
 from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.runs.sites import HERE
-from atoll.runs.watcher import Look, RefusedHereError, Watcher
+from atoll.runs.watcher import Poll, RefusedHereError, Watcher
 from atoll.store.log import OtherRun
 from atoll.threads import exit_on_crash, new_thread
 
@@ -59,13 +59,13 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
 
         watcher, report = Watcher(invite), StateFile(home)
         while True:
-            look = watcher.look()
-            if look.answers or look.status.get("phase") == ENDED:
+            poll = watcher.poll()
+            if poll.answers or poll.status.get("phase") == ENDED:
                 break
             tunnel_why = forward.why_not if forward else ""
-            if look.silent_s > (PROBE_S if tunnel_why else probe_s):
-                why = f"can't reach the syncer ({tunnel_why or look.why}): {_fix(part)}"
-                if only_probe or _is_alone(part, look):
+            if poll.silent_s > (PROBE_S if tunnel_why else probe_s):
+                why = f"can't reach the syncer ({tunnel_why or poll.why}): {_fix(part)}"
+                if only_probe or _is_alone(part, poll):
                     return ExitReason(site.MISTAKE, why)
                 if report.state.stage != "unreachable":
                     log.warning("%s", why)
@@ -73,10 +73,10 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
             time.sleep(0.5)
         if only_probe:
             return ExitReason(0, "the syncer answers")
-        if look.status["phase"] == ENDED and not (part.continues and look.answers):
+        if poll.status["phase"] == ENDED and not (part.continues and poll.answers):
             return ExitReason(0, "the run is over")
         log.info("the syncer answers")
-        if part.continues and look.status["phase"] in (FINISHING, ENDED):
+        if part.continues and poll.status["phase"] in (FINISHING, ENDED):
             os.environ[site.MUST_TRAIN] = "1"
 
         file = own / "run.invite"
@@ -101,8 +101,8 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         return stopped_by_us[0] if stopped_by_us else reason
 
 
-def _is_alone(part: Part, look: Look) -> bool:
-    return 0 < part.max_alone_s < look.silent_s
+def _is_alone(part: Part, poll: Poll) -> bool:
+    return 0 < part.max_alone_s < poll.silent_s
 
 
 def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> ExitReason | None:
@@ -110,18 +110,18 @@ def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> Ex
     usual_pause_s = min(POLL_S, part.max_alone_s / 4) if part.max_alone_s else POLL_S
     try:
         while True:
-            look = watcher.look()
-            if _is_alone(part, look):
+            poll = watcher.poll()
+            if _is_alone(part, poll):
                 break
             # After `atoll up --continue`, the site's new config may make the run longer.
             may_reopen = part.continues and not report.state.has_stepped
             is_loading = report.state.stage != "running"
-            if look.status.get("phase") == ENDED and is_loading and not may_reopen:
+            if poll.status.get("phase") == ENDED and is_loading and not may_reopen:
                 return ExitReason(0, "the run has ended before this site could join")
             time.sleep(LOADING_POLL_S if is_loading else usual_pause_s)
     except (RefusedHereError, OtherRun) as error:
         return ExitReason(site.MISTAKE, str(error))
-    if look.status.get("phase") == ENDED:
+    if poll.status.get("phase") == ENDED:
         return None  # the command is saving its model
     why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
     return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")

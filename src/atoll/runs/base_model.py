@@ -47,17 +47,18 @@ def frozen_tensors(
             f"load them from the Hub. {FIX}"
         )
     missing: dict[str, list[str]] = {}
-    for name, each in digests.items():
-        missing.setdefault(each, []).append(name)
+    for name, wanted in digests.items():
+        missing.setdefault(wanted, []).append(name)
     # A learner may have rounded the values when it loaded them. Try what matched last first.
     dtypes = [torch.float32, torch.bfloat16, torch.float16]
     for stored in _tensors_in(Path(chosen) if chosen and Path(chosen).exists() else _fetch(base)):
         for dtype in dtypes:
             as_stored = dtype == torch.float32 or not stored.is_floating_point()
             tensor = stored if as_stored else stored.to(dtype)
-            if names := missing.pop(digest("", tensor), ()):
+            names = missing.pop(digest("", tensor), ())
+            if names:
                 yield from ((name, tensor.clone()) for name in names)
-                dtypes.sort(key=lambda each: each != dtype)
+                dtypes.sort(key=lambda other: other != dtype)
                 break
         if not missing:
             return

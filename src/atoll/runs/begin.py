@@ -37,8 +37,10 @@ def begin(
     if not path.exists():
         arguments = ["init", path, "--learners", learners]
         arguments += ["--at", at] if at else ["--address", f"127.0.0.1:{free_port()}"]
-        arguments += ["--steps", steps] if steps else []
-        arguments += ["--tokens", tokens] if tokens else []
+        if steps:
+            arguments += ["--steps", steps]
+        if tokens:
+            arguments += ["--tokens", tokens]
         done = subprocess.run(_command(*arguments), capture_output=True, text=True, check=False)
         if done.returncode:
             raise SettingsError(done.stderr.strip().removeprefix("atoll: "))

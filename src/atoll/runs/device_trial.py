@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 
-from atoll.learner import IslandOptions, Learner, join
+from atoll.learner import Learner, SiteOptions, join
 from atoll.learner.driver import Channel
 from atoll.learner.island.devices import has_streams
 from atoll.learner.island.jobs import CutJob, InstallJob, Job, Jobs
@@ -46,7 +46,7 @@ RESTART_AT = 0.3
 SAMPLE_SHAPE = (6144, 4096)
 """Each process's part of the fragment that is timed. Larger ones take proportionally longer."""
 LIMIT_S = 300.0
-OPTIONS = IslandOptions(join_s=LIMIT_S, max_alone_s=30.0)
+OPTIONS = SiteOptions(join_s=LIMIT_S, max_alone_s=30.0)
 
 
 class TrialError(ValueError):
@@ -116,7 +116,8 @@ def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
         assert said is not None
 
         def hear() -> str:
-            if not (line := said.readline()):
+            line = said.readline()
+            if not line:
                 log.seek(0)
                 raise TrialError(f"the site on the CPU has failed: {log.read()[-600:]}")
             return line.strip()
@@ -179,7 +180,9 @@ class _Student:
         return digest.hexdigest()
 
 
-def train(device: torch.device, invite: str, on_joined: Callable[[], object] = str) -> Trained:
+def train(
+    device: torch.device, invite: str, on_joined: Callable[[], object] = lambda: None
+) -> Trained:
     """Train for a while, restart with a new model and optimizer, evaluate, and train to the end."""
     with tempfile.TemporaryDirectory(prefix="atoll-") as folder:
         options = replace(OPTIONS, checkpoint=Path(folder))
@@ -199,7 +202,7 @@ def train(device: torch.device, invite: str, on_joined: Callable[[], object] = s
     return Trained(first_loss, student.score(), student.digest())
 
 
-def _join(student: _Student, invite: str, name: str, options: IslandOptions) -> Learner:
+def _join(student: _Student, invite: str, name: str, options: SiteOptions) -> Learner:
     logging.getLogger("atoll").addHandler(logging.NullHandler())
     return join(student.model, student.optimizer, invite=invite, name=name, options=options)
 
@@ -257,18 +260,19 @@ def time_stages(device: torch.device, params: int) -> Timed:
 
     jobs.start()
     try:
-        zeros = [TileUpdate(TileFile.of("bf16", torch.zeros(each.size))) for each in tiles]
+        zeros = [TileUpdate(TileFile.of("bf16", torch.zeros(tile.size))) for tile in tiles]
         timed(InstallJob(0, "set", Update(0, "", zeros)))
         found = []
         for version in range(1, 4):
             local.normal_()
             jobs.spent_s.clear()
-            cut_s = timed(cut := CutJob(0, codec="int4"))
-            steps = [TileUpdate(None, (each,)) for each in _files(cut.files)]
-            install_s = timed(InstallJob(0, "keep", Update(version, "", steps), cut, 1.0))
-            stages_s = {name: each / layout.numel for name, each in jobs.spent_s.items()}
+            cut = CutJob(0, codec="int4")
+            cut_s = timed(cut)
+            updates = [TileUpdate(None, (file,)) for file in _files(cut.files)]
+            install_s = timed(InstallJob(0, "keep", Update(version, "", updates), cut, 1.0))
+            stages_s = {name: spent_s / layout.numel for name, spent_s in jobs.spent_s.items()}
             found.append(Timed(cut_s, install_s, stages_s, FASTEST.trouble))
-        return min(found, key=lambda each: each.cut_s + each.install_s)
+        return min(found, key=lambda timing: timing.cut_s + timing.install_s)
     finally:
         jobs.stop(LIMIT_S)
 

@@ -117,7 +117,8 @@ def write_verified(
     for path in out.rglob("*.safetensors"):
         with suppress(SafetensorError), safe_open(path, "pt") as file:
             expected -= Counter(_digest(file.get_tensor(name)) for name in file.keys())  # noqa: SIM118
-    if num_wrong := num_wrong + expected.total():
+    num_wrong += expected.total()
+    if num_wrong:
         raise SettingsError(f"{num_wrong} tensors in {out} are damaged: use another disk for --out")
 
 
@@ -164,9 +165,8 @@ def _write_files(
         _write_shards(folder, stem, outside_layers())
     for name, layer in layers.items():
         (folder / name).mkdir(exist_ok=True)
-        _write_weights(
-            folder / name / f"{PARTIAL if stem == PARTIAL else WHOLE}.safetensors", layer
-        )
+        layer_stem = PARTIAL if stem == PARTIAL else WHOLE
+        _write_weights(folder / name / f"{layer_stem}.safetensors", layer)
     readme, loader = _readme(files, stem, base) if has_library else (README_OWN, "")
     note = NOTE_PARTIAL if stem == PARTIAL else ""
     readme = readme.replace("{partial}", note).replace("{load}", LOAD)
@@ -200,8 +200,10 @@ def _write_shards(folder: Path, stem: str, tensors: Named) -> None:
     for name, tensor in tensors:
         if shard and shard_bytes + tensor.nbytes > SHARD_BYTES:
             _write_weights(folder / f"{number}.part", shard)
-            shard, number, shard_bytes = {}, number + 1, 0
-        shard[name], numbers[name] = tensor.contiguous(), number
+            shard, shard_bytes = {}, 0
+            number += 1
+        shard[name] = tensor.contiguous()
+        numbers[name] = number
         shard_bytes += tensor.nbytes
         total_bytes += tensor.nbytes
     if number == 1:
@@ -209,9 +211,9 @@ def _write_shards(folder: Path, stem: str, tensors: Named) -> None:
         return
     _write_weights(folder / f"{number}.part", shard)
     files = {n: f"{stem}-{n:05}-of-{number:05}.safetensors" for n in range(1, number + 1)}
-    for each, file in files.items():  # only now is their number known
-        (folder / f"{each}.part").rename(folder / file)
-    weight_map = {name: files[each] for name, each in numbers.items()}
+    for part, file in files.items():  # only now is their number known
+        (folder / f"{part}.part").rename(folder / file)
+    weight_map = {name: files[part] for name, part in numbers.items()}
     index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
     _write_json(folder / f"{stem}.safetensors.index.json", index)
 

@@ -57,7 +57,7 @@ class FollowedRun:
         with follow_run(self._watcher.invite) as follower, thread_pool("follow", 1) as pool:
             evaluated: tuple[int, ...] = ()
             while True:
-                self._look(follower, fetches=not self._wants_stop)
+                self._poll(follower, fetches=not self._wants_stop)
                 if follower.versions != evaluated:
                     evaluated = follower.versions
                     follower.load_into(self._tensors)
@@ -81,7 +81,7 @@ class FollowedRun:
         """
         if self._follower is None:
             self._follower = follow_run(self._watcher.invite)
-        self._look(self._follower, fetches=True, patience_s=POLL_S)
+        self._poll(self._follower, fetches=True, patience_s=POLL_S)
         if self._follower.versions != self._loaded:
             self._loaded = self._follower.versions
             self._follower.load_into(self._tensors)
@@ -108,9 +108,9 @@ class FollowedRun:
 
     def _watch_for_end(self, follower: Follower, is_evaluated: Event) -> None:
         while not is_evaluated.wait(POLL_S):
-            self._look(follower, fetches=False)
+            self._poll(follower, fetches=False)
 
-    def _look(self, follower: Follower, fetches: bool, patience_s: float = 60.0) -> None:
+    def _poll(self, follower: Follower, fetches: bool, patience_s: float = 60.0) -> None:
         """Check the run's status. Download the newest version if `fetches` or the run has ended."""
         if self._has_final:
             return
@@ -123,22 +123,22 @@ class FollowedRun:
 
     def _phase(self) -> str:
         """The run's phase; the last known one if the syncer doesn't answer."""
-        look, invite = self._watcher.look(), self._watcher.invite
-        who = "the store" if look.is_store_at_fault else "the syncer"
-        if look.silent_s > LONGEST_SILENCE_S:
+        poll, invite = self._watcher.poll(), self._watcher.invite
+        who = "the store" if poll.is_store_at_fault else "the syncer"
+        if poll.silent_s > LONGEST_SILENCE_S:
             raise LinkError(
-                f"{who} for run {invite.run!r} hasn't answered for {look.silent_s:.0f} s "
-                f"({look.why}): get {who} running again, then restart this script"
+                f"{who} for run {invite.run!r} hasn't answered for {poll.silent_s:.0f} s "
+                f"({poll.why}): get {who} running again, then restart this script"
             )
-        if look.why and not look.silent_s:
+        if poll.why and not poll.silent_s:
             text = "%s isn't responding; waiting up to %.0f s for run %r: %s"
-            log.warning(text, who, LONGEST_SILENCE_S, invite.run, look.why)
-        phase = str(look.status.get("phase", ""))
+            log.warning(text, who, LONGEST_SILENCE_S, invite.run, poll.why)
+        phase = str(poll.status.get("phase", ""))
         if self._wants_stop and phase == "training":
             with suppress(UnreachableError):  # try again next time
                 ask_to_stop(invite)
-        self._tokens = int(look.status.get("trained", 0))
-        self._newest = sum(each["version"] for each in look.status.get("fragments", ()))
+        self._tokens = int(poll.status.get("trained", 0))
+        self._newest = sum(fragment["version"] for fragment in poll.status.get("fragments", ()))
         return phase
 
 

@@ -96,7 +96,8 @@ def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) ->
     status = {} if invite.store else fetch_status(invite)  # with a store, the syncer isn't needed
     phase = status.get("phase")
     # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
-    if phase in (None, FINISHING, ENDED) and (blobs := store_of(run)) is not None:
+    blobs = store_of(run) if phase in (None, FINISHING, ENDED) else None
+    if blobs is not None:
         return from_store(invite, run, blobs, fp32)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
         why = status.get("waiting") or "a learner has to join first"
@@ -142,15 +143,19 @@ def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
     name, retention = settings.run.run, settings.retention
     try:
         blobs, run = read_run_in(folder.place, name)
-        files = {each.rpartition(".")[0] for each in blobs.names(VERSIONS)}
+        files = {file.rpartition(".")[0] for file in blobs.names(VERSIONS)}
         kept = () if run.snapshot is None else run.snapshot.kept
-        whole = [each for each in kept if _has_model(blobs, each.entry, files)]
+        whole = [snapshot for snapshot in kept if _has_model(blobs, snapshot.entry, files)]
     except StoreError as error:
         raise NotPublishedError(f"can't read run {name!r} in {folder.root}: {error}") from error
     found = []
-    for each in whole:
-        why = retention.reason(each, kept) or "will be deleted at the next snapshot"
-        found.append(KeptSnapshot(each.entry, each.tokens, each.written_s, each.num_bytes, why))
+    for snapshot in whole:
+        why = retention.reason(snapshot, kept) or "will be deleted at the next snapshot"
+        found.append(
+            KeptSnapshot(
+                snapshot.entry, snapshot.tokens, snapshot.written_s, snapshot.num_bytes, why
+            )
+        )
     return found
 
 
@@ -160,8 +165,9 @@ def _has_model(blobs: Blobs, entry: int, files: set[str]) -> bool:
         snapshot = read_snapshot(blobs, snapshot_name(entry))
     except LogDamaged:
         return False
-    chains = snapshot.chains.values() if snapshot else ()
-    return snapshot is not None and all(e.name in files for chain in chains for e in chain.needed)
+    if snapshot is None:
+        return False
+    return all(file.name in files for chain in snapshot.chains.values() for file in chain.needed)
 
 
 def from_snapshot(folder: RunFolder, number: int, fp32: bool = False) -> Parameters:
@@ -253,9 +259,10 @@ class _LazyTensors(Mapping[str, Tensor]):
             for fragment, spans in self._spans[name].items():
                 self._read(fragment, spans, flat)
         except (LinkError, TileDamaged) as error:
-            fix = "; export again, from the run's own folder if its syncer has exited"
             text = f"can't read {name} of run {self._run!r}: {error}"
-            raise NotPublishedError(text + fix * isinstance(error, LinkError)) from error
+            if isinstance(error, LinkError):
+                text += "; export again, from the run's own folder if its syncer has exited"
+            raise NotPublishedError(text) from error
         return flat.view(spec.shape)
 
     def _read(self, fragment: int, spans: Mapping[int, list[TileSpan]], flat: Tensor) -> None:
@@ -265,7 +272,8 @@ class _LazyTensors(Mapping[str, Tensor]):
             if len(tile.spans) > 1:
                 self._shared[fragment] = (tile, values)
 
-        if (shared := self._shared.get(fragment)) is not None and [shared[0].number] == [*spans]:
+        shared = self._shared.get(fragment)
+        if shared is not None and [shared[0].number] == [*spans]:
             return take(*shared)
         chain = self._chains[fragment]
         try:

@@ -126,13 +126,13 @@ class Setup:
     def __post_init__(self) -> None:
         if not self.sites:
             raise SettingsError("there are no sites: add a [[site]] table for each")
-        names = [each.name for each in self.sites]
+        names = [site.name for site in self.sites]
         if len({*names}) < len(names):
             raise SettingsError(f"two sites have the same name ({', '.join(names)}): rename one")
         lengths = [name for name in ("tokens", "steps", "budget_money") if getattr(self, name)]
         if len(lengths) > 1:
             raise SettingsError(f"{' and '.join(lengths[:2])} are both set: use only one of them")
-        if self.budget_money and not any(each.price_per_hour for each in self.sites):
+        if self.budget_money and not any(site.price_per_hour for site in self.sites):
             raise SettingsError("budget_money needs prices: set price_per_hour for each site")
 
 
@@ -161,7 +161,7 @@ FULL_BYTES = 4
 """Bytes per parameter in a full copy, for a snapshot or a late learner."""
 FULL_COPIES = 3
 """On disk at once: two are kept, and one is being written."""
-LETTER_S, BUCKET_LOOK_S = 1.0, 0.5
+LETTER_S, BUCKET_POLL_S = 1.0, 0.5
 """In a bucket: the minimum time between a learner's messages, and between polls for new ones."""
 
 
@@ -196,7 +196,7 @@ class Plan:
     @property
     def step_s(self) -> float:
         """The step time of the fastest site, which sets the pace of the rounds."""
-        return min(each.step_s for each in self.setup.sites)
+        return min(site.step_s for site in self.setup.sites)
 
     @property
     def round_s(self) -> float:
@@ -226,7 +226,9 @@ class Plan:
     def fullness(self, site: Site) -> float:
         """A site's link utilization in the busier direction. Above 1, the link can't keep up."""
         up_bytes_s = encoded_bytes(self.uplink_of(site), self.setup.params) / self.round_s
-        return max(_share(up_bytes_s, site.up_mbit_s), _share(self.down_bytes_s, site.down_mbit_s))
+        return max(
+            _link_s(up_bytes_s, site.up_mbit_s), _link_s(self.down_bytes_s, site.down_mbit_s)
+        )
 
     def uplink_of(self, site: Site) -> Codec:
         """How this site will encode its work."""
@@ -236,8 +238,8 @@ class Plan:
         """A site's link as a run would measure it. All sites share the syncer's own link."""
         sent, received = self.syncer_bytes_s
         syncer = self.setup.syncer
-        up = max(_share(self.up_bytes_s, site.up_mbit_s), _share(received, syncer.down_mbit_s))
-        down = max(_share(self.down_bytes_s, site.down_mbit_s), _share(sent, syncer.up_mbit_s))
+        up = max(_link_s(self.up_bytes_s, site.up_mbit_s), _link_s(received, syncer.down_mbit_s))
+        down = max(_link_s(self.down_bytes_s, site.down_mbit_s), _link_s(sent, syncer.up_mbit_s))
         return SiteLink(
             site.name,
             up_s=up * self.round_s,
@@ -256,8 +258,8 @@ class Plan:
         """The time from a fragment's call to the arrival of its new version."""
         numel = self.fragment_params
         passing_s = costs.FIRST_PROCESS_S * numel / 2
-        up_s = max(passing_s, _share(encoded_bytes(self.uplink_of(site), numel), site.up_mbit_s))
-        down_s = max(passing_s, _share(encoded_bytes(self.downlink, numel), site.down_mbit_s))
+        up_s = max(passing_s, _link_s(encoded_bytes(self.uplink_of(site), numel), site.up_mbit_s))
+        down_s = max(passing_s, _link_s(encoded_bytes(self.downlink, numel), site.down_mbit_s))
         coding_s = self._coding_s(site) / self.P
         return coding_s + up_s + self.merge_s + down_s + self.round_trip_s(site)
 
@@ -272,25 +274,25 @@ class Plan:
         if self.setup.pretrained or len(sites) == 1:
             together = sum(speeds[: 1 + self.P]) if all(speeds) else 0.0
             return max(
-                storing_s, _share(num_bytes, together), _share(num_bytes, syncer.down_mbit_s)
+                storing_s, _link_s(num_bytes, together), _link_s(num_bytes, syncer.down_mbit_s)
             )
-        up_s = max(storing_s, *(_share(num_bytes, mbit_s) for mbit_s in speeds))
-        shared_s = _share((len(sites) - 1) * num_bytes, syncer.up_mbit_s)
-        down_s = max(_share(num_bytes, each.down_mbit_s) for each in sites)
+        up_s = max(storing_s, *(_link_s(num_bytes, mbit_s) for mbit_s in speeds))
+        shared_s = _link_s((len(sites) - 1) * num_bytes, syncer.up_mbit_s)
+        down_s = max(_link_s(num_bytes, site.down_mbit_s) for site in sites)
         return up_s + (down_s if self.setup.bucket else max(shared_s, down_s))
 
     def join_s(self, site: Site) -> float:
         """How long a late learner needs to download the model in fp32. That is the last snapshot
         and the increments since, which a merger adds up. In a bucket, nobody does.
         """
-        params, num_steps = self.setup.params, self.snapshot_rounds / 2
+        params, num_increments = self.setup.params, self.snapshot_rounds / 2
         num_bytes, serving_s = float(FULL_BYTES * params), 0.0
         if self.setup.bucket is None:
-            serving_s = self.join_cpu_s(num_steps) / self._carrying_cores
-            serving_s = max(serving_s, _share(num_bytes, self.setup.syncer.up_mbit_s))
+            serving_s = self.join_cpu_s(num_increments) / self._carrying_cores
+            serving_s = max(serving_s, _link_s(num_bytes, self.setup.syncer.up_mbit_s))
         else:
-            num_bytes += num_steps * encoded_bytes(self.downlink, params)
-        return max(serving_s, _share(num_bytes, site.down_mbit_s)) + self.round_trip_s(site)
+            num_bytes += num_increments * encoded_bytes(self.downlink, params)
+        return max(serving_s, _link_s(num_bytes, site.down_mbit_s)) + self.round_trip_s(site)
 
     @property
     def tau(self) -> int:
@@ -335,14 +337,14 @@ class Plan:
             "snapshots": (costs.REPLAY_S + 2 * costs.FOLD_S / self.snapshot_rounds) * params,
         }
 
-    def join_cpu_s(self, num_steps: float) -> float:
+    def join_cpu_s(self, num_increments: float) -> float:
         """The mergers' time for a learner that joins this many rounds after a snapshot."""
-        each_s = costs.FOLD_S + num_steps * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
+        each_s = costs.FOLD_S + num_increments * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
         return each_s * self.setup.params
 
-    def rebuild_cpu_s(self, num_steps: int = KEPT_INCREMENTS) -> float:
+    def rebuild_cpu_s(self, num_increments: int = KEPT_INCREMENTS) -> float:
         """The mergers' extra time in the first round after a restart, to rebuild their state."""
-        return (costs.COLD_S + num_steps * costs.REPLAY_S) * self.setup.params
+        return (costs.COLD_S + num_increments * costs.REPLAY_S) * self.setup.params
 
     @property
     def restart_s(self) -> float:
@@ -383,8 +385,8 @@ class Plan:
     @property
     def state_on_disk_bytes(self) -> float:
         """The part of the mergers' state that doesn't fit its share of the memory."""
-        room_bytes = STATE_SHARE * 1e9 * self.setup.syncer.memory_gb
-        return max(0.0, STATE_BYTES * self.setup.params - room_bytes)
+        in_memory_bytes = STATE_SHARE * 1e9 * self.setup.syncer.memory_gb
+        return max(0.0, STATE_BYTES * self.setup.params - in_memory_bytes)
 
     @property
     def memory_bytes(self) -> float:
@@ -452,7 +454,7 @@ class Plan:
     @property
     def smallest_site(self) -> Site:
         """The site with the fewest GPUs, where each has the most to do."""
-        return min(self.setup.sites, key=lambda each: each.num_processes)
+        return min(self.setup.sites, key=lambda site: site.num_processes)
 
     @property
     def learner_bytes(self) -> dict[str, int]:
@@ -489,12 +491,12 @@ class Plan:
     @property
     def tokens_s(self) -> float:
         """The tokens of all sites that are merged per second."""
-        return sum(each.tokens_s * self.goodput_of(each) for each in self.setup.sites)
+        return sum(site.tokens_s * self.goodput_of(site) for site in self.setup.sites)
 
     @property
     def goodput(self) -> float:
         """The merged tokens, as a share of what the sites could train without interruptions."""
-        return self.tokens_s / sum(each.tokens_s for each in self.setup.sites)
+        return self.tokens_s / sum(site.tokens_s for site in self.setup.sites)
 
     @property
     def hours(self) -> float:
@@ -521,14 +523,14 @@ class Plan:
         setup, sites = self.setup, self.setup.sites
         up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
         sent_gb, received_gb = (HOUR_S * rate / 1e9 for rate in self.syncer_bytes_s)
-        egress = sum(up_gb * each.egress_per_gb for each in sites)
+        egress = sum(up_gb * site.egress_per_gb for site in sites)
         egress += sent_gb * setup.syncer.egress_per_gb
         requests = 0.0
         if setup.bucket is not None:
             egress += (len(sites) * down_gb + received_gb) * setup.bucket.egress_per_gb
             requests = self._requests(setup.bucket)
         return {
-            "computing": sum(each.price_per_hour for each in sites),
+            "computing": sum(site.price_per_hour for site in sites),
             "syncer": setup.syncer.price_per_hour,
             "egress": egress,
             "requests": requests,
@@ -543,13 +545,13 @@ class Plan:
     def _requests(self, bucket: Bucket) -> float:
         """The hourly cost of requests. List requests cost as much as writes."""
         num, merges = len(self.setup.sites), HOUR_S * self.P / self.round_s
-        letters = sum(HOUR_S / max(LETTER_S, each.step_s) for each in self.setup.sites)
-        looks = HOUR_S / BUCKET_LOOK_S
+        letters = sum(HOUR_S / max(LETTER_S, site.step_s) for site in self.setup.sites)
+        polls = HOUR_S / BUCKET_POLL_S
         # For each merge, a learner gets a call and a version, and commits its cut. Each tile is a
         # file of its own, from every learner and from the syncer.
         tiles = merges * self.fragment_tiles
-        writes = letters + 3 * merges * num + max(HOUR_S, merges) + looks + (num + 1) * tiles
-        reads = (looks + merges) * num + letters + (2 * num + 1) * tiles
+        writes = letters + 3 * merges * num + max(HOUR_S, merges) + polls + (num + 1) * tiles
+        reads = (polls + merges) * num + letters + (2 * num + 1) * tiles
         return (writes * bucket.per_million_writes + reads * bucket.per_million_reads) / 1e6
 
     @property
@@ -559,18 +561,20 @@ class Plan:
         which takes two thirds of a step.
         """
         sites, num = self.setup.sites, len(self.setup.sites)
-        step_s = max(each.step_s for each in sites)
+        step_s = max(site.step_s for site in sites)
         ring_bytes = 2 * (num - 1) / num * 2 * self.setup.params
         slowest_s = max(
-            _share(ring_bytes, rate) for s in sites for rate in (s.up_mbit_s, s.down_mbit_s)
+            _link_s(ring_bytes, rate)
+            for site in sites
+            for rate in (site.up_mbit_s, site.down_mbit_s)
         )
-        slowest_s += 2 * (num - 1) * max(each.latency_ms for each in sites) / 1000
+        slowest_s += 2 * (num - 1) * max(site.latency_ms for site in sites) / 1000
         return step_s + max(0.0, slowest_s - 2 / 3 * step_s)
 
     @property
     def times_data_parallel(self) -> float:
         """How many times faster this run is than data-parallel training."""
-        tokens = sum(each.step_tokens for each in self.setup.sites)
+        tokens = sum(site.step_tokens for site in self.setup.sites)
         return self.tokens_s * self.data_parallel_step_s / tokens
 
     # ------------------------------------------------------------ feasibility
@@ -587,7 +591,7 @@ class Plan:
         )
 
 
-def _share(num_bytes: float, mbit_s: float) -> float:
+def _link_s(num_bytes: float, mbit_s: float) -> float:
     """How many seconds a link needs for these bytes. Given bytes per second, the result is the
     share of the link they use. 0 if the link has no limit.
     """
@@ -598,8 +602,14 @@ def predict(setup: Setup) -> Plan:
     """What a run with default settings will do on these links."""
     settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
     protocol = settings.protocol.for_model(setup.params)
-    codecs = (settings.uplink, settings.merge.downlink_codec)
-    shortest = Plan(setup, protocol.P, protocol.H, protocol.period_steps(0), *codecs)
+    shortest = Plan(
+        setup,
+        P=protocol.P,
+        H=protocol.H,
+        first_H=protocol.period_steps(0),
+        uplink=settings.uplink,
+        downlink=settings.merge.downlink_codec,
+    )
     timing = Timing(
         step_s=shortest.step_s,
         shortest_steps=protocol.H,

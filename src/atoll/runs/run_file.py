@@ -154,7 +154,7 @@ def _value(value: object) -> str:
     if isinstance(value, float):
         return repr(value)  # also "inf" and "nan", which JSON spells differently
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(_value(each) for each in value) + "]"
+        return "[" + ", ".join(_value(item) for item in value) + "]"
     raise TypeError(f"TOML can't represent a {type(value).__name__}")
 
 
@@ -176,7 +176,9 @@ class Change:
 def differences(old: SyncerSettings, new: SyncerSettings, tables: Sequence[str]) -> list[Change]:
     """The settings in these tables that differ, in file order."""
     before, after = to_plain(old), to_plain(new)
-    return [each for table in tables for each in _changes_in(before[table], after[table], table)]
+    return [
+        change for table in tables for change in _changes_in(before[table], after[table], table)
+    ]
 
 
 def ignored_changes(run: SyncerSettings, asked: SyncerSettings) -> Iterator[str]:
@@ -194,7 +196,7 @@ def _shown(value: object) -> str:
 
 def _changes_in(old: Any, new: Any, key: str) -> Iterator[Change]:
     if isinstance(old, Mapping) and isinstance(new, Mapping):
-        for name in [*old, *(each for each in new if each not in old)]:
+        for name in {**old, **new}:
             yield from _changes_in(old.get(name), new.get(name), f"{key}.{name}")
     elif old != new:
         yield Change(key, old, new)

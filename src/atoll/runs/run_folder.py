@@ -243,7 +243,7 @@ class RunFolder:
         self.secret.parent.mkdir(parents=True, exist_ok=True)
         ca_pem = ""
         if has_tls:
-            made = make_certificate(run, list(dict.fromkeys(each.host for each in addresses)))
+            made = make_certificate(run, list(dict.fromkeys(address.host for address in addresses)))
             write_credentials(made, self.certificate, self.certificate_key)
             ca_pem = made.certificate_pem
         secret = new_secret()
@@ -434,8 +434,10 @@ def free_port(wanted: int = 0) -> int:
     The system gives higher ports to outgoing connections. One of those could take the port in the
     seconds before the syncer listens on it.
     """
-    for number in range(100):
-        port = wanted if wanted and not number else 20_000 + secrets.randbelow(12_000)
+    ports = [20_000 + secrets.randbelow(12_000) for _ in range(100)]
+    if wanted:
+        ports.insert(0, wanted)
+    for port in ports:
         with socket.socket() as probe, suppress(OSError):
             probe.bind((LOOPBACK, port))
             return port
@@ -466,8 +468,11 @@ def whole_folder(path: Path, option: str) -> Iterator[Path]:
         raise SettingsError(f"can't write next to {path}: {error.strerror}") from error
     try:
         yield temporary
-        for each in (*temporary.rglob("*"), temporary):
-            (disk.fsync_dir if each.is_dir() else disk.fsync_file)(each)
+        for written in (*temporary.rglob("*"), temporary):
+            if written.is_dir():
+                disk.fsync_dir(written)
+            else:
+                disk.fsync_file(written)
         refuse_taken(path, option)
         temporary.rename(place)
     except BaseException:

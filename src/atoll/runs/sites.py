@@ -127,8 +127,9 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
     tables = plain.get("site", [])
     if not isinstance(tables, list):
         raise SettingsError("[site]: write [[site]], once for each site")
-    named = ((key, plain.get(key, {})) for key in ("launch", SYNCER, *SYNCER_TABLES))
-    for key, table in (*(("site", each) for each in tables), *named):
+    named = [("site", table) for table in tables]
+    named += [(key, plain.get(key, {})) for key in ("launch", SYNCER, *SYNCER_TABLES)]
+    for key, table in named:
         if not isinstance(table, Mapping):
             raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
     settings["run"] = {"run": name, **settings.get("run", {})}
@@ -144,18 +145,20 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
     for table in tables:
         if "name" not in table or not table.get("on"):
             raise SettingsError('each [[site]] needs a name and a place, such as on = "ssh://box"')
-        for key in {"address", "disk_gb"} & {*table}:
-            raise SettingsError(f"site {table['name']}: {key} belongs in [syncer]: move it there")
+        for key in ("address", "disk_gb"):
+            if key in table:
+                name = table["name"]
+                raise SettingsError(f"site {name}: {key} belongs in [syncer]: move it there")
         site = _table(table, plan.Site, f"site {table['name']}", launch)
         if not site.command:
             raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
         for own_name in names_of(site.name, site.count):
             command = site.command.replace("{site}", own_name)
             sites.append(replace(site, name=own_name, command=command, count=1))
-    names = [SYNCER, *(each.name for each in sites)]
-    for each in names:
-        if names.count(each) > 1:
-            raise SettingsError(f"the name {each!r} is taken: give each site its own")
+    names = [SYNCER, *(site.name for site in sites)]
+    for taken in names:
+        if names.count(taken) > 1:
+            raise SettingsError(f"the name {taken!r} is taken: give each site its own")
     file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites))
     file.run_file(price_per_hour=1.0)  # to check the rest. The real prices depend on the engines
     return file
@@ -190,7 +193,9 @@ def read_setup(path: Path) -> plan.Setup:
 def _for_plan(plain: Mapping[str, Any]) -> dict[str, Any]:
     """A file's tables without what only `atoll up` reads."""
     tables = plain.get("site")
-    if not (isinstance(tables, list) and any(isinstance(t, dict) and "on" in t for t in tables)):
+    if not isinstance(tables, list):
+        return dict(plain)
+    if not any(isinstance(table, dict) and "on" in table for table in tables):
         return dict(plain)
     file = sites_in(plain, "plan")  # raises for keys that neither command knows
 
@@ -232,4 +237,4 @@ def _table(table: Mapping[str, Any], planned: type, where: str, launch: LaunchTa
 
 
 def _keys(kind: type) -> set[str]:
-    return {each.name for each in fields(kind)}
+    return {key.name for key in fields(kind)}

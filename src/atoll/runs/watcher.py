@@ -67,7 +67,7 @@ class UnreachableError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class Poll:
     """The result of one poll. If the syncer didn't answer, `status` is the last known one, and
     `why` is the reason.
     """
@@ -138,14 +138,14 @@ class Watcher:
         kept = {} if self.blobs is None else load_status(self.blobs)
         return kept if kept.get("phase") == "ended" else {}
 
-    def look(self) -> Look:
+    def poll(self) -> Poll:
         """Ask for the status. Blocks for a few seconds at most."""
         is_store_at_fault = False
         try:
             status, why = self.ask(STATUS)
             if status:
                 self._last, self._silent_since_s = status, -1.0
-                return Look(status)
+                return Poll(status)
             self._last = self._final_status() or self._last
         except OtherRun:
             raise
@@ -154,7 +154,7 @@ class Watcher:
         now_s = time.monotonic()
         if self._silent_since_s < 0:
             self._silent_since_s = now_s
-        return Look(self._last, why, now_s - self._silent_since_s, is_store_at_fault)
+        return Poll(self._last, why, now_s - self._silent_since_s, is_store_at_fault)
 
 
 def watcher_at(run: Path) -> Watcher:
@@ -247,7 +247,8 @@ def _order(invite: Invite, path: str, action: str) -> None:
     _, why = _ask(invite, "POST", f"{ROOT}/{invite.run}/{path}", STOP_S)
     if why:
         if invite.store:  # raises if the store is to blame
-            check_run(blobs := store_at(invite.store), invite.run_id)
+            blobs = store_at(invite.store)
+            check_run(blobs, invite.run_id)
             is_being_written(blobs, 0.0)
         raise UnreachableError(
             f"can't {action}, because the syncer for run {invite.run!r} isn't responding ({why}): "
@@ -273,7 +274,8 @@ def has_syncer(invite: Invite) -> bool:
 
 def _ask(invite: Invite, method: str, path: str, limit_s: float = STATUS_S) -> tuple[Any, str]:
     """Try each address in turn. If none answers, returns an empty document and the reasons."""
-    endpoint, request, whys = endpoint_of(invite), Request(method, path), []
+    endpoint, request = endpoint_of(invite), Request(method, path)
+    whys = []
     for address in invite.addresses or [None]:  # a run in a store has none
         if address is not None:
             endpoint = replace(endpoint, addresses=(address,), connect_s=limit_s, stall_s=limit_s)

@@ -27,7 +27,7 @@ def check_syncer(state: SyncerState) -> list[str]:
     for fragment in state.fragments:
         wrong += _check_fragment(fragment, state)
         number, tracks = fragment.number, state.schedule.tracks.values()
-        due = len([1 for each in tracks if each.counts and each.step >= each.thresholds[number]])
+        due = sum(track.counts and track.step >= track.thresholds[number] for track in tracks)
         if due != state.schedule.num_due[number]:
             wrong.append(f"fragment {number} is due for {due} learners, but the count is wrong")
     if state.roster.count(LIVE) != state.schedule.num_counted:
@@ -80,7 +80,8 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
             wrong.append(f"fragment {number} has a mark from the future: {name}")
     round = fragment.round
     if round is not None:
-        if twice := fragment.fallback.keys() & round.arrived.keys():
+        twice = fragment.fallback.keys() & round.arrived.keys()
+        if twice:
             wrong.append(f"fragment {number} has two cuts of {sorted(twice)}")
         tokens = 0
         for name in round.arrived:

@@ -313,7 +313,7 @@ class LearnerNode:
         if base < 0:
             self.own_bases.discard(order.fragment)
         self._check_base(order.fragment)
-        smaller = self.world.syncer.step_sizes[order.fragment]
+        smaller = self.world.syncer.increment_sizes[order.fragment]
         size = self.sizes.news_bytes(order.fragment, base, version, smaller) if version >= 0 else 0
         took_s = self._send_down(size)
         if version >= 0:

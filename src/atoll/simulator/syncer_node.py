@@ -32,7 +32,7 @@ class SyncerNode:
         self.disk_full = False
         self.first_digests: dict[int, str] = {}
         """Those of version 0 that are on disk, by fragment."""
-        self.step_sizes: list[list[float]] = [[] for _ in range(world.settings.P)]
+        self.increment_sizes: list[list[float]] = [[] for _ in range(world.settings.P)]
         """For each fragment: see `BodySizes.news_bytes`."""
         self.core = SyncerCore(world.settings, world.run)
         self.kept = self.core.durable()
@@ -94,17 +94,17 @@ class SyncerNode:
                 _key(p.cut): self.contributions.get(_key(p.cut), b"") for p in order.contributions
             }
             digest = self.world.payload.merge(order, bodies)
-            for each in order.contributions:
-                self.contributions.pop(_key(each.cut), None)
+            for contribution in order.contributions:
+                self.contributions.pop(_key(contribution.cut), None)
             self._durable(ev.MergeRecovered(order, digest))
             size = self.world.run.coding_sizes.get(order.coding, 1.0)
-            self.step_sizes[order.fragment].append(size)
-            found = (self.world.payload.outliers, self.world.payload.cosines)
+            self.increment_sizes[order.fragment].append(size)
             merged = ev.Merged(
                 order.fragment,
                 order.version,
                 digest,
-                *found,
+                self.world.payload.outliers,
+                self.world.payload.cosines,
                 took_s=busy_s,
                 is_new_model=self.world.conditions.is_new_model,
             )
@@ -128,19 +128,13 @@ class SyncerNode:
         """Write a snapshot, and drop the entries of the log that it contains."""
         if len(self.log) < SNAPSHOT_EVERY:
             return
-        self.kept = state = self.core.durable()
-        self.log = [
-            each
-            for each in self.log
-            if (
-                isinstance(each, ev.RecordRecovered)
-                and (each.number in state.pending or each.number > state.record_number)
-            )
-            or (
-                isinstance(each, ev.MergeRecovered)
-                and each.merge.version > state.fragments[each.merge.fragment].version
-            )
-        ]
+        self.kept = self.core.durable()
+        self.log = [entry for entry in self.log if not self._is_in_snapshot(entry)]
+
+    def _is_in_snapshot(self, entry: ev.MergeRecovered | ev.RecordRecovered) -> bool:
+        if isinstance(entry, ev.MergeRecovered):
+            return entry.merge.version <= self.kept.fragments[entry.merge.fragment].version
+        return entry.number <= self.kept.record_number and entry.number not in self.kept.pending
 
     # ------------------------------------------------------------ the process
 
@@ -161,8 +155,8 @@ class SyncerNode:
         self.epoch += 1
         self.contributions = {}
         self.core = SyncerCore.restore(self.world.settings, self.world.run, self.kept)
-        for each in self.log:
-            self.tell(each)
+        for entry in self.log:
+            self.tell(entry)
         self.tell(ev.Restarted(self.epoch))
 
     def _after(self, delay_s: float, action: Callable[[], None]) -> None:

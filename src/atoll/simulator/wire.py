@@ -61,8 +61,10 @@ def body_sizes(
 
     def sizes(codec: Codec) -> tuple[int, ...]:
         return tuple(
-            encoded_bytes(codec, each) if isinstance(each, int) else bytes_of(tiles_of(each), codec)
-            for each in fragments
+            encoded_bytes(codec, fragment)
+            if isinstance(fragment, int)
+            else bytes_of(tiles_of(fragment), codec)
+            for fragment in fragments
         )
 
     return BodySizes(sizes(up), sizes(down), sizes("fp32"), sizes(initial))

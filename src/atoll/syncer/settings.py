@@ -53,6 +53,9 @@ PENDING_LAYOUT = "pending"
 AUTO = "auto"
 """As a value in [merge] or [outer], this lets Atoll choose."""
 
+REQUIRED = {"done_before": "0.4.0", "is_factor_fixed": "0.4.0"}
+"""Learners ignore settings that they don't know, except these. If a site would harm the run by
+ignoring a new setting, add it here, with the version that introduces it."""
 RECIPES: Mapping[str, Mapping[str, Any]] = {
     "default": {"uplink": "int4"},
     "paper": {
@@ -242,6 +245,7 @@ class SyncerSettings:
             "run": run.run,
             "epoch": epoch,
             "layout": layout,
+            "required": REQUIRED,
             "protocol": msgspec.to_builtins(self.protocol),
             "codecs": {"uplink": self.uplink, "downlink": self.merge.downlink_codec},
             "strategy": self.strategy,

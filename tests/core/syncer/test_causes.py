@@ -92,7 +92,7 @@ def test_site_that_joins_after_all_is_not_reported() -> None:
 def test_missing_site_is_reported_like_an_away_one_with_the_fix() -> None:
     state = state_of(LIVE, AWAY, merged=fragments(("a",)))
     away = causes(state)
-    assert "atoll retire RUN b" in away["degraded"]
+    assert "atoll remove RUN b" in away["degraded"]
     del state.roster.members["b"]
     state.missing["b"] = Missing(90.0, "its connection was lost")
     gone = causes(state)

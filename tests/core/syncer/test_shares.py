@@ -155,7 +155,7 @@ def test_model_is_held_for_a_missing_site_and_then_the_run_ends(how: str) -> Non
     run.go(200)
     assert loops.moved["a"] <= loops.moved["b"] + 12 and run["a"].step > 290
     waiting = run.syncer.status()["waiting"]
-    assert "the data of b is missing" in waiting and "atoll retire RUN b" in waiting
+    assert "the data of b is missing" in waiting and "atoll remove RUN b" in waiting
     assert ended(run)["why"] == "the data of b was missing for 300 s"
     assert 400 < run.now_s < 450 and loops.moved["a"] <= loops.moved["b"] + 12
 

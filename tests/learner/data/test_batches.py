@@ -25,7 +25,7 @@ from atoll.learner import DataError, Learner
 from atoll.learner.data import batches
 from atoll.learner.data.batches import Batches, DataGroup, Loop
 from atoll.learner.driver import Channel
-from atoll.learner.join import IslandOptions
+from atoll.learner.join import SiteOptions
 from atoll.learner.run_terms import DataTerms
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
@@ -122,7 +122,7 @@ def join(syncer: LendingSyncer) -> Iterator[Callable[[], Learner]]:
     made: list[Learner] = []
 
     def joined() -> Learner:
-        options = IslandOptions(join_s=LIMIT_S)
+        options = SiteOptions(join_s=LIMIT_S)
         made.append(atoll.join(tiny(), invite=syncer.invite, name="ann", options=options))
         return made[-1]
 
@@ -380,7 +380,7 @@ def test_unsuitable_data_or_options_are_refused(
     with pytest.raises(DataError, match="empty"):
         learner.batches([], 4)
     with pytest.raises(DataError, match=r"shards\(2\).*shares 0 streams"):
-        learner.shards(2)
+        learner.streams(2)
     reader = learner.batches(Numbers(), 4)
     next(reader)
     with pytest.raises(DataError, match="already reading"):

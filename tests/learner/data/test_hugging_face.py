@@ -1,4 +1,4 @@
-"""Streams of the `datasets` library with `learner.shards`: no row is lost or repeated."""
+"""Streams of the `datasets` library with `learner.streams`: no row is lost or repeated."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from learner.data.test_shards import StreamingSyncer, join, syncer, wait
 
 from atoll.learner import DataError, Learner
-from learner.data.test_shards import StreamingSyncer, join, syncer, wait
 
 __all__ = ["join", "syncer"]  # fixtures
 
@@ -35,7 +35,7 @@ def numbers(item: dict[str, Any]) -> list[int]:
 
 def read(learner: Learner, how: str, num_rows: int) -> tuple[list[int], str]:
     """Read a stream with a step per row. Returns the rows, and the position."""
-    shard = next(learner.shards(STREAMS))
+    shard = next(learner.streams(STREAMS))
     assert not shard.is_repeat
     stream = made_of(how).shard(num_shards=STREAMS, index=shard.index)
     found: list[int] = []

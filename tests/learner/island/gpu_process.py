@@ -70,7 +70,7 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     if "bf16" not in options:
         sizes.LITTLE_BYTES = 0  # as with a large model, cuts then go to pinned memory
-    island = atoll.IslandOptions(checkpoint=Path(record).parent)
+    island = atoll.SiteOptions(checkpoint=Path(record).parent)
     waits: list[str] = []
     try:
         with atoll.join(model, optimizer, invite=invite, name="ann", options=island) as learner:

@@ -28,7 +28,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 import atoll
-from atoll.learner import IslandOptions, Learner
+from atoll.learner import Learner, SiteOptions
 from atoll.learner.island.ranks import Ranks
 from atoll.learner.island.shard import ModelShard
 from atoll.tensors.describe import tensors_of
@@ -76,7 +76,7 @@ def items(learner: Learner, how: str) -> Iterator[int]:
     if how != "streams":
         while True:
             yield 0
-    for shard in learner.shards(2):
+    for shard in learner.streams(2):
         yield from shard.read(Numbers())
 
 
@@ -110,7 +110,7 @@ def main() -> None:
     model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
     model, peers, data_rank = spread(model, how)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    options = IslandOptions(same_data=peers, leave_on=(signal.SIGTERM,), checkpoint=record.parent)
+    options = SiteOptions(same_data=peers, leave_on=(signal.SIGTERM,), checkpoint=record.parent)
     with (
         atoll.join(model, optimizer, invite=invite, name=name, options=options) as learner,
         record.open("a", buffering=1) as out,

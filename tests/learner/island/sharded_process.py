@@ -71,7 +71,7 @@ class Site:
     def __init__(self) -> None:
         home, self.name, self.library, *self.options = sys.argv[1:]
         self.home, self.model = Path(home), new_model(self.options)
-        kept = atoll.IslandOptions(checkpoint=self.home)
+        kept = atoll.SiteOptions(checkpoint=self.home)
         self.who: Any = {"invite": self.home / "run.invite", "name": self.name, "options": kept}
         self.optimizer = torch.optim.AdamW(self.model.parameters(), RATE)
         self.seen: dict[str, Any] = {}

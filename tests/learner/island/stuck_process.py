@@ -34,7 +34,7 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters())
     if how == "sleeps":  # as scripts do with "cuda". Atoll's own tensors mustn't follow that
         torch.set_default_device("meta")
-    options = atoll.IslandOptions(leave_s=0.5)
+    options = atoll.SiteOptions(leave_s=0.5)
     with atoll.join(model, optimizer, invite=invite, name="ann", options=options) as learner:
         print("has joined", flush=True)
         while how == "cuda":

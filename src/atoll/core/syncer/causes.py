@@ -42,7 +42,7 @@ CAUSES = {
     "model may end much worse than on one machine. Give it a faster link, or train for longer",
     UNMERGED: "{who} is training, but none of its work is being merged. See its log for details",
     MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
-    "back: atoll retire RUN {first}",
+    "back: atoll remove RUN {first}",
 }
 """The message for each cause code, most important first."""
 TOLD = (UNSENT, LOSSY)

@@ -13,7 +13,7 @@ its own, somebody retires the site, or a new site replaces it. Until then a site
 missing, and the run is degraded. An example: a, b and c train, and b's machine fails permanently.
 
     b comes back, however late            nobody is missing
-    somebody types `atoll retire RUN b`   nobody is missing; two sites are expected
+    somebody types `atoll remove RUN b`   nobody is missing; two sites are expected
     d joins, under a new name             d replaces b
 
 The last rule is for rented machines, which get a new name each time. Without it a fleet of eight

@@ -245,7 +245,7 @@ def _why_held(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     if not gone and held_s < run.max_away_s:
         return ""
     can_retire = any(name in state.sites for name in gone)  # not a site that has never joined
-    fix = f"; to go on without it: atoll retire RUN {gone[0]}" if can_retire else ""
+    fix = f"; to go on without it: atoll remove RUN {gone[0]}" if can_retire else ""
     return (
         f"the model is held, because the data of {enumerated(gone or names)} is missing. In "
         f"{max(0.0, run.max_held_s - held_s):.0f} s the run ends with the model that it has{fix}"

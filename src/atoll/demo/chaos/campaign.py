@@ -70,7 +70,7 @@ class Campaign:
     file: DemoFile
     faults: list[PlannedFault]
     minutes: float
-    on_look: Callable[[Campaign], None] = lambda _: None
+    on_progress: Callable[[Campaign], None] = lambda _: None
     """Called several times a second. Benchmarks use it to take their own measurements."""
     begun_s: float = -1.0
     """When the plan began, `WARM_ROUNDS` after all learners were training."""
@@ -104,9 +104,11 @@ class Campaign:
     def report(self) -> report.Report:
         """How the run went. Faults that couldn't be injected are listed and count as not healed."""
         self.session.faults = [
-            report.Fault(each.who, each.fault.kind, round(each.done_s, 2), round(each.lifted_s, 2))
-            for each in self.injector.struck
-        ] + [report.Fault(each.who, each.kind) for each in self.injector.left_out]
+            report.Fault(
+                struck.who, struck.fault.kind, round(struck.done_s, 2), round(struck.lifted_s, 2)
+            )
+            for struck in self.injector.struck
+        ] + [report.Fault(fault.who, fault.kind) for fault in self.injector.left_out]
         return self.session.report()
 
     @property
@@ -130,7 +132,7 @@ class Campaign:
         late_s = self.storm_s - 60 * self.minutes
         if self.begun_s < 0 or late_s < 0:
             return False
-        back = [each.back_s for each in self.injector.struck if each.is_back]
+        back = [struck.back_s for struck in self.injector.struck if struck.is_back]
         all_back = self.injector.is_over and len(back) == len(self.injector.struck)
         last_s = max(back, default=self.begun_s + 60 * self.minutes)
         settled = self.now_s >= last_s + SETTLE_ROUNDS * self._round_s + 2.0
@@ -139,19 +141,19 @@ class Campaign:
     # ------------------------------------------------------------ helpers
 
     def _run_session(self) -> Generator[Progress, None, None]:
-        looks = self.session.run()
+        updates = self.session.run()
         try:
-            for progress in looks:
+            for progress in updates:
                 yield progress
                 if self.injector.error is not None:
                     raise self.injector.error
                 if self.is_over:
-                    self.session.look(progress)
+                    self.session.measure_loss(progress)
                     break
         finally:
             self.injector.stop()
             self.ended_s = self.now_s
-            looks.close()
+            updates.close()
 
     @property
     def _round_s(self) -> float:
@@ -171,7 +173,9 @@ class Campaign:
             return part
         folder = self.session.folder
         invite = read_invite(folder.own_invite(part.name))
-        if any(each.who == part.name and KINDS[each.kind].group == "lie" for each in self.faults):
+        if any(
+            fault.who == part.name and KINDS[fault.kind].group == "lie" for fault in self.faults
+        ):
             invite = invite.with_pass(folder.own_secret(), part.name, Role.LEARNER)
         address = Address(LOOPBACK, self.links.ports[self._link_of[part.name]])
         text = text_of(replace(invite, addresses=(address,))).decode()
@@ -184,14 +188,16 @@ class Campaign:
         progress = session.launch.progress
         answers = progress.status is not self._status  # each answer is a new object
         self._status = progress.status
-        self.injector.look(self._status if answers else {})
+        self.injector.note(self._status if answers else {})
         if self.begun_s < 0:
             self._begin_when_all_train(progress)
-        self.on_look(self)
+        self.on_progress(self)
 
     def _begin_when_all_train(self, progress: Progress) -> None:
         members = progress.status.get("learners", {}).values()
-        training = [each for each in members if each["step"] > 0 and each["state"] == "live"]
+        training = [
+            member for member in members if member["step"] > 0 and member["state"] == "live"
+        ]
         if len(training) == self.file.local.learners and max(versions_in(progress.status)) > 0:
             self._together_s = min(self._together_s, self.now_s)
         if self.now_s >= self._together_s + WARM_ROUNDS * self._round_s:

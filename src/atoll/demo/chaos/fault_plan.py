@@ -107,7 +107,7 @@ class FaultPlan:
     def __post_init__(self) -> None:
         if not 0 < self.minutes < float("inf"):
             raise SettingsError(f"minutes = {self.minutes}: set it to a number above 0")
-        late = [each for each in self.fault if each.at_s + each.for_s > 60 * self.minutes]
+        late = [fault for fault in self.fault if fault.at_s + fault.for_s > 60 * self.minutes]
         if late:
             raise SettingsError(
                 f"fault '{late[0].kind}' at {late[0].at_s:g} s would outlast the plan: increase "
@@ -144,7 +144,7 @@ def faults_of(plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
         if fault.who != SYNCER:
             _check_learner(f"fault '{fault.kind}'", fault.who, learners)
     drawn = [] if plan.storm is None else _draw_storm(plan.storm, plan, learners)
-    return sorted([*plan.fault, *drawn], key=lambda each: (each.at_s, each.kind, each.who))
+    return sorted([*plan.fault, *drawn], key=lambda fault: (fault.at_s, fault.kind, fault.who))
 
 
 def _check_learner(where: str, name: str, learners: Sequence[str]) -> None:
@@ -176,7 +176,8 @@ def _draw_storm(
         lasts_s = storm.for_scale * dice.uniform(*kind.for_s)
         for_s = min(round(lasts_s, 1), length_s)
         spares = storm.spares if kind.group == "kill" else ()
-        who = _target(kind, {n: s for n, s in free_s.items() if n not in spares}, at_s, dice)
+        targets = {name: time_s for name, time_s in free_s.items() if name not in spares}
+        who = _target(kind, targets, at_s, dice)
         at_s = min(max(at_s, free_s[who]), length_s - for_s)
         free_s[who] = at_s + for_s + storm.rest_s
         faults.append(PlannedFault(round(at_s, 1), kind.name, who, for_s))

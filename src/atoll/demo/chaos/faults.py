@@ -88,7 +88,8 @@ class Targets:
 
     def begin(self, fault: PlannedFault) -> str | None:
         """Inject a fault. Returns a note to show (often empty), or None if the target is down."""
-        if not (pid := pid_of(self.orders, fault.who)):
+        pid = pid_of(self.orders, fault.who)
+        if not pid:
             return None
         if fault.kind in SHAPES:
             self.links.shape([self.link_of[fault.who]], *SHAPES[fault.kind])

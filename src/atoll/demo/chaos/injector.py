@@ -27,12 +27,12 @@ STOP_S = 60.0
 
 def versions_in(status: Status) -> list[int]:
     """The version of each fragment, from the syncer's status. Empty if none are listed."""
-    return [each["version"] for each in status.get("fragments", [])]
+    return [fragment["version"] for fragment in status.get("fragments", [])]
 
 
 @dataclass(slots=True)
 class Injector:
-    """Call `begin` once all learners are training, `look` with each new status, then `stop`."""
+    """Call `begin` once all learners are training, `note` with each new status, then `stop`."""
 
     faults: list[PlannedFault]
     targets: Targets
@@ -61,17 +61,19 @@ class Injector:
         """Whether all faults have been injected and have ended."""
         return self._thread is not None and not self._thread.is_alive()
 
-    def look(self, status: Status) -> None:
+    def note(self, status: Status) -> None:
         """Note which targets have recovered. `status` is empty if the syncer didn't answer."""
         now_s, learners = self.clock(), status.get("learners", {})
         for name, member in learners.items():
             self._incarnations[name] = max(
                 int(member["incarnation"]), self._incarnations.get(name, 0)
             )
-        for each in [each for each in self.struck if each.is_lifted and not each.is_back]:
-            if self._has_recovered(each, status):
-                each.back_s = now_s
-                self.say(each.who, f"is back, {now_s - each.done_s:.1f} s after {each.fault.kind}")
+        for struck in list(self.struck):  # a copy, because the injector's thread adds to it
+            if struck.is_lifted and not struck.is_back and self._has_recovered(struck, status):
+                struck.back_s = now_s
+                self.say(
+                    struck.who, f"is back, {now_s - struck.done_s:.1f} s after {struck.fault.kind}"
+                )
 
     def _has_recovered(self, struck: Struck, status: Status) -> bool:
         """The syncer has recovered once it merges again. A learner has recovered once P merges
@@ -100,23 +102,23 @@ class Injector:
         if self._thread is not None:
             self._thread.join(STOP_S)
         self.targets.lift_all()
-        for each in self._active():
-            each.lifted_s = self.clock()
+        for struck in self._active():
+            struck.lifted_s = self.clock()
 
     def _active(self) -> list[Struck]:
-        return [each for each in self.struck if not each.is_lifted]
+        return [struck for struck in self.struck if not struck.is_lifted]
 
     def _run(self) -> None:
         waiting = list(self.faults)
         while (waiting or self._active()) and not self._stop.is_set():
             now_s = self.clock() - self.begun_s
-            for fault in [each for each in waiting if each.at_s <= now_s]:
+            for fault in [fault for fault in waiting if fault.at_s <= now_s]:
                 if self._inject_if_ready(fault, now_s - fault.at_s):
                     waiting.remove(fault)
-            for each in self._active():
-                if self.clock() >= each.done_s + each.fault.for_s:
-                    self.targets.lift(each.fault)
-                    each.lifted_s = self.clock()
+            for struck in self._active():
+                if self.clock() >= struck.done_s + struck.fault.for_s:
+                    self.targets.lift(struck.fault)
+                    struck.lifted_s = self.clock()
             time.sleep(TICK_S)
         self.left_out = waiting
 
@@ -125,7 +127,9 @@ class Injector:
 
     def _inject_if_ready(self, fault: PlannedFault, late_s: float) -> bool:
         """Inject a fault if its target is ready. Returns whether it was injected."""
-        last = next((each for each in reversed(self.struck) if each.who == fault.who), None)
+        last = next(
+            (earlier for earlier in reversed(self.struck) if earlier.who == fault.who), None
+        )
         if last is not None and not last.is_lifted:
             return False
         if last is not None and not last.is_back and late_s < PATIENCE_S:
@@ -136,7 +140,8 @@ class Injector:
             return False
         self.struck.append(struck)
         lasts = f" for {fault.for_s:g} s" if fault.for_s else ""
-        self.say(fault.who, f"was hit by a fault: {fault.kind}{lasts}{note and f' ({note})'}")
+        details = f" ({note})" if note else ""
+        self.say(fault.who, f"was hit by a fault: {fault.kind}{lasts}{details}")
         if not fault.for_s:
             struck.lifted_s = self.clock()
         return True

@@ -54,7 +54,7 @@ _ALL = (
     Kind("noise", "learner", "lie", (20, 60), 0),  # sends noise, 9 times as large as its work
     Kind("boast", "learner", "lie", (20, 60), 0),  # sends zeros, and claims 60 times its tokens
 )
-KINDS: dict[str, Kind] = {each.name: each for each in _ALL}
+KINDS: dict[str, Kind] = {kind.name: kind for kind in _ALL}
 """All kinds by name, in the same order as in the documentation."""
 
 

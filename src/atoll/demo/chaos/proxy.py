@@ -174,8 +174,8 @@ async def main() -> None:
     """Run the proxy until standard input closes."""
     port, num_links = int(sys.argv[1]), int(sys.argv[2])
     links = [ProxiedLink(port, number) for number in range(num_links)]
-    servers = [await asyncio.start_server(each.connect, "127.0.0.1", 0) for each in links]
-    print(json.dumps([each.sockets[0].getsockname()[1] for each in servers]), flush=True)
+    servers = [await asyncio.start_server(link.connect, "127.0.0.1", 0) for link in links]
+    print(json.dumps([server.sockets[0].getsockname()[1] for server in servers]), flush=True)
     frozen: list[int] = []
     while line := await asyncio.to_thread(sys.stdin.readline):
         order = json.loads(line)

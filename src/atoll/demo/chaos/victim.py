@@ -57,7 +57,7 @@ def lie_on_orders(orders: Path, name: str) -> None:
         payload, kind = honest(self, job), lie()
         if kind not in LIES or job.id is None:
             return payload
-        return [TileFile.of(each.codec, LIES[kind](each.values())) for each in payload]
+        return [TileFile.of(file.codec, LIES[kind](file.values())) for file in payload]
 
     def boasting_step(self: Learner, *, tokens: Any, **more: Any) -> bool:
         return step(self, tokens=CLAIMS * tokens if lie() == "boast" else tokens, **more)

@@ -129,7 +129,7 @@ def load_sources(settings: DataSettings, context: int) -> Sources:
             name = f"field {settings.field!r} of {settings.path}"
     size, digest = sum(map(len, parts)) / 1e6, hashlib.sha256(b"".join(parts)).hexdigest()[:8]
     name += f" ({size:.2f} MB, sha256 {digest})"
-    train, held_out = (np.frombuffer(each, np.uint8) for each in parts)
+    train, held_out = (np.frombuffer(part, np.uint8) for part in parts)
     return Sources(
         Windows(train, context, name), Windows(held_out, context, f"held-out part of {name}")
     )

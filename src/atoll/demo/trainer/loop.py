@@ -21,7 +21,7 @@ from atoll.demo.trainer.data import Batch, TokenSource, load_sources, stack
 from atoll.demo.trainer.model import Layer, build_model
 from atoll.demo.trainer.settings import TrainSettings
 from atoll.demo.trainer.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
-from atoll.learner import IslandOptions, Learner, join
+from atoll.learner import Learner, SiteOptions, join
 from atoll.runs.lines import Lines
 
 log = logging.getLogger("atoll.learner")
@@ -39,7 +39,7 @@ class LoopOptions:
 
 
 def take_part(
-    settings: TrainSettings, invite: Path, name: str, options: IslandOptions, how: LoopOptions
+    settings: TrainSettings, invite: Path, name: str, options: SiteOptions, how: LoopOptions
 ) -> Learner:
     """Train until the run is over or this learner has to leave."""
     try:
@@ -58,17 +58,19 @@ def take_part(
     sources = load_sources(settings.data, settings.model.context)
     if is_first():
         log.info("training data: %s", sources.train.description)
-    with join(model, optimizer, invite=invite, name=name, options=options) as me:
-        out.write({"event": "joined", "incarnation": me.incarnation, "data": me.data_seed})
-        out.write({"event": "restored", **asdict(me.restored)})
-        for record in _train(settings, me, model, optimizer, sources.train, how.min_step_s):
+    with join(model, optimizer, invite=invite, name=name, options=options) as learner:
+        out.write(
+            {"event": "joined", "incarnation": learner.incarnation, "data": learner.data_seed}
+        )
+        out.write({"event": "restored", **asdict(learner.restored)})
+        for record in _train(settings, learner, model, optimizer, sources.train, how.min_step_s):
             out.write(record)
             if record["step"] % 50 == 0 and not out.as_json and is_first():
                 line = "step {step}  loss {loss:.3f}  run {progress:.0%}".format(**record)
                 say(line, sys.stderr)
     if has_group:
         dist.destroy_process_group()
-    return me
+    return learner
 
 
 def _train(

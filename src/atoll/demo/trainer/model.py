@@ -195,7 +195,7 @@ class Decoder(nn.Module):
             return logits, None
         loss = F.cross_entropy(logits.flatten(0, 1).float(), targets.flatten())
         if self.training and self.settings.num_experts:
-            mixed = [each.imbalance for each in self.modules() if isinstance(each, Experts)]
+            mixed = [module.imbalance for module in self.modules() if isinstance(module, Experts)]
             imbalance = BALANCE * torch.stack(mixed).sum()
             # Adds the balancing term to the gradient without changing the reported loss.
             loss = loss + (imbalance - imbalance.detach())
@@ -211,7 +211,10 @@ class Decoder(nn.Module):
         """What transformers needs to load an export of this model."""
         config = json.dumps(to_hf_config(self.settings), indent=2)
         names = {name: to_hf_name(name, self.settings) for name, _ in self.named_parameters()}
-        return ModelFiles({"config.json": config}, {a: b for a, b in names.items() if a != b})
+        return ModelFiles(
+            {"config.json": config},
+            {ours: theirs for ours, theirs in names.items() if ours != theirs},
+        )
 
 
 @torch.no_grad()
@@ -275,7 +278,9 @@ def to_hf_config(settings: ModelSettings) -> dict[str, Any]:
 
 def to_hf_name(name: str, settings: ModelSettings) -> str:
     """The name that transformers expects for one of the model's tensors."""
+    if not settings.num_experts:
+        return name
     names = {".mlp.": ".block_sparse_moe.", "gate_proj": "w1", "up_proj": "w3", "down_proj": "w2"}
-    for ours, mixtrals in names.items() if settings.num_experts else ():
+    for ours, mixtrals in names.items():
         name = name.replace(ours, mixtrals)
     return name

@@ -78,5 +78,8 @@ def split(model: nn.Module) -> tuple[list[Tensor], list[Tensor]]:
     for name, parameter in model.named_parameters():
         if parameter.requires_grad:
             is_table = id(parameter) in tables or "lm_head" in name
-            (others if is_table or parameter.dim() != 2 else matrices).append(parameter)
+            if parameter.dim() == 2 and not is_table:
+                matrices.append(parameter)
+            else:
+                others.append(parameter)
     return matrices, others

@@ -20,6 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from itertools import cycle, islice
 from typing import ClassVar
 
 import msgspec
@@ -47,7 +48,7 @@ class Engine(ABC):
     """One place, and one run's parts there. Methods raise EngineError."""
 
     poll_s: ClassVar[float] = 3.0
-    """The least time between two calls of `look`, so that we don't burden a shared cluster."""
+    """The least time between two calls of `states`, so that we don't burden a shared cluster."""
     is_always_paid: ClassVar[bool] = False
     """Whether its machines cost money even while no part runs on them."""
     loses_files: ClassVar[bool] = True
@@ -79,7 +80,7 @@ class Engine(ABC):
         """Start a prepared part that isn't active."""
 
     @abstractmethod
-    def look(self) -> dict[str, PartState]:
+    def states(self) -> dict[str, PartState]:
         """The run's parts here, by name, including those that are only prepared."""
 
     @abstractmethod
@@ -146,18 +147,22 @@ def share_gpus(parts: Sequence[Part], gpus: Sequence[str]) -> list[Part]:
     """Give each site on one machine its own GPUs. Sites that ask for none get one each, and only
     share if there are too few.
     """
-    sites = [each.table for each in parts if not each.is_syncer]
-    if (num_asked := sum(each.num_gpus for each in sites)) > len(gpus):
-        names = ", ".join(each.name for each in sites if each.num_gpus)
+    sites = [part.table for part in parts if not part.is_syncer]
+    num_asked = sum(site.num_gpus for site in sites)
+    if num_asked > len(gpus):
+        names = ", ".join(site.name for site in sites if site.num_gpus)
         raise EngineError(
             f"{num_asked} GPUs are needed for {names}, but it has {len(gpus)}: lower gpus"
         )
-    asked, rest = iter(gpus), gpus[num_asked:] or gpus
-    found, num_given = [], 0
+    asked, rest = iter(gpus), cycle(gpus[num_asked:] or gpus)
+    can_divide = len(sites) > 1 and len(gpus) > 1
+    found = []
     for part in parts:
-        own = [] if part.is_syncer else [next(asked) for _ in range(part.table.num_gpus)]
-        if not (own or part.is_syncer) and len(sites) > 1 and len(gpus) > 1:
-            own, num_given = [rest[num_given % len(rest)]], num_given + 1
+        own: list[str] = []
+        if not part.is_syncer and part.table.num_gpus:
+            own = list(islice(asked, part.table.num_gpus))
+        elif not part.is_syncer and can_divide:
+            own = [next(rest)]
         env = ({"CUDA_VISIBLE_DEVICES": ",".join(own)} if own else {}) | part.table.env
         found.append(msgspec.structs.replace(part, table=replace(part.table, env=env)))
     return found

@@ -32,7 +32,7 @@ def call(
         )
     except subprocess.TimeoutExpired:
         raise EngineError(f"`{command[0]}` hasn't answered in {limit_s:g} s: try again") from None
-    out, errors = (each.decode(errors="replace") for each in (done.stdout, done.stderr))
+    out, errors = (raw.decode(errors="replace") for raw in (done.stdout, done.stderr))
     return subprocess.CompletedProcess(command, done.returncode, out, errors)
 
 

@@ -49,9 +49,9 @@ class Here(Engine):
         self._num_sites = 1
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
-        if any(each.table.nodes > 1 for each in parts):
+        if any(part.table.nodes > 1 for part in parts):
             raise EngineError("this machine is only one node: remove `nodes`")
-        self._num_sites = max(1, sum(not each.is_syncer for each in parts))
+        self._num_sites = max(1, sum(not part.is_syncer for part in parts))
         return share_gpus(parts, call(["sh", "-c", LIST_GPUS]).stdout.split())
 
     def render(self, part: Part) -> str:
@@ -71,11 +71,8 @@ class Here(Engine):
             raise EngineError(last_line(done.stderr), done.stdout + done.stderr)
 
     def start(self, part: Part) -> None:
-        home, log, is_tied = (
-            self._parts / part.name,
-            self.folder.log(part.name),
-            part.name in self.to_tie,
-        )
+        home, log = self._parts / part.name, self.folder.log(part.name)
+        is_tied = part.name in self.to_tie
         log.parent.mkdir(parents=True, exist_ok=True)
         self._forget(part.name)
         with (home / "lock").open("w") as lock, log.open("ab") as out:
@@ -105,7 +102,7 @@ class Here(Engine):
         ours = {"PATH": path, "ATOLL_IN_PLACE": "1", CLAIMS: str(self.folder.claims.absolute())}
         return {**shared, **os.environ, **ours}
 
-    def look(self) -> dict[str, PartState]:
+    def states(self) -> dict[str, PartState]:
         found = {}
         for home in self._parts.glob("*"):
             is_running, stamp = self._is_running(home.name), _text(home / "stamp")
@@ -141,17 +138,18 @@ class Here(Engine):
         self._forget(name)
 
     def _forget(self, name: str) -> None:
-        if (process := self._tied.pop(name, None)) and process.stdin:
+        process = self._tied.pop(name, None)
+        if process and process.stdin:
             process.stdin.close()
 
     def close(self) -> None:
         """Stop the tied parts, the syncer last."""
         # A later `atoll up` may have replaced a part. Then our process has ended.
-        ours = [name for name, each in self._tied.items() if each.returncode is None]
+        ours = [name for name, process in self._tied.items() if process.returncode is None]
         for name in ours:
             if name != SYNCER:
                 self._forget(name)  # so that they all leave at once
-        for name in sorted(ours, key=SYNCER.__eq__):
+        for name in sorted(ours, key=lambda name: name == SYNCER):
             self.stop(name)
         for name in list(self._tied):
             self._forget(name)

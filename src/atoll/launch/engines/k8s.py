@@ -54,8 +54,11 @@ class Kubernetes(Engine):
         # A context's name may contain slashes, as on Amazon. Then the namespace has to follow.
         context, slash, namespace = self.target.rpartition("/")
         self.context, namespace = (context, namespace) if slash else (namespace, "")
-        self._kubectl = ["kubectl", *([f"--context={self.context}"] if self.context else [])]
-        self._kubectl += [f"--namespace={namespace}"] if namespace else []
+        self._kubectl = ["kubectl"]
+        if self.context:
+            self._kubectl.append(f"--context={self.context}")
+        if namespace:
+            self._kubectl.append(f"--namespace={namespace}")
 
     def _call(self, *words: str, items: Sequence[Manifest] = ()) -> str:
         listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": items}).encode()
@@ -84,7 +87,9 @@ class Kubernetes(Engine):
         return {"atoll/run": label_of(self.run), "atoll/part": name}
 
     def _selector(self, name: str) -> str:
-        return "--selector=" + ",".join(f"{key}={each}" for key, each in self._labels(name).items())
+        return "--selector=" + ",".join(
+            f"{key}={value}" for key, value in self._labels(name).items()
+        )
 
     def _object(self, kind: str, part: Part, suffix: str = "", **rest: object) -> Manifest:
         about = {"name": self._name(part.name) + suffix, "labels": self._labels(part.name)}
@@ -112,12 +117,13 @@ class Kubernetes(Engine):
 
     def _job(self, part: Part) -> Manifest:
         table, name = part.table, self._name(part.name)
-        options = {key: each for key, each in table.options.items() if key != "volume"}
+        options = {key: value for key, value in table.options.items() if key != "volume"}
+        first_node = {"name": "MASTER_ADDR", "value": f"{name}-0.{name}"}
         container = {
             "name": "atoll",
             "image": table.image,
             "command": ["bash", "-c", START],
-            "env": [{"name": "MASTER_ADDR", "value": f"{name}-0.{name}"}] * (table.nodes > 1),
+            "env": [first_node] if table.nodes > 1 else [],
             "resources": {"limits": {GPU: table.num_gpus}} if table.num_gpus else {},
             "volumeMounts": [
                 {"name": "atoll", "mountPath": "/atoll"},
@@ -146,7 +152,7 @@ class Kubernetes(Engine):
                 {
                     "name": "atoll-files",
                     "projected": {
-                        "sources": [{"secret": each} for each in ({"name": name}, *chunks)]
+                        "sources": [{"secret": secret} for secret in ({"name": name}, *chunks)]
                     },
                 },
             ],
@@ -170,7 +176,7 @@ class Kubernetes(Engine):
             self._object("Secret", part, stringData=script),
             self._job(part),
         ]
-        return "".join(f"---\n{json.dumps(each, indent=2)}\n" for each in items)
+        return "".join(f"---\n{json.dumps(item, indent=2)}\n" for item in items)
 
     # ------------------------------------------------------------ calls
 
@@ -185,7 +191,8 @@ class Kubernetes(Engine):
         return list(parts)
 
     def _check_room(self, part: Part) -> None:
-        table, nodes, classes = part.table, None, None
+        table = part.table
+        nodes = classes = None
         with suppress(EngineError):  # many users may only see their own namespace
             nodes = self._get("nodes") if table.num_gpus and not table.autoscales else None
             needs_class = part.is_syncer and not (part.has_store or "volume" in table.options)
@@ -196,14 +203,14 @@ class Kubernetes(Engine):
                 'set [syncer] options.volume.storageClassName = "NAME"'
             )
         if nodes is not None:
-            kinds = [each["metadata"]["labels"].get(GPU_KIND, "") for each in nodes]
-            counts = [int(each["status"]["allocatable"].get(GPU, 0)) for each in nodes]
-            room = sum(
+            kinds = [node["metadata"]["labels"].get(GPU_KIND, "") for node in nodes]
+            counts = [int(node["status"]["allocatable"].get(GPU, 0)) for node in nodes]
+            num_fitting = sum(
                 count // table.num_gpus
                 for kind, count in zip(kinds, counts, strict=True)
                 if table.gpu_kind in ("", kind)
             )
-            if room < table.nodes:
+            if num_fitting < table.nodes:
                 there = {f"{kind}:{n}".lstrip(":") for kind, n in zip(kinds, counts, strict=True)}
                 raise EngineError(
                     f"{part.name} needs {table.nodes} x gpus = {table.gpus}, but the nodes have "
@@ -228,11 +235,13 @@ class Kubernetes(Engine):
     def start(self, part: Part) -> None:
         self._apply([self._job(part)])
 
-    def look(self) -> dict[str, PartState]:
+    def states(self) -> dict[str, PartState]:
         items = self._get("services,jobs,pods", f"--selector=atoll/run={label_of(self.run)}")
         found = {}
-        for each in (each for each in items if each["kind"] != "Pod"):  # Services come first
-            about = each["metadata"]
+        for owner in items:  # Services come first, so a part's Job replaces its Service
+            if owner["kind"] == "Pod":
+                continue
+            about = owner["metadata"]
             name, stamp = about["labels"]["atoll/part"], about["annotations"]["atoll/stamp"]
             pods = [
                 pod
@@ -240,7 +249,7 @@ class Kubernetes(Engine):
                 if pod["metadata"]["labels"].get("controller-uid") == about["uid"]
                 and pod["kind"] == "Pod"
             ]
-            found[name] = _state_of(each, pods, stamp)._replace(node=self._node_state(pods))
+            found[name] = _state_of(owner, pods, stamp)._replace(node=self._node_state(pods))
         return found
 
     def _node_state(self, pods: Sequence[Manifest]) -> NodeState:
@@ -257,12 +266,14 @@ class Kubernetes(Engine):
         pods.sort(key=lambda pod: pod["metadata"]["creationTimestamp"])
         newest = {_rank_of(pod): pod["metadata"]["name"] for pod in pods}
         calls = ([*self._kubectl, "logs", f"--tail={num_lines}", newest[n]] for n in sorted(newest))
-        return "".join(reversed([call(each).stdout for each in calls]))  # the first node's last
+        return "".join(
+            reversed([call(command).stdout for command in calls])
+        )  # the first node's last
 
     def stop(self, name: str) -> None:
         # The pod of a dead node would never go away, so don't wait for pods that were evicted.
         pods = self._get("pods", self._selector(name))
-        live = [f"pod/{each['metadata']['name']}" for each in pods if not _is_deleted(each)]
+        live = [f"pod/{pod['metadata']['name']}" for pod in pods if not _is_deleted(pod)]
         self._call("delete", "jobs", self._selector(name))
         if live:
             call([*self._kubectl, "wait", "--for=delete", f"--timeout={STOP_S + 15}s", *live])
@@ -297,18 +308,24 @@ def _state_of(owner: Manifest, pods: Sequence[Manifest], stamp: str) -> PartStat
     """The state of a part, from its Job and that Job's pods."""
     if owner["kind"] != "Job":
         return PartState("stopped", stamp)
-    pods = [each for each in pods if not _is_deleted(each)]
-    states = [each["state"] for pod in pods for each in pod["status"].get("containerStatuses", [])]
-    if any(each.get("terminated", {}).get("message", "").strip() == "2" for each in states):
+    pods = [pod for pod in pods if not _is_deleted(pod)]
+    states = [
+        container["state"]
+        for pod in pods
+        for container in pod["status"].get("containerStatuses", [])
+    ]
+    if any(state.get("terminated", {}).get("message", "").strip() == "2" for state in states):
         return PartState("failed", stamp)
-    for waiting in (each.get("waiting", {}) for each in states):
+    for waiting in (state.get("waiting", {}) for state in states):
         if waiting.get("reason") in HOPELESS:
             return PartState("failed", stamp, f"{waiting.get('message')}: correct its `image`")
     if owner["status"].get("succeeded", 0) >= owner["spec"]["completions"]:
         return PartState("over", stamp)
-    for each in (each for pod in pods for each in pod["status"].get("conditions", [])):
-        if each.get("reason") == "Unschedulable" and "PersistentVolumeClaim" not in each["message"]:
-            return PartState("waiting", stamp, f"for a node ({each['message']})")
+    for pod in pods:
+        for condition in pod["status"].get("conditions", []):
+            why = condition.get("message", "")
+            if condition.get("reason") == "Unschedulable" and "PersistentVolumeClaim" not in why:
+                return PartState("waiting", stamp, f"for a node ({why})")
     if any(pod["status"]["phase"] in ("Pending", "Running") for pod in pods):
         return PartState("running", stamp)
     if owner["spec"].get("suspend"):
@@ -335,5 +352,5 @@ def _is_default_class(storage: Manifest) -> bool:
 def _merged(ours: Any, theirs: Any) -> Any:
     """Our manifest with the user's additions. Tables are merged, and lists are joined."""
     if isinstance(ours, dict) and isinstance(theirs, dict):
-        return ours | {key: _merged(ours.get(key), each) for key, each in theirs.items()}
+        return ours | {key: _merged(ours.get(key), value) for key, value in theirs.items()}
     return ours + theirs if isinstance(ours, list) and isinstance(theirs, list) else theirs

@@ -87,7 +87,8 @@ class Ray(Engine):
         for _ in range(TRIES):
             threads.new_thread("ray", connect, on_crash=answers.put).start()
             with suppress(queue.Empty):
-                if isinstance(answer := answers.get(timeout=ANSWER_S), Exception):
+                answer = answers.get(timeout=ANSWER_S)
+                if isinstance(answer, Exception):
                     raise answer
                 return answer
         raise TimeoutError(f"{address} didn't answer within {TRIES * ANSWER_S:g} s")
@@ -109,24 +110,28 @@ class Ray(Engine):
         """The resources for each node."""
         table, is_on_head = part.table, part.is_syncer and not part.has_store
         bundle = {HEAD: LITTLE} if is_on_head else {"CPU": 1.0}
-        bundle |= {"GPU": table.num_gpus} if table.num_gpus else {}
-        bundle |= {f"accelerator_type:{table.gpu_kind}": LITTLE} if table.gpu_kind else {}
+        if table.num_gpus:
+            bundle["GPU"] = table.num_gpus
+        if table.gpu_kind:
+            bundle[f"accelerator_type:{table.gpu_kind}"] = LITTLE
         return [bundle | table.options] * table.nodes
 
     def _nodes(self) -> list[Any]:
         with self._ray() as ray:
-            return [each for each in ray.nodes() if each["Alive"]]
+            return [node for node in ray.nodes() if node["Alive"]]
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
-        nodes = [each["Resources"] for each in self._nodes()]
+        nodes = [node["Resources"] for node in self._nodes()]
         for part in parts:
             bundle = self._bundles(part)[0]
-            if not all(type(each) in (int, float) for each in bundle.values()):
+            if not all(type(amount) in (int, float) for amount in bundle.values()):
                 raise EngineError(f"{part.name}: options are resources, as in {{ CPU = 8 }}")
-            room = sum(all(each.get(key, 0) >= n for key, n in bundle.items()) for each in nodes)
-            if room < part.table.nodes and not part.table.autoscales:
+            num_able = sum(
+                all(node.get(key, 0) >= n for key, n in bundle.items()) for node in nodes
+            )
+            if num_able < part.table.nodes and not part.table.autoscales:
                 raise EngineError(
-                    f"{part.name} needs {part.table.nodes} x {bundle}, but {room} nodes have "
+                    f"{part.name} needs {part.table.nodes} x {bundle}, but {num_able} nodes have "
                     "that: ask for less (see `ray status`), or set autoscales = true"
                 )
         return list(parts)
@@ -150,12 +155,13 @@ class Ray(Engine):
     def start(self, part: Part) -> None:
         self._ask(part.name, "start", self._bundles(part), part.stamp)
 
-    def look(self) -> dict[str, PartState]:
+    def states(self) -> dict[str, PartState]:
         with self._ray() as ray:
             names = ray.util.list_named_actors()
         found = {}
         for name in names:
-            if state := self._ask(name, "state"):
+            state = self._ask(name, "state")
+            if state:
                 phase, stamp, *node = state  # an actor of Atoll 0.3 has no node's state
                 why = "for free nodes" if phase == "waiting" else ""
                 found[name] = PartState(phase, stamp, why, node_state_in("".join(node)))
@@ -175,9 +181,9 @@ class Ray(Engine):
             remove = ray.remote(ray_actors.remove_folder)
             tasks = [
                 remove.options(
-                    num_cpus=0, scheduling_strategy=On(each["NodeID"], soft=True)
+                    num_cpus=0, scheduling_strategy=On(node["NodeID"], soft=True)
                 ).remote(self.run, name)
-                for each in nodes
+                for node in nodes
             ]
             ray.get(tasks, timeout=5 * CALL_S)
             with suppress(ValueError):  # it is gone already
@@ -192,7 +198,7 @@ class Ray(Engine):
     def way_in(self, port: int, site: Engine) -> Address:
         if self._host and site is not self:
             return Address(self._host, port)
-        head = next(each for each in self._nodes() if HEAD in each["Resources"])
+        head = next(node for node in self._nodes() if HEAD in node["Resources"])
         return Address(head["NodeManagerAddress"], port)
 
     def reach(self, port: int) -> AbstractContextManager[Address]:

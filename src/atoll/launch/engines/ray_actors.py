@@ -56,8 +56,8 @@ class NodeActor:
             (home / file).write_bytes(body)
         # The syncer connects to Ray for its mergers, and mustn't be taken for this worker.
         own = {
-            key: each
-            for key, each in os.environ.items()
+            key: value
+            for key, value in os.environ.items()
             if key not in ("RAY_JOB_ID", "RAY_RAYLET_PID")
         }
         own["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
@@ -157,20 +157,21 @@ class PartActor:
         nodes = [
             ray.remote(NodeActor)
             .options(
-                num_cpus=0, num_gpus=each.get("GPU", 0), scheduling_strategy=Within(group, rank)
+                num_cpus=0, num_gpus=bundle.get("GPU", 0), scheduling_strategy=Within(group, rank)
             )
             .remote()
-            for rank, each in enumerate(bundles)
+            for rank, bundle in enumerate(bundles)
         ]
         master = ray.get(nodes[0].address.remote())
         for rank, node in enumerate(nodes):
-            env = {"NODE_RANK": str(rank), "MASTER_ADDR": master} if nodes[1:] else {}
+            env = {"NODE_RANK": str(rank), "MASTER_ADDR": master} if len(nodes) > 1 else {}
             ray.get(node.begin.remote(self._run, self._name, self._files, env))
         codes: list[int | None] = [None]
         until_s = float("inf")
         while None in codes and time.monotonic() < until_s:
             time.sleep(POLL_S)
-            if has_to_stop := self._stopping.is_set() or any(codes):
+            has_to_stop = self._stopping.is_set() or any(codes)
+            if has_to_stop:
                 until_s = min(until_s, time.monotonic() + self._stop_s)
             polls = ray.get([node.poll.remote(has_to_stop) for node in nodes])
             codes = [code for code, _, _ in polls]

@@ -53,9 +53,11 @@ class Shell:
         self.to: list[str] = []
         """The arguments that tell ssh where to go."""
         if login:
-            if (found := _LOGIN.fullmatch(login)) is None:
+            found = _LOGIN.fullmatch(login)
+            if found is None:
                 raise SettingsError(f"{login!r}: write HOST, USER@HOST or USER@HOST:PORT")
-            self.to = [*(["-p", found["port"]] if found["port"] else []), found["login"]]
+            port = ["-p", found["port"]] if found["port"] else []
+            self.to = [*port, found["login"]]
 
     def run(self, code: str, name: str = "", data: bytes = b"", is_slow: bool = False) -> str:
         """Run Bash code, and return its output. `$run` and `$part` are the folders."""

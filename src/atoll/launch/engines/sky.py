@@ -68,7 +68,7 @@ class Sky(Engine):
         return {
             "name": f"{self._prefix}{part.name}" + (f".{part.stamp}" if part.run_id else ""),
             "num_nodes": table.nodes,
-            "resources": {key: each for key, each in resources.items() if each} | table.options,
+            "resources": {key: value for key, value in resources.items() if value} | table.options,
             "file_mounts": {"~/.atoll/files": files},
             "run": RUN,
         }
@@ -111,12 +111,13 @@ class Sky(Engine):
             if NO_JOBS in error.output:
                 return {}
             raise
-        jobs = json.JSONDecoder().raw_decode(text[f"\n{text}".index("\n[") :])[0]
-        ours = [each for each in jobs if (each["job_name"] or "").startswith(self._prefix)]
-        ours.sort(key=lambda each: each["job_id"])
-        return {each["job_name"].split(".")[2]: each for each in ours}
+        start = f"\n{text}".index("\n[")  # SkyPilot may print other lines before and after the list
+        jobs, _ = json.JSONDecoder().raw_decode(text[start:])
+        ours = [job for job in jobs if (job["job_name"] or "").startswith(self._prefix)]
+        ours.sort(key=lambda job: job["job_id"])
+        return {job["job_name"].split(".")[2]: job for job in ours}
 
-    def look(self) -> dict[str, PartState]:
+    def states(self) -> dict[str, PartState]:
         found = {}
         for name, job in self._jobs().items():
             status, stamp = job["status"], job["job_name"].rpartition(".")[2]
@@ -131,7 +132,8 @@ class Sky(Engine):
         return found
 
     def logs(self, name: str, num_lines: int) -> str:
-        if (job := self._jobs().get(name)) is None:
+        job = self._jobs().get(name)
+        if job is None:
             return ""
         # Its exit code is the job's.
         done = call(
@@ -141,7 +143,10 @@ class Sky(Engine):
 
     def stop(self, name: str) -> None:
         until_s = time.monotonic() + CANCEL_S
-        while (job := self._jobs().get(name)) and job["status"] in (*WAITING, *RUNNING):
+        while True:
+            job = self._jobs().get(name)
+            if job is None or job["status"] not in (*WAITING, *RUNNING):
+                return
             if time.monotonic() > until_s:
                 raise EngineError(f"job {job['job_id']} is still there: see `sky jobs queue`")
             if job["status"] != "CANCELLING":

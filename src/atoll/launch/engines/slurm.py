@@ -107,11 +107,12 @@ class Slurm(Engine):
             cd "$part" && rm -f ended {STATE} && echo {part.stamp} >stamp && sbatch"""
         self._shell.run(code, part.name, self._job(part).encode())
 
-    def look(self) -> dict[str, PartState]:
+    def states(self) -> dict[str, PartState]:
         queue = self._shell.run(f"{QUEUE} --format '%T|%r|%j'")
         found = self._shell.folders()
         for state, why, job in (line.split("|", 2) for line in queue.splitlines()):
-            if (name := job.removeprefix(self._job_name(""))) != job:
+            name = job.removeprefix(self._job_name(""))
+            if name != job:
                 _, stamp, _, node = found.get(name, PartState("stopped"))
                 # A new job is pending for a moment, without a reason.
                 is_waiting = state == "PENDING" and why != "None"

@@ -42,7 +42,7 @@ class Ssh(Engine):
         self._first = self._nodes[0]
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
-        if any(each.table.nodes != len(self._nodes) for each in parts):
+        if any(part.table.nodes != len(self._nodes) for part in parts):
             raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
         gpus = [node.run(LIST_GPUS).split() for node in self._nodes]
         return share_gpus(parts, min(gpus, key=len))
@@ -69,7 +69,7 @@ class Ssh(Engine):
         self._first.probe(part.name)
 
     def start(self, part: Part) -> None:
-        master = self._server[0] if self._nodes[1:] else ""
+        master = self._server[0] if len(self._nodes) > 1 else ""
         for rank, node in enumerate(self._nodes):
             where = f"NODE_RANK={rank} MASTER_ADDR={quote(master)}" if master else ""
             start = f"""[ -z "$({MAIN})" ] || exit 0
@@ -78,7 +78,7 @@ class Ssh(Engine):
             wait = f'while kill -0 $! 2>/dev/null && [ -z "$({MAIN})" ]; do sleep 0.1; done'
             node.run("\n".join([add_at_boot(start), start, wait]), part.name)
 
-    def look(self) -> dict[str, PartState]:
+    def states(self) -> dict[str, PartState]:
         found: dict[str, PartState] = {}
         for node in self._nodes:
             for name, state in node.folders(f'[ -n "$({MAIN})" ]').items():

@@ -108,7 +108,7 @@ class Batches:
         if terms.num_streams:
             raise DataError(
                 f"this run shares {terms.num_streams} streams, not the items of a data set: use "
-                "learner.shards, or set num_streams = 0 and dataset_items in [run]"
+                "learner.streams, or set num_streams = 0 and dataset_items in [run]"
             )
         loader, num_items = _loader_for(data, self, batch_size, options, own_seed)
         self._refuse_if_reading()
@@ -287,7 +287,7 @@ def _loader_for(
     if isinstance(data, IterableDataset) or not is_map_style:
         raise DataError(
             f"{type(data).__name__} has no length or can't be indexed, so it can't be shared: use "
-            "a map-style data set, or learner.shards for streams"
+            "a map-style data set, or learner.streams for streams"
         )
     if batch_size < 1:
         raise DataError(f"batch_size = {batch_size}: it has to be 1 or more")

@@ -1,4 +1,4 @@
-"""`atoll retire`: a lost site no longer counts as missing."""
+"""`atoll remove`: a lost site no longer counts as missing."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_lost_site_is_missing_until_it_is_retired(
         ben = Client(service.address.port, "ben")
         ben.hello()
         Merger(ann).round()
-        assert command("retire", invite, "ben") == 2
+        assert command("remove", invite, "ben") == 2
         assert "stop its learner before" in capsys.readouterr().err
         ben.close()
 
@@ -32,11 +32,11 @@ def test_lost_site_is_missing_until_it_is_retired(
             return status["health"] if status["missing"] else None
 
         found = until(health, "ben, missing")
-        assert found["state"] == "degraded" and "atoll retire RUN ben" in found["why"]
+        assert found["state"] == "degraded" and "atoll remove RUN ben" in found["why"]
         metrics = ann.http.ask("GET", "/metrics").body.decode()
         assert "atoll_sites_expected 2.0" in metrics and "atoll_sites_missing 1.0" in metrics
-        assert command("retire", invite, "ben") == 0
+        assert command("remove", invite, "ben") == 0
         assert "healthy" in capsys.readouterr().out
-        assert command("retire", invite, "ben") == 2
+        assert command("remove", invite, "ben") == 2
         assert "no missing site is named 'ben'" in capsys.readouterr().err
         ann.leave()

@@ -1,7 +1,8 @@
-"""`atoll revoke`: remove a learner from a run, and cancel its invites."""
+"""`atoll remove`: go on without a site, or cancel its invites."""
 
 from __future__ import annotations
 
+import time
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated
@@ -9,25 +10,62 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, Operated, print_json
+from atoll.cli.watch import first_line, summary
 from atoll.core.settings import SettingsError
 from atoll.protocol.invite import read_invite
 from atoll.runs.run_folder import RunFolder, invite_at
-from atoll.runs.watcher import UnreachableError, ask_to_revoke, history_of, watcher_at
+from atoll.runs.watcher import (
+    UnreachableError,
+    ask_to_retire,
+    ask_to_revoke,
+    history_of,
+    watcher_at,
+)
 from atoll.syncer.revocations import revoke_in_log
 
+POLL_S = 0.5
 
-def revoke(
+
+def remove(
     run: Operated,
-    names: Annotated[
-        list[str], typer.Argument(metavar="NAME...", help="The name given to `atoll invite`.")
+    sites: Annotated[
+        list[str],
+        typer.Argument(metavar="SITE...", help="The site's name, as shown by `atoll watch`."),
     ],
+    revokes: Annotated[
+        bool, typer.Option("--revoke", help="Cancel the invites for this name, or this pattern.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Remove a learner, and cancel its invites.
+    """Go on without a site that won't come back, or cancel its invites.
 
-    With the run's own folder, this works even if the syncer is down. `atoll invite` can write a new
+    The run then no longer reports the site as missing. The site can still rejoin later.
+
+    With --revoke, the site is thrown out even if it is training, and its invites stop working. With
+    the run's own folder, that works even if the syncer is down. `atoll invite` can write a new
     invite for the same name later.
     """
+    if revokes:
+        _revoke(run, sites, as_json)
+    else:
+        _retire(run, sites, as_json)
+
+
+def _retire(run: Path, sites: list[str], as_json: bool) -> None:
+    watcher = watcher_at(run)
+    for site in sites:
+        ask_to_retire(watcher.invite, site)
+    poll = watcher.poll()
+    while not set(sites).isdisjoint(poll.status.get("missing", [])):
+        time.sleep(POLL_S)  # the status only changes once the syncer has saved the change
+        poll = watcher.poll()
+    if as_json:
+        print_json(summary(poll, watcher.invite.run))
+    else:
+        print(first_line(poll, watcher.invite.run))
+
+
+def _revoke(run: Path, names: list[str], as_json: bool) -> None:
     invite, folder = invite_at(run), RunFolder(run)
     is_own = folder.secret.exists()
     for name in names:
@@ -59,7 +97,8 @@ def _note_on_rejoining(run: Path, name: str) -> str:
     if name in joined:
         return (
             f", but {name} can join again under another name if it has run.invite. To prevent "
-            f"that, give each remaining site its own invite, then run `atoll revoke {run} '*'`"
+            "that, give each remaining site its own invite, then run "
+            f"`atoll remove {run} '*' --revoke`"
         )
     invited = {path.stem for path in run.glob("*.invite")} - {"run"}
     known = sorted({*joined, *invited})

@@ -30,16 +30,16 @@ LONGEST_POSITION = 4096
 log = logging.getLogger("atoll.learner")
 
 
-class Shard:
+class DataStream:
     """A data stream that is assigned to this learner.
 
-        for shard in learner.shards(8):
-            stream = dataset.shard(num_shards=8, index=shard.index)
-            for batch in shard.read(stream):
+        for stream in learner.streams(8):
+            source = dataset.shard(num_shards=8, index=stream.index)
+            for batch in stream.read(source):
                 ...
                 learner.step(tokens=...)
 
-    `read` needs a stream with `state_dict` and `load_state_dict`. With any other stream, seek to
+    `read` needs a source with `state_dict` and `load_state_dict`. With any other source, seek to
     `position` yourself, call `acknowledge` with the new position before each step, and call
     `finish` at the end.
 
@@ -61,20 +61,20 @@ class Shard:
         self._reported = (self.position, False)
         self._is_used = False
 
-    def read(self, stream: Iterable[Any]) -> Iterator[Any]:
+    def read(self, source: Iterable[Any]) -> Iterator[Any]:
         """Read the stream from where the previous learner left off."""
-        _refuse_old_datasets(stream)
+        _refuse_old_datasets(source)
         if self.position:
-            load = getattr(stream, "load_state_dict", None)
+            load = getattr(source, "load_state_dict", None)
             if load is None:
                 raise DataError(
-                    f"{type(stream).__name__} has no load_state_dict: start at shard.position"
+                    f"{type(source).__name__} has no load_state_dict: start at stream.position"
                 )
             load(json.loads(self.position))
-        self._state = getattr(stream, "state_dict", None)
+        self._state = getattr(source, "state_dict", None)
         if self._state is None:
-            raise DataError(f"{type(stream).__name__} has no state_dict: use shard.acknowledge")
-        items, num_groups = iter(stream), self._data_group.num_groups
+            raise DataError(f"{type(source).__name__} has no state_dict: use stream.acknowledge")
+        items, num_groups = iter(source), self._data_group.num_groups
         while True:
             turn = list(islice(items, num_groups))
             if len(turn) < num_groups:  # not enough for every process
@@ -118,12 +118,12 @@ class Shard:
         return self.finished and not (self._is_used or self.position)
 
 
-def _refuse_old_datasets(stream: Iterable[Any]) -> None:
+def _refuse_old_datasets(source: Iterable[Any]) -> None:
     """Refuse `datasets` 5.0 and earlier, which save the wrong position.
 
     A restart would silently skip or repeat up to a thousand rows.
     """
-    if type(stream).__module__.partition(".")[0] == "datasets":
+    if type(source).__module__.partition(".")[0] == "datasets":
         found = str(sys.modules["datasets"].__version__)
         if tuple(int(part) for part in found.split(".")[:2]) < (5, 1):
             raise DataError(
@@ -132,7 +132,7 @@ def _refuse_old_datasets(stream: Iterable[Any]) -> None:
             )
 
 
-class Shards:
+class Streams:
     """Reads one stream after another. Each step calls `acknowledge`."""
 
     wants = False
@@ -140,14 +140,14 @@ class Shards:
 
     def __init__(self, loop: Loop):
         self._loop = loop
-        self._shard: Shard | None = None
-        self._ended: deque[Shard] = deque()
+        self._stream: DataStream | None = None
+        self._ended: deque[DataStream] = deque()
         self._reading = False
 
-    def read(self) -> Iterator[Shard]:
+    def read(self) -> Iterator[DataStream]:
         """Yield streams until the run is over. An unfinished stream is yielded again."""
         if self._reading:
-            raise DataError("another loop is already reading this learner's shards: end it first")
+            raise DataError("another loop is already reading this learner's streams: end it first")
         self._reading = True
         try:
             while self._loop.should_continue():
@@ -159,23 +159,23 @@ class Shards:
         """Record that a step has used everything read so far. Returns the positions to report."""
         positions = []
         while self._ended:
-            shard = self._ended.popleft()
-            if not self._is_from_earlier_life(shard):
-                positions += shard.stepped()
-        if self._shard is not None and not self._is_from_earlier_life(self._shard):
-            positions += self._shard.stepped()
+            stream = self._ended.popleft()
+            if not self._is_from_earlier_life(stream):
+                positions += stream.stepped()
+        if self._stream is not None and not self._is_from_earlier_life(self._stream):
+            positions += self._stream.stepped()
         return positions
 
     def ask(self) -> None:
         """Ask for a stream, unless this learner has one."""
-        shard = self._shard
-        held = shard is not None and not shard.is_repeat and not self._is_over(shard)
+        stream = self._stream
+        held = stream is not None and not stream.is_repeat and not self._is_over(stream)
         self._loop.channel.inbox.put(ev.DataLow(0 if held or self._has_lease() else 1))
 
     # ------------------------------------------------------------ internals
 
-    def _next(self) -> Shard:
-        last = self._shard
+    def _next(self) -> DataStream:
+        last = self._stream
         if last is not None and not self._is_over(last):
             return self._hold(last.granted, last.is_repeat, last.position)
         if last is not None and last.is_empty:
@@ -198,24 +198,26 @@ class Shards:
         log.warning("no stream is free right now: repeating stream %d", last.index)
         return self._hold(last.granted, True, "")
 
-    def _hold(self, granted: Granted, is_repeat: bool, position: str) -> Shard:
-        shard = Shard(granted, self._loop.channel.incarnation, is_repeat, self._loop.data_group)
-        shard.position = position
-        shard.is_over = lambda: self._is_over(shard) or not self._loop.should_continue()
-        self._shard = shard
+    def _hold(self, granted: Granted, is_repeat: bool, position: str) -> DataStream:
+        stream = DataStream(
+            granted, self._loop.channel.incarnation, is_repeat, self._loop.data_group
+        )
+        stream.position = position
+        stream.is_over = lambda: self._is_over(stream) or not self._loop.should_continue()
+        self._stream = stream
         if not is_repeat:
             self.ask()
-        return shard
+        return stream
 
-    def _is_from_earlier_life(self, shard: Shard) -> bool:
-        return shard.incarnation != self._loop.channel.incarnation
+    def _is_from_earlier_life(self, stream: DataStream) -> bool:
+        return stream.incarnation != self._loop.channel.incarnation
 
-    def _is_over(self, shard: Shard) -> bool:
-        """Whether to stop reading a shard. A repeat stops as soon as a new stream arrives."""
+    def _is_over(self, stream: DataStream) -> bool:
+        """Whether to stop reading a stream. A repeat stops as soon as a new stream arrives."""
         return (
-            shard.finished
-            or self._is_from_earlier_life(shard)
-            or (shard.is_repeat and self._has_lease())
+            stream.finished
+            or self._is_from_earlier_life(stream)
+            or (stream.is_repeat and self._has_lease())
         )
 
     def _has_lease(self) -> bool:

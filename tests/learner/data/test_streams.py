@@ -1,4 +1,4 @@
-"""`learner.shards` with a scripted syncer: which stream comes, and from which position."""
+"""`learner.streams` with a scripted syncer: which stream comes, and from which position."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import words
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import DataError, Learner
 from atoll.learner.data import shards
-from atoll.learner.join import IslandOptions
+from atoll.learner.join import SiteOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from learner.scripted_syncer import ScriptedSyncer, greet
@@ -102,7 +102,7 @@ def join(syncer: StreamingSyncer) -> Iterator[Callable[[], Learner]]:
     made: list[Learner] = []
 
     def joined() -> Learner:
-        options = IslandOptions(join_s=LIMIT_S)
+        options = SiteOptions(join_s=LIMIT_S)
         made.append(atoll.join(tiny(), invite=syncer.invite, name="ann", options=options))
         return made[-1]
 
@@ -126,7 +126,7 @@ def test_positions_come_from_the_stream_and_follow_steps(
     syncer: StreamingSyncer, join: Callable[[], Learner]
 ) -> None:
     learner = join()
-    shard = next(learner.shards(2))
+    shard = next(learner.streams(2))
     assert (shard.index, shard.position, shard.is_repeat) == (0, "", False)
     reader = shard.read(Lines(9))
     assert [next(reader), next(reader)] == [0, 1]
@@ -141,14 +141,14 @@ def test_reading_continues_at_the_position_of_the_lease(
     syncer: StreamingSyncer, join: Callable[[], Learner]
 ) -> None:
     syncer.start = at(5)
-    assert next(next(join().shards(2)).read(Lines(9))) == 5
+    assert next(next(join().streams(2)).read(Lines(9))) == 5
 
 
 def test_next_stream_is_only_leased_at_the_end_of_the_last(
     syncer: StreamingSyncer, join: Callable[[], Learner]
 ) -> None:
     learner, seen = join(), []
-    for shard in learner.shards(2):
+    for shard in learner.streams(2):
         for item in shard.read(Lines(4)):
             seen.append((shard.index, item, shard.is_repeat))
             ahead = len(syncer.granted) - shard.index - 1
@@ -170,7 +170,7 @@ def test_last_stream_is_repeated_if_none_is_free(
 ) -> None:
     syncer.streams = 1
     learner, repeats = join(), 0
-    for shard in learner.shards(1):
+    for shard in learner.streams(1):
         repeats += shard.is_repeat
         for _ in shard.read(Lines(3)):
             learner.step(tokens=8)
@@ -193,7 +193,7 @@ def test_stream_that_ends_before_a_step_does_not_count_as_empty(
 ) -> None:
     syncer.start = start
     learner, num_items = join(), 0
-    for shard in learner.shards(2):
+    for shard in learner.streams(2):
         for _ in shard.read(Lines(length)):
             num_items += 1
             if num_items % items_in_a_step == 0:
@@ -207,7 +207,7 @@ def test_unfinished_stream_comes_again(
     syncer: StreamingSyncer, join: Callable[[], Learner]
 ) -> None:
     learner = join()
-    streams = learner.shards(2)
+    streams = learner.streams(2)
     reader = next(streams).read(Lines(9))
     next(reader)
     learner.step(tokens=8)
@@ -220,7 +220,7 @@ def test_loop_can_acknowledge_its_own_positions(
     syncer: StreamingSyncer, join: Callable[[], Learner]
 ) -> None:
     learner = join()
-    shard = next(learner.shards(2))
+    shard = next(learner.streams(2))
     shard.acknowledge("file 3, line 7")
     learner.step(tokens=8)
     shard.finish()
@@ -232,7 +232,7 @@ def test_loop_can_acknowledge_its_own_positions(
 
 def test_new_life_gets_a_new_lease(syncer: StreamingSyncer, join: Callable[[], Learner]) -> None:
     learner = join()
-    streams = learner.shards(2)
+    streams = learner.streams(2)
     shard = next(streams)
     reader = shard.read(Lines(1000))
     next(reader)
@@ -256,10 +256,10 @@ def test_invalid_streams_are_refused(
     monkeypatch.setattr(shards, "FIRST_LEASE_S", 0.2)
     learner = join()
     with pytest.raises(DataError, match=r"shards\(3\).*shares 2 streams"):
-        learner.shards(3)
+        learner.streams(3)
     with pytest.raises(DataError, match=r"use learner\.shards"):
         learner.batches([1, 2], 1)
-    shard = next(learner.shards(2))
+    shard = next(learner.streams(2))
     with pytest.raises(DataError, match=r"no state_dict: use shard\.acknowledge"):
         next(shard.read([1, 2]))
 
@@ -270,14 +270,14 @@ def test_more_learners_than_streams_cause_a_warning(
     monkeypatch.setattr(shards, "FIRST_LEASE_S", 0.2)
     syncer.lends = False
     with pytest.raises(DataError, match="at least as many streams as learners"):
-        next(join().shards(2))
+        next(join().streams(2))
 
 
 def test_empty_stream_causes_a_warning(
     syncer: StreamingSyncer, join: Callable[[], Learner]
 ) -> None:
     def read_empty(learner: Learner) -> None:
-        for shard in learner.shards(2):
+        for shard in learner.streams(2):
             list(shard.read(Lines(0)))
 
     with pytest.raises(DataError, match="stream 0 is empty"):
