@@ -66,6 +66,7 @@ nav:
   - Guide:
       - Start: README.md
       - Start a whole run: docs/up.md
+      - Everyday questions: docs/everyday.md
       - Your trainer: docs/trainers.md
       - Your loop: docs/your-loop.md
       - How it works: docs/method.md

@@ -87,7 +87,8 @@ def the_published() -> list[dict[str, Any]]:
     print(f"\n{'table 13, Gbit/s':32}" + "".join(f"{share:8.0%}" for share in UTILISATIONS))
     rows = []
     for row in TABLE_13:
-        rates = {"published": [*row.published]} | {each: row.ours(each) for each in row.systems}
+        rates = {"published": [*row.published], "the paper's way": row.papers_way()}
+        rates |= {system: row.ours(system) for system in row.systems}
         rows.append({"datacenters": row.num_sites, "precision": row.precision} | rates)
         for name, each in rates.items():
             what = f"{row.num_sites}, {row.precision}, {name}"

@@ -18,8 +18,7 @@ Conventions, the same everywhere:
 
 Sizes are those of the real codecs, including the scales of int8 and int4.
 
-The paper counts its own method as *streaming* is counted here, with the same definition of
-utilisation (its appendix E.4). `TABLE_13` has its figures.
+`TABLE_13` has the paper's figures. They rest on other assumptions: see `Row.papers_way`.
 """
 
 from __future__ import annotations
@@ -155,6 +154,12 @@ def _out_share(job: Job, system: System) -> float:
 
 # ---------------------------------------------------------------- the published figures
 
+PAPERS_H, OVERLAPPED_STEPS = 100, 36
+"""The table's rounds, and how many of their steps hide a transfer. The paper trains with H = 24."""
+NUM_BUCKETS = 64
+"""Data-parallel gradients are sent in this many parts."""
+SEARCHED_GBIT_S, CLOSE_ENOUGH = (0.01, 100_000.0), 0.005
+
 
 @dataclass(frozen=True, slots=True)
 class Row:
@@ -166,20 +171,82 @@ class Row:
     """What to compare it with: the way the paper counts, and Atoll's if that is another."""
     published: tuple[float, ...]
     """Gbit/s for each of `UTILISATIONS`."""
+    published_at_5_s: tuple[float, ...]
+    """The same for steps of five seconds."""
 
     @property
     def job(self) -> Job:
         return Job(5_000_000_000, 1.0, self.num_sites, self.precision)
 
     def ours(self, system: System) -> list[float]:
-        return [gigabits(needed_bytes_s(self.job, system, each)) for each in UTILISATIONS]
+        return [gigabits(needed_bytes_s(self.job, system, wanted)) for wanted in UTILISATIONS]
+
+    def papers_way(self, step_s: float = 1.0) -> list[float]:
+        """The row as we believe the paper has calculated it. The constants are fitted."""
+        return [_as_printed(self._papers_rate(step_s, wanted)) for wanted in UTILISATIONS]
+
+    def _papers_rate(self, step_s: float, wanted: float) -> float:
+        """A search that stops early. That is why the table has odd figures, such as 195 and 391."""
+        low, high = SEARCHED_GBIT_S
+        while True:
+            gbit_s = (low + high) / 2
+            excess = self._papers_utilisation(step_s, gbit_s) - wanted
+            if abs(excess) < CLOSE_ENOUGH:
+                return gbit_s
+            if excess > 0:
+                high = gbit_s
+            else:
+                low = gbit_s
+
+    def _papers_utilisation(self, step_s: float, gbit_s: float) -> float:
+        bits = 4 if self.precision == "int4" else 16  # without the scales
+        transfer_s = self.job.ring_share * self.job.num_params * bits / 1e9 / gbit_s
+        if "data-parallel" in self.systems:
+            compute_s = step_s
+            # The last bucket can only leave when the backward pass is over.
+            overlap_s = BACKWARD_SHARE * step_s * (NUM_BUCKETS - 1) / NUM_BUCKETS
+            stall_s = max(transfer_s - overlap_s, transfer_s / NUM_BUCKETS)
+        else:
+            compute_s = PAPERS_H * step_s
+            stall_s = max(0.0, transfer_s - OVERLAPPED_STEPS * step_s)
+        return compute_s / (compute_s + stall_s)
+
+
+def _as_printed(gbit_s: float) -> float:
+    if gbit_s < 1:
+        return round(gbit_s, 2)
+    return round(gbit_s, 1 if gbit_s < 10 else 0)
 
 
 TABLE_13 = (
-    Row(2, "bf16", ("data-parallel",), (49, 81, 104, 113, 195)),
-    Row(2, "bf16", ("streaming", "decoupled"), (0.58, 1.2, 1.7, 1.9, 2.2)),
-    Row(2, "int4", ("streaming", "decoupled"), (0.15, 0.29, 0.43, 0.49, 0.53)),
-    Row(8, "bf16", ("data-parallel",), (85, 140, 183, 198, 391)),
-    Row(8, "bf16", ("streaming", "decoupled"), (1.0, 2.0, 3.0, 3.3, 3.8)),
-    Row(8, "int4", ("streaming", "decoupled"), (0.26, 0.51, 0.75, 0.84, 0.94)),
+    Row(2, "bf16", ("data-parallel",), (49, 81, 104, 113, 195), (9.5, 16, 21, 23, 49)),
+    Row(
+        2,
+        "bf16",
+        ("streaming", "decoupled"),
+        (0.58, 1.2, 1.7, 1.9, 2.2),
+        (0.12, 0.23, 0.34, 0.39, 0.43),
+    ),
+    Row(
+        2,
+        "int4",
+        ("streaming", "decoupled"),
+        (0.15, 0.29, 0.43, 0.49, 0.53),
+        (0.03, 0.06, 0.08, 0.1, 0.11),
+    ),
+    Row(8, "bf16", ("data-parallel",), (85, 140, 183, 198, 391), (17, 28, 37, 40, 49)),
+    Row(
+        8,
+        "bf16",
+        ("streaming", "decoupled"),
+        (1.0, 2.0, 3.0, 3.3, 3.8),
+        (0.21, 0.4, 0.59, 0.68, 0.75),
+    ),
+    Row(
+        8,
+        "int4",
+        ("streaming", "decoupled"),
+        (0.26, 0.51, 0.75, 0.84, 0.94),
+        (0.05, 0.1, 0.15, 0.17, 0.19),
+    ),
 )

@@ -86,6 +86,12 @@ def test_data_parallel_training_needs_what_the_paper_says_up_to_95_percent(row: 
     assert row.ours("data-parallel")[:4] == pytest.approx(row.published[:4], rel=0.03)
 
 
+@pytest.mark.parametrize("row", TABLE_13)
+def test_the_papers_assumptions_give_every_cell_of_its_table(row: Row) -> None:
+    assert row.papers_way(step_s=1.0) == list(row.published)
+    assert row.papers_way(step_s=5.0) == list(row.published_at_5_s)
+
+
 @pytest.mark.slow
 def test_slow_link_delays_merges_but_not_training() -> None:
     job = Job(5_000_000_000, 1.0, 2)

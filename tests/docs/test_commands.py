@@ -7,6 +7,7 @@ number of GPUs. If a page assumes that a run is under way, the test starts one f
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import shutil
@@ -29,6 +30,7 @@ from starter import Process
 NOT_RUN = {
     "make": "CI runs these targets",
     "pip": "`make release` installs the package",
+    "python3": "`test_first_run_of_the_readme_works` makes the environment",
     "hf": "it needs an account",
     "python": "the examples have their own tests, in tests/examples",
 }
@@ -60,7 +62,7 @@ class Reader:
                 pass  # tests/launch runs it with the real trainers
             case ["atoll", "up", *words]:  # tests/launch and tests/engines start such runs
                 self._finish("up", "--print", *words)
-            case ["atoll", "logs" | "down", *_]:
+            case ["atoll", "logs" | "down" | "ls", *_]:
                 pass
             case ["atoll", "plan" | "doctor", *_] as words:
                 self._finish(*words[1:])
@@ -193,3 +195,19 @@ def test_commands_in_the_docs_run(page: Path, reader: Reader) -> None:
     reader.stop()
     if lacks_rsync:
         pytest.skip("the other commands work, but rsync isn't installed")
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(1800)
+def test_first_run_of_the_readme_works(tmp_path: Path) -> None:
+    """Its very lines, in a clone. The constraints only keep pip to the versions that we test."""
+    first = next(block for block in BLOCKS if block.page.name == "README.md")
+    subprocess.run(["git", "clone", "--quiet", ROOT, tmp_path], check=True)
+    environment = os.environ | {"PIP_CONSTRAINT": str(ROOT / "constraints.txt"), "PYTHONPATH": ""}
+    subprocess.run(["bash", "-ec", first.text], cwd=tmp_path, env=environment, check=True)
+
+    scored = [tmp_path / "env/bin/python", "examples/dates/score.py", "dates-model"]
+    printed = subprocess.run(scored, cwd=tmp_path, check=True, capture_output=True, text=True)
+    before, after = map(int, re.findall(r"(\d+) of 48", printed.stdout))
+    assert before <= 2 and after >= 40
+    assert (tmp_path / "dates-output/page.html").exists()

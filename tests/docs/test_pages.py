@@ -43,7 +43,7 @@ PAGES = [
 ]
 PAGES.remove(ROOT / "docs/contributing/map.md")  # docstrings
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-OF_OTHERS = {"export", "for", "hf"}
+OF_OTHERS = {"export", "for", "hf", "python3"}
 """Commands whose options aren't ours."""
 
 
