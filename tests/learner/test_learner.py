@@ -216,7 +216,7 @@ def test_join_without_a_valid_pass_fails_at_once(syncer: ScriptedSyncer) -> None
 
 
 @pytest.mark.parametrize(
-    "strange", [{"codecs": {"uplink": "int2"}}, {"protocol": {"tides": 2}}, {"seed": -1}]
+    "strange", [{"codecs": {"uplink": "int2"}}, {"protocol": {"H": "tidal"}}, {"seed": -1}]
 )
 def test_a_run_with_rules_of_another_version_is_refused(
     strange: dict[str, object], syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch

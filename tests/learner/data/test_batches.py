@@ -371,7 +371,7 @@ def test_unsuitable_data_or_options_are_refused(
             return iter(range(3))
 
     learner = join()
-    with pytest.raises(DataError, match=r"learner\.shards"):
+    with pytest.raises(DataError, match=r"learner\.streams"):
         learner.batches(Stream(), 4)
     with pytest.raises(DataError, match="batch_size"):
         learner.batches(Numbers())
@@ -379,7 +379,7 @@ def test_unsuitable_data_or_options_are_refused(
         learner.batches(Numbers(), 4, shuffle=True)
     with pytest.raises(DataError, match="empty"):
         learner.batches([], 4)
-    with pytest.raises(DataError, match=r"shards\(2\).*shares 0 streams"):
+    with pytest.raises(DataError, match=r"streams\(2\).*shares 0 streams"):
         learner.streams(2)
     reader = learner.batches(Numbers(), 4)
     next(reader)

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from learner.data.test_shards import StreamingSyncer, join, syncer, wait
 
 from atoll.learner import DataError, Learner
+from learner.data.test_streams import StreamingSyncer, join, syncer, wait
 
 __all__ = ["join", "syncer"]  # fixtures
 

@@ -16,7 +16,7 @@ import atoll
 import words
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import DataError, Learner
-from atoll.learner.data import shards
+from atoll.learner.data import streams as streams_module
 from atoll.learner.join import SiteOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
@@ -253,11 +253,11 @@ def test_new_life_gets_a_new_lease(syncer: StreamingSyncer, join: Callable[[], L
 def test_invalid_streams_are_refused(
     syncer: StreamingSyncer, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "FIRST_LEASE_S", 0.2)
+    monkeypatch.setattr(streams_module, "FIRST_LEASE_S", 0.2)
     learner = join()
-    with pytest.raises(DataError, match=r"shards\(3\).*shares 2 streams"):
+    with pytest.raises(DataError, match=r"streams\(3\).*shares 2 streams"):
         learner.streams(3)
-    with pytest.raises(DataError, match=r"use learner\.shards"):
+    with pytest.raises(DataError, match=r"use learner\.streams"):
         learner.batches([1, 2], 1)
     shard = next(learner.streams(2))
     with pytest.raises(DataError, match=r"no state_dict: use shard\.acknowledge"):
@@ -267,7 +267,7 @@ def test_invalid_streams_are_refused(
 def test_more_learners_than_streams_cause_a_warning(
     syncer: StreamingSyncer, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "FIRST_LEASE_S", 0.2)
+    monkeypatch.setattr(streams_module, "FIRST_LEASE_S", 0.2)
     syncer.lends = False
     with pytest.raises(DataError, match="at least as many streams as learners"):
         next(join().streams(2))
