@@ -8,7 +8,7 @@ use_peft: true
 lora_target_modules: [c_attn, c_fc, c_proj]
 learning_rate: 1.0e-3
 per_device_train_batch_size: 4
-max_steps: 300
+max_steps: 200
 
 eval_strategy: steps
 eval_steps: 25

@@ -66,6 +66,8 @@ def test_machines_of_a_site_shuffle_alike_and_differently_after_a_restart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv(site.NAME, "ann")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "1")
 
     def order_on(machine: str, start: int) -> list[int]:
         monkeypatch.setenv(site.EVENTS, f"/{machine}/events-{start}")
@@ -74,6 +76,7 @@ def test_machines_of_a_site_shuffle_alike_and_differently_after_a_restart(
         shuffle_per_site(DataLoader(rows, sampler=sampler))
         return list(sampler)
 
+    assert order_on("first", 1) == order_on("second", 1), "also before they have met"
     orders = []
     for start in (1, 2):
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -164,7 +164,7 @@ def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:
         log.warning(
             "with %s, every learner gets the same items in the same order: shuffle the training "
             "data, or give each site its own part",
-            type(samplers[-1]).__name__,
+            type(samplers[-1] if samplers else loader).__name__,
         )
 
 

@@ -179,12 +179,15 @@ def shuffle_per_site(loader: DataLoader[Any]) -> None:
 
 
 def _seed_of_this_start() -> int:
-    """A seed that all processes of this site share, and that changes with every restart."""
-    mark = os.environ[site.EVENTS].encode()  # new at each start, but different on each machine
-    if dist.is_available() and dist.is_initialized():
-        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
-        mark = store.compare_set("atoll/start", "", mark.decode())  # the first to write wins
-    return crc32(os.environ[site.NAME].encode() + mark)
+    """A seed that all processes of this site share. If possible, it changes with every restart."""
+    name = os.environ[site.NAME]
+    mark = os.environ[site.EVENTS]  # new at each start, but different on each machine
+    if os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE"):
+        return crc32(f"{name}{mark}".encode())
+    if not dist.is_initialized() or dist.get_backend() == "mpi":  # no store to agree through
+        return crc32(name.encode())
+    store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
+    return crc32(name.encode() + store.compare_set("atoll/start", "", mark))  # the first one wins
 
 
 def _trained_by(optimizer: Optimizer) -> set[int]:
