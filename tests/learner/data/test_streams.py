@@ -260,7 +260,7 @@ def test_invalid_streams_are_refused(
     with pytest.raises(DataError, match=r"use learner\.streams"):
         learner.batches([1, 2], 1)
     shard = next(learner.streams(2))
-    with pytest.raises(DataError, match=r"no state_dict: use shard\.acknowledge"):
+    with pytest.raises(DataError, match=r"no state_dict: use stream\.acknowledge"):
         next(shard.read([1, 2]))
 
 
