@@ -19,7 +19,7 @@ DECIDE_S = 0.2e-9
 STEP_S, ADD_S = 2.2e-9, 0.4e-9
 """Per parameter merged, and per parameter and contribution. `rda` reads each contribution twice.
 The benchmark measures their sum for four learners; the split is an estimate."""
-COLD_S = 4.5e-9
+COLD_S = 5.8e-9
 """Per parameter, for what else makes a merger's first merge slow, such as fresh memory."""
 START_S = 11.5e-9
 """Per parameter, to receive and store version 0 in bf16."""
@@ -30,9 +30,11 @@ PROCESS_BYTES = 400_000_000
 
 # ---------------------------------------------------------------- benchmarks/default_costs.py
 
-FOLD_S, REPLAY_S = 12e-9, 1.5e-9
-"""Per parameter, to read or write a full copy with its digests, and to add a stored increment to
-it. The benchmark measures their sum for 25 increments; the split is an estimate."""
+READ_S, REPLAY_S = 4.5e-9, 0.85e-9
+"""Per parameter, to read and check a full copy, and to do so with an increment and add it. The
+benchmark `late` measures their sum for 12 increments; the split is an estimate."""
+WRITE_S = 36e-9
+"""Per parameter, for what else a full copy costs in the benchmark `snapshots`, such as writing."""
 
 # ---------------------------------------------------------------- benchmarks/large_island.py
 

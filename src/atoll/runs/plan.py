@@ -329,17 +329,18 @@ class Plan:
         params, num = self.setup.params, len(self.setup.sites)
         received = num * encoded_bytes(self.uplink, params)
         served = (1 if self.setup.bucket else num) * encoded_bytes(self.downlink, params)
+        copy_s = costs.READ_S + costs.WRITE_S
         return {
             "decide": costs.DECIDE_S * (received + served),
             "receive": costs.RECEIVE_S * received,
             "merge": costs.merge_s(params, num, self.rule),
             "serve": costs.SERVE_S * served,
-            "snapshots": (costs.REPLAY_S + 2 * costs.FOLD_S / self.snapshot_rounds) * params,
+            "snapshots": (costs.REPLAY_S + copy_s / self.snapshot_rounds) * params,
         }
 
     def join_cpu_s(self, num_increments: float) -> float:
         """The mergers' time for a learner that joins this many rounds after a snapshot."""
-        each_s = costs.FOLD_S + num_increments * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
+        each_s = costs.READ_S + num_increments * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
         return each_s * self.setup.params
 
     def rebuild_cpu_s(self, num_increments: int = KEPT_INCREMENTS) -> float:
