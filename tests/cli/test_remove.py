@@ -24,7 +24,7 @@ def test_lost_site_is_missing_until_it_is_retired(
         ben.hello()
         Merger(ann).round()
         assert command("remove", invite, "ben") == 2
-        assert "stop its learner before" in capsys.readouterr().err
+        assert "stop it first, or throw it out with --revoke" in capsys.readouterr().err
         ben.close()
 
         def health() -> Any:
@@ -36,7 +36,8 @@ def test_lost_site_is_missing_until_it_is_retired(
         metrics = ann.http.ask("GET", "/metrics").body.decode()
         assert "atoll_sites_expected 2.0" in metrics and "atoll_sites_missing 1.0" in metrics
         assert command("remove", invite, "ben") == 0
-        assert "healthy" in capsys.readouterr().out
+        printed = capsys.readouterr().out
+        assert "no longer waits for ben" in printed and "healthy" in printed
         assert command("remove", invite, "ben") == 2
         assert "no missing site is named 'ben'" in capsys.readouterr().err
         ann.leave()

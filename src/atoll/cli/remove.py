@@ -62,6 +62,7 @@ def _retire(run: Path, sites: list[str], as_json: bool) -> None:
     if as_json:
         print_json(summary(poll, watcher.invite.run))
     else:
+        print(f"the run no longer waits for {', '.join(sites)}")
         print(first_line(poll, watcher.invite.run))
 
 

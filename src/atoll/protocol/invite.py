@@ -102,7 +102,10 @@ def read_invite(path: Path) -> Invite:
     """Read an invite from its file, or the run's folder. An AccessError says what to do."""
     path = path / INVITE if path.is_dir() else path
     if not path.exists():
-        raise AccessError(f"{path} doesn't exist: pass the run.invite file or the run's folder")
+        raise AccessError(
+            f"{path} doesn't exist: pass the run.invite file or the run's folder, "
+            "or a name that `atoll ls` lists"
+        )
     return read_private(path, lambda raw: invite_in(raw, path))
 
 

@@ -376,7 +376,7 @@ class Members:
         """Stop expecting a site that is away or missing."""
         state, member = self.state, self.state.roster.present(name)
         if member is not None and member.state != AWAY:
-            text = f"{name} is still connected: stop its learner before you retire it"
+            text = f"{name} is still connected: stop it first, or throw it out with --revoke"
             self.out.refuse(name, "still_here", text)
         elif member is None and name not in state.missing:
             who = ", ".join([*state.missing, *state.roster.names(AWAY)]) or "nobody"
