@@ -137,8 +137,8 @@ def never_call_again(patch: pytest.MonkeyPatch) -> None:
     """Stop calling fragments after a while."""
     pick = schedule.Schedule.pick
 
-    def tired(self: schedule.Schedule, quorum: int, blocked: list[bool]) -> int:
-        return -1 if self.num_calls > 5 else pick(self, quorum, blocked)
+    def tired(self: schedule.Schedule, quorum: int, blocked: list[bool]) -> int | None:
+        return None if self.num_calls > 5 else pick(self, quorum, blocked)
 
     patch.setattr(schedule.Schedule, "pick", tired)
 
