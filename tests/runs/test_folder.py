@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from atoll.cli import main
 from atoll.core.settings import SettingsError
 from atoll.runs.run_file import parse, read_run_file, to_plain
-from atoll.runs.run_folder import RunFolder
+from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.store.log.reader import blobs_of
 from atoll.store.log.writer import begin_run
 from atoll.syncer.settings import SyncerSettings
@@ -132,3 +133,16 @@ def test_longer_run_skips_the_same_steps_of_an_earlier_one(tmp_path: Path) -> No
     folder.begin(short.with_table("run", done_before=0.6))
     assert folder.resume(short).run.done_before == 0.6
     assert folder.resume(short.with_table("run", budget_steps=2000)).run.done_before == 0.3
+
+
+def test_two_runs_that_draw_the_same_port_get_different_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    ports = []
+    for _ in range(2):
+        draws = iter(range(100))
+        monkeypatch.setattr("secrets.randbelow", lambda _, draws=draws: next(draws))
+        ports.append(free_port())
+    assert ports[0] != ports[1]
+    assert free_port(ports[0]) == ports[0]
+    socket.create_server((LOOPBACK, ports[0])).close()

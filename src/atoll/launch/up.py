@@ -481,7 +481,13 @@ class Launch:
         watcher = Watcher(invite, self.folder.blobs() if engine.on == HERE else None)
         until_s = time.monotonic() + START_S
         while True:
-            poll = watcher.poll()
+            try:
+                poll = watcher.poll()
+            except RefusedHereError as error:  # our own syncer would accept the run's secret
+                raise EngineError(
+                    f"syncer ({engine.on}): another run's syncer answers at its port, "
+                    f"{syncer.port}: end that run, or set another port in [service]"
+                ) from error
             if poll.answers:
                 break
             if self._poll_place(engine.on):

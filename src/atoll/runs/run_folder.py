@@ -431,17 +431,33 @@ def invite_at(path: Path) -> Invite:
 def free_port(wanted: int = 0) -> int:
     """A free port on this machine: the one that is wanted, or else one below 32768.
 
-    The system gives higher ports to outgoing connections. One of those could take the port in the
-    seconds before the syncer listens on it.
+    Some seconds pass before the caller listens on it. The system gives only higher ports to
+    outgoing connections, and no other call of this function picks the port during the next minute.
     """
-    ports = [20_000 + secrets.randbelow(12_000) for _ in range(100)]
     if wanted:
-        ports.insert(0, wanted)
-    for port in ports:
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind((LOOPBACK, port))
+        with suppress(OSError), socket.create_server((LOOPBACK, wanted)):
+            return wanted
+    for _ in range(100):
+        port = 20_000 + secrets.randbelow(12_000)
+        with suppress(OSError):
+            _reserve(port)
             return port
     raise SettingsError("can't find a free port: set port in [service]")
+
+
+def _reserve(port: int) -> None:
+    """Leave a closed connection on the port, which the system remembers for a minute (TIME_WAIT).
+
+    Raises OSError if the port has one already, or is in use. Servers can still listen there,
+    because they set SO_REUSEADDR.
+    """
+    with socket.socket() as listener:
+        listener.bind((LOOPBACK, port))
+        # Only now, or `bind` would ignore a reservation. On Linux, both sides must allow reuse.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.listen()
+        with socket.create_connection((LOOPBACK, port)):
+            listener.accept()[0].close()  # the end that closes first is remembered
 
 
 # ---------------------------------------------------------------- writing a folder atomically
