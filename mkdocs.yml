@@ -73,7 +73,7 @@ nav:
       - Training:
           - Fine-tuning: docs/fine-tuning.md
           - Sites with their own data: docs/own-data.md
-          - Several GPUs per site: docs/islands.md
+          - Several GPUs per site: docs/several-gpus.md
       - Operation:
           - Planning: docs/planning.md
           - Operating a run: docs/running.md

@@ -1,6 +1,6 @@
 """An accelerate loop as a learner. Atoll needs only the three marked lines.
 
-atoll init story --learners 2 --tokens 3000000
+atoll init story --sites 2 --tokens 3000000
 atoll syncer story
 python examples/accelerated.py --invite story/run.invite --name site-a --text input.txt
 

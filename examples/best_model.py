@@ -37,9 +37,9 @@ def main() -> None:
         description="Keep the best model of a run, and end the run early."
     )
     parser.add_argument("--invite", required=True, help="the run's folder, or an operator's invite")
-    parser.add_argument("--model", required=True, help="the model that the learners train")
+    parser.add_argument("--model", required=True, help="the model that the sites train")
     parser.add_argument(
-        "--text", type=Path, required=True, help="a file of text that no learner trains on"
+        "--text", type=Path, required=True, help="a file of text that no site trains on"
     )
     parser.add_argument("--out", type=Path, required=True, help="a folder for the best model")
     parser.add_argument(

@@ -74,7 +74,7 @@ def pythons_own() -> list[str]:
 def begin(folder: Path, num_steps: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    budget = ("--learners", len(SITES), "--steps", num_steps)
+    budget = ("--sites", len(SITES), "--steps", num_steps)
     words = show(*ATOLL, "init", folder, "--address", address, *budget)
     if subprocess.run(words, stdout=subprocess.DEVNULL, check=False).returncode:
         sys.exit(1)  # atoll has printed the reason

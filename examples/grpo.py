@@ -1,6 +1,6 @@
 """Reinforcement learning at several sites: TRL's GRPOTrainer needs only the two marked lines.
 
-atoll init taught --learners 2 --steps 300
+atoll init taught --sites 2 --steps 300
 atoll syncer taught
 python examples/grpo.py --invite taught/run.invite --name site-a
 atoll watch taught --open

@@ -1,6 +1,6 @@
 """A JAX loop and a PyTorch loop train one model together.
 
-atoll init reef --learners 2 --tokens 200000
+atoll init reef --sites 2 --tokens 200000
 atoll syncer reef
 python examples/own_loop.py --invite reef/run.invite --name torch
 python examples/jax_loop.py --invite reef/run.invite --name jax
@@ -38,7 +38,7 @@ def loss_of(params: Params, inputs: jax.Array) -> jax.Array:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="A small regression as one learner of a run.")
+    parser = argparse.ArgumentParser(description="A small regression as one site of a run.")
     parser.add_argument("--invite", required=True, help="the run's invite")
     parser.add_argument("--name", required=True, help="a name that stays the same after a restart")
     options = parser.parse_args()

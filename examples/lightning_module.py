@@ -1,6 +1,6 @@
 """A LightningModule as a learner. Atoll needs only the two marked lines.
 
-atoll init bytes --learners 2 --tokens 3000000
+atoll init bytes --sites 2 --tokens 3000000
 atoll syncer bytes
 python examples/lightning_module.py --invite bytes/run.invite --name site-a --text input.txt
 

@@ -3,7 +3,7 @@
 It has gradient accumulation, clipping, a learning-rate schedule, a DataLoader with workers,
 evaluation and checkpoints. Comments with "atoll:" mark what differs from training alone.
 
-atoll init shakespeare --learners 2 --tokens 2000000
+atoll init shakespeare --sites 2 --tokens 2000000
 atoll syncer shakespeare
 python examples/nanogpt_like.py --invite shakespeare/run.invite --name site-a --text input.txt
 """
@@ -118,7 +118,7 @@ def train(model: GPT, learner: atoll.learner.Learner, text: Tensor, num_workers:
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        description="Train a small GPT on bytes, as one learner of a run."
+        description="Train a small GPT on bytes, as one site of a run."
     )
     parser.add_argument("--invite", required=True, help="the run's invite")
     parser.add_argument("--name", required=True, help="a name that stays the same after a restart")

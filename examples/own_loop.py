@@ -1,6 +1,6 @@
 """A PyTorch loop as one learner of a run. Atoll needs only the lines with `learner`.
 
-atoll init reef --learners 2 --tokens 200000
+atoll init reef --sites 2 --tokens 200000
 atoll syncer reef
 python examples/own_loop.py --invite reef/run.invite --name site-a      # and again as site-b
 """
@@ -18,7 +18,7 @@ BATCH_SIZE = 64
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="A small regression as one learner of a run.")
+    parser = argparse.ArgumentParser(description="A small regression as one site of a run.")
     parser.add_argument("--invite", required=True, help="the run's invite")
     parser.add_argument("--name", required=True, help="a name that stays the same after a restart")
     options = parser.parse_args()

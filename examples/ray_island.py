@@ -1,6 +1,6 @@
 """A Ray Train job whose workers together form one learner. Ray restarts them if they fail.
 
-atoll init reef --learners 2 --tokens 200000
+atoll init reef --sites 2 --tokens 200000
 atoll syncer reef
 python examples/ray_island.py --invite reef/run.invite --name site-a     # on each Ray cluster
 """
@@ -42,7 +42,7 @@ def train(config: dict[str, Any]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="A small regression as one learner of a run.")
+    parser = argparse.ArgumentParser(description="A small regression as one site of a run.")
     parser.add_argument("--invite", type=Path, required=True, help="the run's invite")
     parser.add_argument("--name", required=True, help="a name that stays the same after a restart")
     parser.add_argument("--workers", type=int, default=2, help="number of worker processes")

@@ -1,6 +1,6 @@
 """Several processes as one learner: each runs the same loop as `own_loop.py`.
 
-atoll init reef --learners 3 --tokens 6000000
+atoll init reef --sites 3 --tokens 6000000
 atoll syncer reef
 
 export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1  # otherwise restarted processes may hang
@@ -28,7 +28,7 @@ BATCH_SIZE = 64
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="A small regression as one learner of a run.")
+    parser = argparse.ArgumentParser(description="A small regression as one site of a run.")
     parser.add_argument("--invite", required=True, help="the run's invite")
     parser.add_argument("--name", required=True, help="a name that stays the same after a restart")
     parser.add_argument("--shard", action="store_true", help="use FSDP2 instead of DDP")

@@ -1,6 +1,6 @@
 """Hugging Face's Trainer as a learner. Atoll needs only the two marked lines.
 
-atoll init tuned --learners 2 --steps 2000
+atoll init tuned --sites 2 --steps 2000
 atoll syncer tuned
 python examples/trainer.py --invite tuned/run.invite --name site-a --model gpt2 --text input.txt
 atoll export tuned --out model

@@ -184,7 +184,7 @@ def of_atoll(folder: Path, num_kills: int) -> list[Kill]:
     """Kill a learner of `atoll up` as often, at the same intervals."""
     run = read_demo_file(RUN_FILE)
     faults = [
-        PlannedFault(SETTLE_S + n * (SETTLE_S + BETWEEN_S), "kill", "island-1")
+        PlannedFault(SETTLE_S + n * (SETTLE_S + BETWEEN_S), "kill", "site-1")
         for n in range(num_kills)
     ]
     minutes = (faults[-1].at_s + SETTLE_S + BETWEEN_S) / 60
@@ -193,7 +193,7 @@ def of_atoll(folder: Path, num_kills: int) -> list[Kill]:
         pass
     tapes, began_s = read_tapes(campaign.session.folder.tapes), campaign.session.launch.began_s
     first_merges_s = first_merges_of(tapes, began_s)
-    ends = boundaries_of(tapes, began_s, "island-0")
+    ends = boundaries_of(tapes, began_s, "site-0")
     kills = []
     for struck in campaign.injector.struck:
         back_s = back_of(struck, first_merges_s, run.syncer.protocol.P)

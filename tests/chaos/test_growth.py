@@ -53,13 +53,13 @@ def broken(report: dict[str, Any]) -> list[str]:
 
 
 def test_leak_of_a_long_lived_process_is_found(growth: Any) -> None:
-    life = growth.Life("learner", "island-0", looks(0, HOUR_S, descriptors=3.0))
+    life = growth.Life("learner", "site-0", looks(0, HOUR_S, descriptors=3.0))
     report = run_of(growth, life).report()
     assert report["long_lives"] == [
-        {"name": "island-0", "minutes": 60.0, "rss_mb": 0.0, "descriptors": 3.0, "threads": 0.0}
+        {"name": "site-0", "minutes": 60.0, "rss_mb": 0.0, "descriptors": 3.0, "threads": 0.0}
         | {"memory_mb": [300.0] * 13}
     ]
-    assert broken(report) == ["descriptors of island-0 at most 2 more per hour"]
+    assert broken(report) == ["descriptors of site-0 at most 2 more per hour"]
     assert not growth.is_kept(report)
 
 
@@ -80,8 +80,8 @@ def test_memory_that_only_grows_at_first_is_no_leak(growth: Any) -> None:
 
 
 def test_short_lived_processes_are_shown_but_not_judged(growth: Any) -> None:
-    first = growth.Life("learner", "island-1", looks(0, 900))
-    second = growth.Life("learner", "island-1", looks(910, 1900, descriptors=40.0))
+    first = growth.Life("learner", "site-1", looks(0, 900))
+    second = growth.Life("learner", "site-1", looks(910, 1900, descriptors=40.0))
     report = run_of(growth, first, second).report()
     assert report["long_lives"] == []
     used = report["roles"]["learner"]["descriptors"]
@@ -152,5 +152,5 @@ sys.stdin.read()"""
 
 
 def test_live_connections_that_pile_up_are_found(growth: Any) -> None:
-    life = growth.Life("learner", "island-0", looks(0, HOUR_S, connections=10.0))
+    life = growth.Life("learner", "site-0", looks(0, HOUR_S, connections=10.0))
     assert broken(run_of(growth, life).report()) == ["no connections pile up"]

@@ -34,7 +34,7 @@ class FastClock:
 SLEEPER = """
 import pathlib, sys
 from atoll.demo.chaos.orders import announce
-announce(pathlib.Path(sys.argv[1]), "island-0")
+announce(pathlib.Path(sys.argv[1]), "site-0")
 sys.stdin.read()
 """
 
@@ -42,7 +42,7 @@ sys.stdin.read()
 @pytest.fixture
 def injector_of(tmp_path: Path) -> Iterator[Callable[[list[PlannedFault]], Injector]]:
     """An injector for faults on `SLEEPER`."""
-    targets = Targets(Links(1, 0), {"island-0": 0}, tmp_path, tmp_path)
+    targets = Targets(Links(1, 0), {"site-0": 0}, tmp_path, tmp_path)
     made: list[Injector] = []
 
     def make(faults: list[PlannedFault]) -> Injector:
@@ -64,7 +64,7 @@ def wait_until(is_so: Callable[[], bool]) -> None:
 def test_fault_waits_for_its_target_without_a_limit(
     tmp_path: Path, injector_of: Callable[[list[PlannedFault]], Injector]
 ) -> None:
-    injector = injector_of([PlannedFault(0.0, "kill", "island-0")])
+    injector = injector_of([PlannedFault(0.0, "kill", "site-0")])
     injector.begin()
     assert isinstance(injector.clock, FastClock)
     clock = injector.clock
@@ -81,7 +81,7 @@ def test_fault_waits_for_its_target_without_a_limit(
 def test_fault_that_still_waits_at_the_end_is_skipped(
     injector_of: Callable[[list[PlannedFault]], Injector],
 ) -> None:
-    kill = PlannedFault(0.0, "kill", "island-0")
+    kill = PlannedFault(0.0, "kill", "site-0")
     injector = injector_of([kill])
     injector.begin()
     injector.stop()
@@ -91,7 +91,7 @@ def test_fault_that_still_waits_at_the_end_is_skipped(
 def status(merges: int, incarnation: int, step: int, *merged: str) -> dict[str, Any]:
     """The status of a run with two fragments."""
     fragments = [{"version": merges // 2}, {"version": merges - merges // 2}]
-    members = {"island-0": {"incarnation": incarnation, "step": step}}
+    members = {"site-0": {"incarnation": incarnation, "step": step}}
     merged_in = dict.fromkeys(merged, 1)
     return {"trouble": "", "fragments": fragments, "learners": members, "merged_in": merged_in}
 
@@ -100,15 +100,15 @@ def test_killed_learner_is_back_when_its_new_work_is_merged(
     injector_of: Callable[[list[PlannedFault]], Injector],
 ) -> None:
     injector = injector_of([])
-    kill = Struck(PlannedFault(0.0, "kill", "island-0"), 1.0, incarnation=3, lifted_s=1.0)
+    kill = Struck(PlannedFault(0.0, "kill", "site-0"), 1.0, incarnation=3, lifted_s=1.0)
     syncer = Struck(PlannedFault(0.0, "kill_syncer"), 1.0, lifted_s=1.0)
     injector.struck += [kill, syncer]
     looks = [
         {},
-        status(8, 3, 50, "island-0"),
-        status(12, 4, 0, "island-0"),
-        status(13, 4, 1, "island-0"),
-        status(15, 4, 3, "island-0"),
+        status(8, 3, 50, "site-0"),
+        status(12, 4, 0, "site-0"),
+        status(13, 4, 1, "site-0"),
+        status(15, 4, 3, "site-0"),
     ]
     back = []
     for look in looks:

@@ -64,7 +64,7 @@ def test_wall_clock_of_one_process_jumps_on_orders(tmp_path: Path) -> None:
     """This takes place in another process, so that our clock stays right."""
     program = (
         "import sys, pathlib, time; from atoll.demo.chaos.orders import jump_on_orders\n"
-        "jump_on_orders(pathlib.Path(sys.argv[1]), 'island-1')\n"
+        "jump_on_orders(pathlib.Path(sys.argv[1]), 'site-1')\n"
         "for line in sys.stdin: print(time.time(), time.time_ns(), time.monotonic(), flush=True)\n"
     )
     command = [sys.executable, "-c", program, str(tmp_path)]
@@ -74,10 +74,10 @@ def test_wall_clock_of_one_process_jumps_on_orders(tmp_path: Path) -> None:
         jumps = []
         for order in ("", "3600.0", "-86400", "half a num", ""):
             if order:
-                clock_order(tmp_path, "island-1").write_text(order)
+                clock_order(tmp_path, "site-1").write_text(order)
             else:
-                clock_order(tmp_path, "island-1").unlink(missing_ok=True)
-            clock_order(tmp_path, "island-2").write_text("5000")
+                clock_order(tmp_path, "site-1").unlink(missing_ok=True)
+            clock_order(tmp_path, "site-2").write_text("5000")
             process.stdin.write("now\n")
             process.stdin.flush()
             time_s, time_ns, monotonic_s = map(float, process.stdout.readline().split())

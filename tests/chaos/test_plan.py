@@ -22,7 +22,7 @@ from atoll.demo.file import read_demo_file
 
 STORMS = Path(__file__).resolve().parents[2] / "configs" / "storms"
 PLANS = sorted(STORMS.glob("*.toml"))
-LEARNERS = [f"island-{number}" for number in range(8)]
+LEARNERS = [f"site-{number}" for number in range(8)]
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.name)
@@ -73,7 +73,7 @@ def test_run_file_as_plan_means_the_default_storm() -> None:
             "increase minutes",
         ),
         ({"run": "a", "storm": {"faults_per_hour": 0}}, "above 0"),
-        ({"run": "a", "storm": {"spares": "island-0"}}, "Expected `array`"),
+        ({"run": "a", "storm": {"spares": "site-0"}}, "Expected `array`"),
         ({"run": "a", "minutes": "long", "storm": {}}, "minutes"),
     ],
 )
@@ -115,7 +115,7 @@ def test_target_gets_a_rest_after_a_fault() -> None:
 
 
 def test_spared_learner_is_never_killed_but_has_other_faults() -> None:
-    spares = ("island-0", "island-3")
+    spares = ("site-0", "site-3")
     faults = storm(4, faults_per_hour=600, mix={"kill": 2.0, "reset": 1.0}, spares=spares)
     killed = {fault.who for fault in faults if fault.kind == "kill"}
     assert killed == set(LEARNERS) - set(spares)
@@ -123,8 +123,8 @@ def test_spared_learner_is_never_killed_but_has_other_faults() -> None:
 
 
 def test_spared_learner_must_exist_and_not_all_can_be_spared() -> None:
-    with pytest.raises(SettingsError, match="Name one from island-0 to island-7"):
-        storm(0, spares=("island-8",))
+    with pytest.raises(SettingsError, match="Name one from site-0 to site-7"):
+        storm(0, spares=("site-8",))
     with pytest.raises(SettingsError, match="kill = 0"):
         storm(0, spares=tuple(LEARNERS))
     assert storm(0, spares=tuple(LEARNERS), mix={"cut": 1.0})

@@ -57,13 +57,13 @@ minutes = 0.3
 [[fault]]
 at_s = 1
 kind = "cut"
-who = "island-0"
+who = "site-0"
 for_s = 2
 
 [[fault]]
 at_s = 2
 kind = "kill"
-who = "island-1"
+who = "site-1"
 
 [[fault]]
 at_s = 6
@@ -107,7 +107,7 @@ def test_a_small_storm_heals_and_its_report_says_so(plan: Path, tmp_path: Path) 
     assert set(kinds) == {"kill", "kill_syncer", "cut", "disk_full"}
     assert kinds["cut"]["over_s"] >= kinds["cut"]["at_s"] + 2
     assert json.loads((folder / "report.json").read_text()) == report
-    assert "island-1 was hit by a fault: kill" in err and "island-1 is back" in err
+    assert "site-1 was hit by a fault: kill" in err and "site-1 is back" in err
     assert processes_of(folder) == []
 
 
@@ -146,5 +146,5 @@ def test_nothing_is_overwritten(plan: Path, capsys: pytest.CaptureFixture[str]) 
 
 
 def test_unknown_learner_is_named(plan: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    plan.write_text(PLAN.replace("island-1", "island-7"))
-    assert "island-7" in error_of(capsys, str(plan), "--dir", str(plan.parent / "run"))
+    plan.write_text(PLAN.replace("site-1", "site-7"))
+    assert "site-7" in error_of(capsys, str(plan), "--dir", str(plan.parent / "run"))

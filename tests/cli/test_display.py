@@ -46,7 +46,7 @@ def test_display_fits_every_width(
     for words in ("degraded", "━" * 4, "24%", "32 s left", "loss 2.500"):
         assert words in first
     assert " ".join(why).split() == STATUS["health"]["why"].split()
-    all_of_who = "2 of 3 learners live, 533 merges (with 98% of live learners on average)"
+    all_of_who = "2 of 3 sites live, 533 merges (with 98% of live sites on average)"
     assert all_of_who.startswith(who.rstrip("…"))
     assert what.startswith("250 k tokens, 96% merged, 28 k/s; 12.5 MB up, 11.0 MB down")
     with console.capture() as capture:
@@ -87,7 +87,7 @@ def shown(**changes: Any) -> str:
 
 
 def test_report_shows_goodput_and_repeated_items() -> None:
-    assert "62.5% of the learners' time went into merged steps" in shown()
+    assert "62.5% of the sites' time went into merged steps" in shown()
     assert "1 whole pass, 17 items repeated" in shown(data_passes=1, repeated_items=17)
     assert "repeated" not in shown()
 

@@ -34,7 +34,7 @@ def test_revoked_invite_can_be_replaced(
     with serving(run / "state", settings_of(port=port), new=True):
         begun(port).leave()
         assert command("invite", run, "gpu-*") == 0
-        assert "Up to 8 learners can use it at once" in capsys.readouterr().err
+        assert "Up to 8 sites can use it at once" in capsys.readouterr().err
         old = read_invite(run / "gpu-any.invite").pass_
         assert old.learners == 8
         assert command("invite", run, "gpu-*", "--learners", 3) == 2

@@ -26,7 +26,7 @@ def test_stopped_run_is_finished_in_its_folder_too(
         (folder.root / "keys").mkdir()
         write_private(folder.secret, SECRET.reveal().encode())
         assert command("down", "--only-stop", folder.root) == 2
-        assert "no learner has joined yet" in capsys.readouterr().err
+        assert "no site has joined yet" in capsys.readouterr().err
         client = begun(service.address.port)
         Merger(client).round()
         assert command("down", "--only-stop", folder.root) == 0

@@ -21,7 +21,7 @@ from atoll.runs.watcher import Poll, Watcher
 from atoll.store.log import documents
 from cli.served import command, served
 
-WAITING = "1 of 2 required learners are live"
+WAITING = "1 of 2 required sites are live"
 STATUS: dict[str, Any] = {
     "phase": "training",
     "waiting": WAITING,
@@ -81,7 +81,7 @@ def test_watch_shows_state_learners_and_traffic():
     text = shown(Poll(STATUS))
     for words in (
         f"run 'reef' stopped for 90 s, 24%, last merge 95 s ago\n{WAITING}",
-        "1 of 2 learners live, 12 merges (with 75% of live learners on average)",
+        "1 of 2 sites live, 12 merges (with 75% of live sites on average)",
         "250 k tokens, 96% merged, 1,234/s; 2.5 MB up, 1.0 MB down; 1,234 items repeated",
         "4 of 4",
     ):
@@ -101,11 +101,11 @@ def test_silent_syncer_is_shown_with_the_last_figures():
 
 
 def test_a_run_whose_learners_have_all_left_is_stopped_and_had_learners():
-    why = "0 of 1 required learners are live\nmissing site-a, site-b"
+    why = "0 of 1 required sites are live\nmissing site-a, site-b"
     health = {**STATUS["health"], "why": why}
     gone = {"registered": 0, "live": 0, "away": 0, "expected": 2, "learners": {}}
     text = shown(Poll({**STATUS, **gone, "health": health}))
-    assert why in text and "0 of 2 learners live, 12 merges" in text
+    assert why in text and "0 of 2 sites live, 12 merges" in text
     assert "merging" not in text and "joined" not in text
 
 
@@ -138,10 +138,10 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
         assert watch(folder.root, "--once", "--json") == 0
         document = json.loads(capsys.readouterr().out)
         assert document["answers"] and document["phase"] == "starting"
-        assert "waiting for the first learner" in document["waiting"]
+        assert "waiting for the first site" in document["waiting"]
         assert watcher.poll().answers
         assert watch(folder.invite, "--save", tmp_path / "page.html") == 0
-        assert "waiting for the first learner" in (tmp_path / "page.html").read_text()
+        assert "waiting for the first site" in (tmp_path / "page.html").read_text()
         assert watch(folder.invite, "--save", tmp_path / "nowhere" / "page.html") == 2
         assert "can't write the page" in capsys.readouterr().err
         stranger = invite_to("reef", watcher.invite.addresses, watcher.invite.ca_pem, new_secret())

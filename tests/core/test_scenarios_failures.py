@@ -280,7 +280,7 @@ def test_syncer_waits_if_all_learners_are_gone() -> None:
     run.go(100_000.0)
     assert versions(run) == before
     assert run.syncer.status()["away"] == 2
-    assert "0 of 1 required learners" in run.syncer.status()["waiting"]
+    assert "0 of 1 required sites" in run.syncer.status()["waiting"]
     assert run.syncer.state.below_quorum_since_s > 0
     run["a"].start()
     run.go(60.0)
@@ -309,7 +309,7 @@ def test_with_k_all_a_disconnected_learner_stops_merges_but_not_training() -> No
     assert run.merges_since(since_s) == []
     assert run["a"].step > 3600
     lost = [text for _, code, text in run.notes if code == "quorum_lost"]
-    assert "1 of 2 required learners are live" in lost[-1], "people must be told"
+    assert "1 of 2 required sites are live" in lost[-1], "people must be told"
     run["b"].mend_link()
     run.go(60.0)
     first = run.merges_since(since_s)[0]

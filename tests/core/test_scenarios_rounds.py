@@ -334,7 +334,7 @@ def test_learner_that_leaves_after_the_end_is_not_missed() -> None:
 def test_k_is_only_lowered_with_degrade_and_that_is_reported() -> None:
     syncer = HandSyncer("a", "b", "c", K="all", on_quorum_loss="degrade")
     syncer.lose("c")
-    assert told(syncer, "quorum_lowered").startswith("2 of 3 required learners are live")
+    assert told(syncer, "quorum_lowered").startswith("2 of 3 required sites are live")
     assert syncer.core.status()["waiting"] == ""
     assert syncer.round("a", "b").reason.code == "all_in"
     syncer.back("c")

@@ -98,7 +98,7 @@ def simulated(run_file: DemoFile, layout: Layout) -> Story:
     link = Link(delay_s=0.0005, bulk_s=0.005)
     num, step_s = run_file.local.learners, run_file.local.min_step_s
     islands = [  # processes begin when they do, so their steps are spread over one
-        Island(f"island-{number}", step_s, 0.02, link, joins_at_s=number * step_s / num)
+        Island(f"site-{number}", step_s, 0.02, link, joins_at_s=number * step_s / num)
         for number in range(num)
     ]
     run = replace(settings.run, layout=layout.fingerprint(), fragment_sizes=numels)

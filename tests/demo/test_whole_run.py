@@ -126,7 +126,7 @@ def test_run_trains_to_its_end_and_writes_a_report(tmp_path: Path) -> None:
 def test_ctrl_c_stops_a_run_and_the_same_command_continues_it(tmp_path: Path) -> None:
     run_dir, file = tmp_path / "run", run_file(tmp_path, 150_000)
     process = atoll("demo", str(file), "--dir", str(run_dir))
-    wait_until("a learner steps", lambda: has_stepped(run_dir))
+    wait_until("a site steps", lambda: has_stepped(run_dir))
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=LIMIT_S)
     assert process.returncode == 130
@@ -142,7 +142,7 @@ def test_sigterm_stops_all_processes_of_a_run(tmp_path: Path) -> None:
     file, run_dir = run_file(tmp_path, 10**9), tmp_path / "run"
     run = atoll("demo", str(file), "--dir", str(run_dir))
     try:
-        wait_until("a learner has trained", lambda: has_stepped(run_dir) or run.poll() is not None)
+        wait_until("a site has trained", lambda: has_stepped(run_dir) or run.poll() is not None)
         assert len(processes_of(run_dir)) >= 3
         run.send_signal(signal.SIGTERM)
         _, err = run.communicate(timeout=LIMIT_S)
@@ -150,7 +150,7 @@ def test_sigterm_stops_all_processes_of_a_run(tmp_path: Path) -> None:
         run.kill()
     assert run.returncode == 128 + signal.SIGTERM, err
     assert processes_of(run_dir) == []
-    logs = [(run_dir / "logs" / f"island-{n}.log").read_text() for n in range(2)]
+    logs = [(run_dir / "logs" / f"site-{n}.log").read_text() for n in range(2)]
     assert any("it received SIGTERM" in log for log in logs)
 
 
@@ -187,7 +187,7 @@ def test_run_continues_by_itself_after_a_rollback(tmp_path: Path) -> None:
 def test_killed_parent_ends_its_child_processes(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = atoll("demo", str(run_file(tmp_path, 10_000_000)), "--dir", str(run_dir))
-    wait_until("a learner steps", lambda: has_stepped(run_dir))
+    wait_until("a site steps", lambda: has_stepped(run_dir))
     process.kill()
     process.communicate(timeout=LIMIT_S)
     wait_until("every child has gone", lambda: not processes_of(run_dir))

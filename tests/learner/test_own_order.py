@@ -76,4 +76,4 @@ def test_data_in_the_same_order_everywhere_causes_a_warning(
     make: Make, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert order(make, 1) == order(make, 2)
-    assert f"with {type(make()).__name__}, every learner gets the same items" in caplog.text
+    assert f"with {type(make()).__name__}, every site gets the same items" in caplog.text

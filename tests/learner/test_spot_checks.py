@@ -145,4 +145,4 @@ def test_steps_that_change_nothing_cause_a_warning(
     model = tiny()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.0)
     run(syncer, join(syncer, model, optimizer), lambda: train(model, optimizer))
-    assert "this learner sends no training. Is the learning rate 0" in caplog.text
+    assert "this site sends no training. Is the learning rate 0" in caplog.text

@@ -85,7 +85,7 @@ def test_seal_of_a_pass_never_changes() -> None:
 
 @pytest.mark.parametrize("name", ["", "a b", "a.b", "x" * 65, "ä"])
 def test_invalid_learner_name_gets_no_pass(name: str) -> None:
-    with pytest.raises(AccessError, match="can't be a learner's name"):
+    with pytest.raises(AccessError, match="can't be a site's name"):
         issue(SECRET, name)
 
 

@@ -39,12 +39,12 @@ from runs.real_run import RUN, SRC
 
 LIMIT_S = 240.0
 pytestmark = pytest.mark.timeout(900)
-A, B = "island-0", "island-1"
+A, B = "site-0", "site-1"
 
 
 @dataclass
 class Story:
-    """The run, the link of island-1, and the folder for orders to the syncer's disk."""
+    """The run, the link of site-1, and the folder for orders to the syncer's disk."""
 
     launch: Launch
     looks: Iterator[Progress]
@@ -135,7 +135,7 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     launch = Launch(file.sites(folder), folder, adapt=adapt)
     made = Story(launch, looks := launch.run(), link, orders)
     try:
-        made.wait("both learners", lambda: made.status and min(made.life(A), made.life(B)) > 0)
+        made.wait("both sites", lambda: made.status and min(made.life(A), made.life(B)) > 0)
         made.wait("version 0", lambda: min(made.versions()) >= 0)
         made.merging(A, B)
         yield made

@@ -56,7 +56,7 @@ def test_learner_sends_its_last_work_and_lease_after_sigterm(real_run: RealRun) 
     real_run.signal("ann", signal.SIGTERM)
     assert real_run.end_of("ann") == 0
     assert time.monotonic() - asked_s < LEAVE_S
-    assert "this learner has left: it received SIGTERM; " in real_run.said("ann")
+    assert "this site has left: it received SIGTERM; " in real_run.said("ann")
     real_run.merging()
     held = real_run.wait(
         "the return of its leases",

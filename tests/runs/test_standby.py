@@ -26,7 +26,7 @@ def under_way(real_run: RealRun, *learners: str) -> None:
     for name in learners:
         real_run.learner(name)
     real_run.wait("the standby", lambda: real_run.events("standby"))
-    real_run.wait("all learners", lambda: len(real_run.lives()) == len(learners))
+    real_run.wait("all sites", lambda: len(real_run.lives()) == len(learners))
     real_run.merging()
 
 

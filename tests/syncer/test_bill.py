@@ -39,7 +39,7 @@ def test_sites_count_while_they_are_in_the_run_and_downtime_counts_too(
 def test_syncer_that_nobody_joins_stops_at_the_cost_limit(tmp_path: Path) -> None:
     settings = settings_of(price_per_hour=3600.0, max_cost=0.5)
     with (
-        pytest.raises(SyncerError, match="no learner has brought a model yet, and its cost"),
+        pytest.raises(SyncerError, match="no site has brought a model yet, and its cost"),
         serving(tmp_path, settings, new=True) as service,
     ):
         until(lambda: service.error, "its end")

@@ -56,13 +56,13 @@ def test_run_without_merges_has_no_progress_and_soon_counts_as_stopped() -> None
     found = health.judge(16.0, status(4, 20_000))
     assert (found["state"], found["why"]) == (
         "stopped",
-        "learners are training, but nothing is being merged",
+        "sites are training, but nothing is being merged",
     )
     assert (found["progress"], found["left_s"], found["last_merge_s"]) == (0.2, None, 11.0)
     refused = health.judge(
         17.0, status(4, 20_000, fragments=fragments(2, 2, refused="it is stale"))
     )
-    assert refused["why"] == "learners are training, but nothing is being merged: it is stale"
+    assert refused["why"] == "sites are training, but nothing is being merged: it is stale"
     assert health.judge(20.0, status(4, 20_000))["for_s"] == 4.0
     found = health.judge(21.0, status(5, 81_000))
     assert (found["state"], found["for_s"], found["progress"]) == ("healthy", 0.0, 0.81)
@@ -72,7 +72,7 @@ def test_returned_learner_gets_time_for_its_first_merge() -> None:
     health = Health(PROTOCOL)
     health.judge(0.0, status(0, 0))
     health.judge(5.0, status(4, 20_000))
-    nobody = "0 of 1 required learners are live"
+    nobody = "0 of 1 required sites are live"
     assert health.judge(90.0, status(4, 20_000, waiting=nobody, learners={}))["state"] == "stopped"
     assert health.judge(92.0, status(4, 20_000))["state"] == "healthy"
     assert health.judge(110.0, status(4, 20_000))["state"] == "stopped"

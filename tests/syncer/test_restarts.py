@@ -67,7 +67,7 @@ def test_after_a_restart_a_merge_can_need_fewer_learners(tmp_path: Path) -> None
     with serving(tmp_path, both, new=True, tapes=tmp_path / "tapes") as service:
         client = begun(service.address.port)
         client.train(20)
-        text = "1 of 2 required learners are live"
+        text = "1 of 2 required sites are live"
         until(lambda: client.http.status()["waiting"] == text, "the reason")
         client.close()
     one = replace(both, protocol=replace(both.protocol, K=1))

@@ -62,7 +62,7 @@ def test_pass_for_a_pattern_limits_learners_at_a_time(tmp_path: Path) -> None:
         third.greet()
         refused = third.expect(words.Rejected)
         assert (refused.code, refused.final) == ("full", False)
-        assert "`atoll invite FOLDER 'gpu-*' --learners 4`" in refused.sentence
+        assert "`atoll invite RUN 'gpu-*' --sites 4`" in refused.sentence
         other = Client(port, "cpu-1")
         other.hello()
         second.leave()

@@ -87,7 +87,7 @@ def test_strangers_leave_enough_descriptors_for_the_run(
     new = accept.Connections()
     held = [host for _ in range(20) for host in "abcd" if new.has_room(object(), host)]
     assert len(held) == 20 and held.count("d") == 5
-    assert new.has_room(object(), "a learner's")
+    assert new.has_room(object(), "a site's")
 
 
 def test_many_addresses_do_not_multiply_the_connections_of_strangers() -> None:

@@ -63,9 +63,10 @@ class RunDisplay:
     def _print_tenth(self, progress: Progress) -> None:
         """A file gets no live display, but a line per tenth, from when the time left is known."""
         tenths, left_s = int(10 * progress.share), progress.health.get("left_s")
-        if self._tenths == 10 and tenths < 10:  # a run that had ended has become longer
-            self._tenths = -1
-        if tenths <= self._tenths or (tenths == 0 and left_s is None):
+        is_first = self._tenths < 0
+        if is_first and tenths == 10:
+            return  # it had ended before, and is about to become longer or to be summed up
+        if tenths == self._tenths or (tenths == 0 and left_s is None):
             return
         self._tenths = tenths
         line = f"{tenths / 10:.0%} of the run is done"
@@ -151,7 +152,7 @@ def show_report(console: Console, report: Report) -> None:
         ("held-out loss", loss),
         ("data", _data(report)),
         ("goodput", _goodput(report)),
-        ("participation", f"{report.participation:.1%} of live learners in an average merge"),
+        ("participation", f"{report.participation:.1%} of live sites in an average merge"),
         ("tokens", _tokens(report)),
         ("merges", f"{report.merges} in {report.seconds:.0f} s{thin}"),
         ("faults", _faults(report)),
@@ -175,7 +176,7 @@ def _tokens(report: Report) -> str:
 
 
 def _goodput(report: Report) -> str:
-    return f"{report.goodput:.1%} of the learners' time went into merged steps"
+    return f"{report.goodput:.1%} of the sites' time went into merged steps"
 
 
 def _data(report: Report) -> str:

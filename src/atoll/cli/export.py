@@ -39,7 +39,7 @@ def export(
     base: Annotated[
         str,
         typer.Option(
-            help="The model that the learners loaded, as a folder or a name on the Hub. Frozen "
+            help="The model that the sites loaded, as a folder or a name on the Hub. Frozen "
             "tensors are copied from it. Default: the name that the run recorded."
         ),
     ] = "",

@@ -87,7 +87,7 @@ def quality_warnings(status: Status) -> list[str]:
 
 
 def figures(status: Status) -> list[str]:
-    """Learners and merges, then work and traffic, in lines of up to 80 columns."""
+    """Sites and merges, then work and traffic, in lines of up to 80 columns."""
     if "tally" not in status:
         return []
     health, counts, merges = status["health"], status["counts"], status["tally"]["merges"]
@@ -97,9 +97,10 @@ def figures(status: Status) -> list[str]:
             merged = f"{short_count(status['merged_steps'])} steps in {merges} merges"
         return [f"{merged}, {share_merged(status)} of those trained", *data_seen(status)]
     expected = max(status["registered"], status.get("expected", 0))
-    who = f"{status['live']} of {expected} learners live, {merges} merges"
+    busy = f", {status['busy']} evaluating or saving" if status.get("busy") else ""
+    who = f"{status['live']} of {expected} sites live{busy}, {merges} merges"
     if merges:
-        who += f" (with {health['participation']:.0%} of live learners on average)"
+        who += f" (with {health['participation']:.0%} of live sites on average)"
     what = f"{_work(status)}; {mega(counts['bytes_in'])} up, {mega(counts['bytes_out'])} down"
     if status.get("cost"):
         what += f", cost {status['cost']:.2f}"
@@ -111,8 +112,9 @@ def figures(status: Status) -> list[str]:
 def _work(status: Status) -> str:
     """How much was trained, in the run's own unit. Its "tokens" may be images, or rows."""
     if status.get("budget_steps"):
-        steps = short_count(status["merged_steps"])
-        return f"{steps} steps merged, {share_merged(status)} of those trained"
+        steps = status["merged_steps"]
+        share = f", {share_merged(status)} of those trained" if steps else ""
+        return f"{short_count(steps)} steps merged{share}"
     rate = short_count(round(status["health"]["tokens_per_s"]))
     return f"{short_count(status['trained'])} tokens, {share_merged(status)} merged, {rate}/s"
 

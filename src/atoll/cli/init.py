@@ -30,9 +30,11 @@ def init(
         Path, typer.Argument(help="A new folder. Its name becomes the run's name.")
     ],
     address: Annotated[
-        str, typer.Option(help="HOST[:PORT] at which learners reach the syncer.")
+        str, typer.Option(help="HOST[:PORT] at which sites reach the syncer.")
     ] = f"127.0.0.1:{PORT}",
-    learners: Annotated[int, typer.Option(help="How many learners you expect.")] = 2,
+    learners: Annotated[
+        int, typer.Option("--sites", "--learners", help="How many sites you expect.")
+    ] = 2,
     tokens: Annotated[
         int,
         typer.Option(min=0, help="End after this many merged tokens."),
@@ -41,7 +43,7 @@ def init(
         int,
         typer.Option(
             min=0,
-            help="End after this many merged optimizer steps, summed over learners. Default: "
+            help="End after this many merged optimizer steps, summed over sites. Default: "
             "the length in the trainers' configs.",
         ),
     ] = 0,
@@ -130,7 +132,7 @@ def _print_next_steps(directory: Path, addresses: list[Address], store: str, as_
         return
     print(f"run {name!r} is ready in {folder}")
     print(f"  {run_file}  the settings: check them before you start")
-    print(f"  {invite}  lets any learner join: keep it private")
+    print(f"  {invite}  lets any site join: keep it private")
     if store:
         print(f"\nStart the syncer on any machine that can reach {store}:\n\n  {lines['syncer']}")
         print(f"\nA second machine with a copy of {folder} can take over if the first one dies:")

@@ -34,7 +34,7 @@ class RoleName(StrEnum):
 
 def invite(
     run: OwnFolder,
-    name: Annotated[str, typer.Argument(help="The learner's name, or a pattern such as 'gpu-*'.")],
+    name: Annotated[str, typer.Argument(help="The site's name, or a pattern such as 'gpu-*'.")],
     role: Annotated[
         RoleName,
         typer.Option(
@@ -45,11 +45,16 @@ def invite(
     days: Annotated[float, typer.Option(help="Days until it expires; 0: never.")] = 0,
     step_tokens: Annotated[
         int,
-        typer.Option(metavar="N", help="Maximum tokens per step; 0: same as other learners."),
+        typer.Option(metavar="N", help="Maximum tokens per step; 0: same as other sites."),
     ] = 0,
     learners: Annotated[
         int,
-        typer.Option(metavar="N", help="Maximum concurrent learners for a pattern; 0: no limit."),
+        typer.Option(
+            "--sites",
+            "--learners",
+            metavar="N",
+            help="Maximum concurrent sites for a pattern; 0: no limit.",
+        ),
     ] = LEARNERS,
     out: Annotated[
         Path | None, typer.Option(help="File to write. Default: NAME.invite in the run's folder.")
@@ -92,12 +97,12 @@ def invite(
         print_json({**document, "learners": limit})
         return
     print(file)
-    note = f". Up to {limit} learners can use it at once (--learners)" if limit else ""
+    note = f". Up to {limit} sites can use it at once (--sites)" if limit else ""
     print(f"give it to {name} instead of {INVITE}, and keep it private{note}", file=sys.stderr)
     if role is RoleName.GUEST:
         print(
             f"{name} will be a guest: its work is only merged as far as it agrees with that of "
-            "trusted learners, so the model won't learn data that only this site has. For a "
+            "trusted sites, so the model won't learn data that only this site has. For a "
             "partner or a site of your own, use --role trusted",
             file=sys.stderr,
         )

@@ -52,7 +52,7 @@ def learner(
         ),
     ] = None,
     tapes: Annotated[
-        Path | None, typer.Option(help="Record this learner's decisions in this folder.")
+        Path | None, typer.Option(help="Record this site's decisions in this folder.")
     ] = None,
     leave_s: Annotated[
         float,
@@ -100,5 +100,5 @@ def learner(
     if not is_first:
         raise typer.Exit(code)
     why = f": {done.why_over}" if done.why_over else ", but the syncer hasn't confirmed it yet"
-    loop.say(f"this learner has left{why}", sys.stderr)
+    loop.say(f"this site has left{why}", sys.stderr)
     raise typer.Exit(code)

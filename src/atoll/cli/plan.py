@@ -195,13 +195,13 @@ def _show(plan: Plan) -> None:
             f"{plan.goodput:.1%}",
             f"of the sites' time; lowest at {worst.name}: {plan.goodput_of(worst):.1%}",
         ),
-        "traffic per learner": (
+        "traffic per site": (
             _rates(plan.up_bytes_s, plan.down_bytes_s),
             f"up / down; uses {usual:.0%} of {fullest.name}'s link, and {at_first:.0%} at first",
         ),
         "syncer traffic": (
             _rates(*plan.syncer_bytes_s),
-            "up / down, for all learners",
+            "up / down, for all sites",
         ),
         "merge rule": (
             plan.rule,
@@ -212,16 +212,16 @@ def _show(plan: Plan) -> None:
         "syncer's memory": (_size(plan.memory_bytes), uploads),
         "syncer's cores": (str(plan.cores), merging),
         "bucket" if setup.bucket else "syncer's disk": (_size(plan.disk_bytes), rollbacks),
-        "learner's host memory": (
+        "site's host memory": (
             _size(memory["host"]),
             f"{processes}on top of training; {_size(memory['pinned'])} pinned",
         ),
-        "learner's disk": (
+        "site's disk": (
             _size(memory["disk"]),
             f"for a copy of the model, if {_size(memory['disk'] / DISK_SHARE)} are free",
         ),
-        "learner's GPU memory": (_size(memory["device"]), "on each GPU, for sharded fp32 weights"),
-        "learner's cores": (
+        "site's GPU memory": (_size(memory["device"]), "on each GPU, for sharded fp32 weights"),
+        "site's cores": (
             f"{plan.learner_cores:.1f}",
             f"at first; each process codes for {plan.learner_s:.1f} s per round",
         ),

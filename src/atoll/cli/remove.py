@@ -30,7 +30,7 @@ def remove(
     run: Operated,
     sites: Annotated[
         list[str],
-        typer.Argument(metavar="SITE...", help="The site's name, as shown by `atoll watch`."),
+        typer.Argument(metavar="SITE", help="The site's name, as shown by `atoll watch`."),
     ],
     revokes: Annotated[
         bool, typer.Option("--revoke", help="Cancel the invites for this name, or this pattern.")
@@ -77,18 +77,22 @@ def _revoke(run: Path, names: list[str], as_json: bool) -> None:
         except UnreachableError:
             if not (is_own and revoke_in_log(folder.blobs(), name, issued_ms)):
                 raise
-        note = "" if "*" in name or file.exists() else _note_on_rejoining(run, name)
-        if is_own and file != folder.invite and file.exists():
+        note = ""
+        if folder.own_invite(name).exists():  # `atoll up` has given this site its own invite
+            note = ". Leave it out when you repeat `atoll up`, which then cleans up its machine"
+        elif is_own and file != folder.invite and file.exists():
             file.unlink()  # so that `atoll invite` can write a new one
             note = f"; deleted {file}. Other invites aren't affected"
+        elif "*" not in name and not file.exists():
+            note = _note_on_rejoining(run, name)
         if not as_json:
-            print(f"the invites for {name} no longer work{note}")
+            print(f"{name} is removed from the run, and its invites no longer work{note}")
     if as_json:
         print_json({"revoked": names})
 
 
 def _note_on_rejoining(run: Path, name: str) -> str:
-    """A warning for a learner that has no invite of its own. Raises if the name is unknown.
+    """A warning for a site that has no invite of its own. Raises if the name is unknown.
 
     We only see the invites in the run's folder, and this name may have one elsewhere. That is why
     the caller revokes first and checks afterwards: revoking a misspelled name is harmless, but
@@ -97,7 +101,7 @@ def _note_on_rejoining(run: Path, name: str) -> str:
     joined = history_of(watcher_at(run)).carried
     if name in joined:
         return (
-            f", but {name} can join again under another name if it has run.invite. To prevent "
+            f". But {name} can join again under another name if it has run.invite. To prevent "
             "that, give each remaining site its own invite, then run "
             f"`atoll remove {run} '*' --revoke`"
         )

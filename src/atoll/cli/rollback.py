@@ -32,4 +32,4 @@ def rollback(
         print_json({"snapshot": to, "merged": tokens})
         return
     print(f"the run is back at snapshot {to}, with {short_count(tokens)} tokens merged")
-    print("if the syncer is running, it and its learners will continue from there automatically")
+    print("if the syncer is running, it and its sites will continue from there automatically")

@@ -144,7 +144,7 @@ def _mention_other_port(folder: RunFolder, port: int) -> None:
     addresses = invite_at(folder.invite).addresses
     if all(address.port != port for address in addresses):
         print(
-            f"learners will look for the syncer at {addresses[0]}, as the invite says: forward "
+            f"sites will look for the syncer at {addresses[0]}, as the invite says: forward "
             f"{addresses[0]} to port {port}, or restart with --port {addresses[0].port}",
             file=sys.stderr,
         )
@@ -155,7 +155,7 @@ def _standby_port(run: SyncerSettings) -> int:
     service = run.service
     if not service.standby:
         raise SettingsError(
-            "learners wouldn't find this standby: prepare the run with `atoll init --standby "
+            "sites wouldn't find this standby: prepare the run with `atoll init --standby "
             "HOST:PORT`, or pass --port if the first syncer's address will point to this machine"
         )
     return parse_address(service.standby).port
@@ -176,7 +176,7 @@ def _check_invite(folder: RunFolder, run: SyncerSettings, host: str) -> None:
     first, *others = invite.addresses
     if service.standby and parse_address(service.standby) not in others:
         raise SettingsError(
-            f"{folder.invite} doesn't list the standby {service.standby}, so learners wouldn't "
+            f"{folder.invite} doesn't list the standby {service.standby}, so sites wouldn't "
             "find it: remove the standby from the run file, or prepare a new run with `atoll init "
             f"OTHER_FOLDER --standby {service.standby}`"
         )
@@ -194,7 +194,7 @@ def _begin(folder: RunFolder, run: SyncerSettings, host: str, port: int) -> Sync
     run = run.with_table("service", host=host, port=port)
     if not port and not folder.is_shared:
         raise SettingsError(
-            "service.port = 0: set a port in the run file, so learners can find the syncer"
+            "service.port = 0: set a port in the run file, so sites can find the syncer"
         )
     try:
         # Fail now if the port is taken: once saved, the port can't be changed.

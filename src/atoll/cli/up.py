@@ -269,12 +269,8 @@ def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], g
     text = dump({"run": {"run": name, "budget_steps": steps}, "launch": launch})
     taken = [SYNCER]
     for place in places:
-        stem = _name_for(place)
-        taken.append(
-            next(
-                candidate for candidate in names_of(stem, len(taken) + 1) if candidate not in taken
-            )
-        )
+        candidates = names_of(_name_for(place), len(taken) + 1)
+        taken.append(next(candidate for candidate in candidates if candidate not in taken))
         site = {"name": taken[-1], "on": place} | ({"gpus": gpus} if gpus else {})
         text += f"\n[[site]]\n{dump(site)}"
     return text

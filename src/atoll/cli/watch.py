@@ -186,7 +186,8 @@ def _learner(learner: LearnerStatus) -> dict[str, Any]:
 def first_line(poll: Poll, run: str) -> str:
     """The headline, or an explanation if the syncer doesn't answer."""
     if poll.answers or is_over(poll):
-        return f"run '{run}' {headline(poll.status)}"
+        # The syncer's advice says RUN where a command needs the run's name.
+        return f"run '{run}' {headline(poll.status)}".replace(" RUN ", f" {run} ")
     if poll.is_store_at_fault:
         return f"run '{run}' unknown: {poll.why}"
     if not poll.silent_s:  # this is the first poll that went unanswered
@@ -194,7 +195,7 @@ def first_line(poll: Poll, run: str) -> str:
             f"run '{run}' unknown: no syncer is responding ({poll.why}); start one if none is "
             "running"
         )
-    fix = "the run may be over. If not, its learners are still training: restart the syncer"
+    fix = "the run may be over. If not, its sites are still training: restart the syncer"
     since = f"its syncer hasn't answered for {short_duration(poll.silent_s)}"
     return f"run '{run}' unknown: {since} ({poll.why}); {fix}"
 
@@ -216,8 +217,8 @@ def _learners(status: Status) -> Table:
     num_fragments = len(status["fragments"])
     table = Table(box=None, pad_edge=False)
     unit = "inputs" if status.get("budget_steps") else "tokens"  # they may be images, or rows
-    for heading in ("learner", "state", "step", unit, "s/step", "loss", "merged in"):
-        table.add_column(heading, justify="left" if heading in ("learner", "state") else "right")
+    for heading in ("site", "state", "step", unit, "s/step", "loss", "merged in"):
+        table.add_column(heading, justify="left" if heading in ("site", "state") else "right")
     for name, learner in status["learners"].items():
         state = Text(learner["state"], style=STATE_COLOURS.get(learner["state"], "red"))
         tokens, pace = f"{learner['tokens']:,}", f"{learner['pace_s']:.2f}"

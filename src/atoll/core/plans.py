@@ -27,7 +27,7 @@ NO_LENGTH = Reason(
     "Atoll one. Give the run a length: --steps on the command line that creates it, or "
     "budget_steps in its run file",
 )
-NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted learner has joined")
+NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted site has joined")
 ALL_FINISHED = "the training has finished at every site"
 """Why a run ends whose loops have all ended by themselves, as with early stopping."""
 

@@ -350,7 +350,7 @@ def _check_protocol(settings: ProtocolSettings) -> None:
         _whole("K", K, least=1, word="all")
         if K > M:
             raise SettingsError(
-                f"K = {K} exceeds the expected number of learners, M = {M}: set K "
+                f"K = {K} exceeds the expected number of sites, M = {M}: set K "
                 f"to at most {M}, or M to at least {K}"
             )
     if type(settings.guest_share) not in (int, float) or not 0 <= settings.guest_share < 1:
@@ -418,7 +418,7 @@ def _check_run(run: RunSettings) -> None:
     if run.dataset_items and not run.lease_items:
         raise SettingsError(
             f"dataset_items = {run.dataset_items} needs lease_items: set it to the number of "
-            "items that a learner gets at a time"
+            "items that a site gets at a time"
         )
     for size in run.fragment_sizes:
         _whole("fragment_sizes", size, least=1)

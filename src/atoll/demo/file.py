@@ -61,7 +61,7 @@ class DemoFile:
     @property
     def names(self) -> list[str]:
         """The learners' names."""
-        return [f"island-{number}" for number in range(self.local.learners)]
+        return [f"site-{number}" for number in range(self.local.learners)]
 
     def with_leases(self) -> SyncerSettings:
         """The run's settings, with leases that split each pass over the data among the learners."""

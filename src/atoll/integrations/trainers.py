@@ -142,7 +142,7 @@ def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:
     """
     if isinstance(loader.dataset, IterableDataset):
         log.warning(
-            "the training data is a stream, and every learner reads it in the same order: shuffle "
+            "the training data is a stream, and every site reads it in the same order: shuffle "
             "it differently at each site, for example with dataset.shuffle(seed=...)"
         )
         return
@@ -162,7 +162,7 @@ def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:
                 generator.manual_seed(seed)
     if not is_own:
         log.warning(
-            "with %s, every learner gets the same items in the same order: shuffle the training "
+            "with %s, every site gets the same items in the same order: shuffle the training "
             "data, or give each site its own part",
             type(samplers[-1] if samplers else loader).__name__,
         )

@@ -1,6 +1,6 @@
 """Rewords advice for the user of `atoll up`.
 
-The syncer and the learners give advice for a run that was started by hand, and don't know better.
+The syncer and the sites give advice for a run that was started by hand, and don't know better.
 Under `up`, the same things are done by changing its command line, and repeating it.
 """
 
@@ -13,7 +13,10 @@ UNDER_UP = {
     r"atoll remove RUN ([\w-]+)": r"{repeat} without \1",
     r"start a new run with `atoll init FOLDER`": "start a new run with --new",
     r"--steps on the command line that creates it, or budget_steps in its run file": "add --steps",
-    r"restart the (learners|syncer)": "{repeat}",
+    r"restart the (sites|syncer)": "{repeat}",
+    r"ask for a new one: `atoll invite RUN NAME`[^.]*": (
+        "{repeat} without that site. If you add it again afterwards, it gets a new invite"
+    ),
     r"`atoll export`( or `atoll down`)?": "`atoll down`",
     r"check that `atoll syncer` is running there \(.*?\), and that": "check that",
     r" \(is `atoll syncer` running\?\)": "",

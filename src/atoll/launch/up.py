@@ -731,7 +731,10 @@ class Launch:
             is_about_run = not who
             is_expected = who in starting or (is_about_run and is_our_doing)
             if at > self._last_event_at and kind in SHOWN_EVENTS and not is_expected:
-                self.say(who or "run", what)
+                if kind == "restarted":
+                    self.say(SYNCER, what.removeprefix("the syncer "))
+                else:
+                    self.say(who or "run", what)
             self._last_event_at = max(self._last_event_at, at)
         places = {part.table.on for part in self.parts.values()}
         answered = {on for on in sorted(places) if self._poll_place(on, calm)}

@@ -167,6 +167,6 @@ def follow_run(
         layout = syncer.layout()
     if layout is None:
         raise LinkError(
-            f"run {endpoint.run!r} at {endpoint} has no model yet: a learner has to join first"
+            f"run {endpoint.run!r} at {endpoint} has no model yet: a site has to join first"
         )
     return Follower(NetworkTransport(endpoint, num_connections=NUM_CONNECTIONS), layout)

@@ -159,7 +159,7 @@ def join(
     names = set(ranks.exchange(name))
     if len(names) > 1:
         said = ", ".join(sorted(names))
-        raise JoinError(f"all of a learner's processes must use the same name, but got {said}")
+        raise JoinError(f"all of a site's processes must use the same name, but got {said}")
     if ranks.size > 1:
         reshard(local.model)
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
@@ -364,13 +364,13 @@ def _check_setup(local: _LocalModel, copies: CopySearch, name: str, num_processe
     copies.check_and_wait()
     if not name and num_processes > 1:
         raise JoinError(
-            "a multi-process learner needs a name: pass join(..., name='...'), the same in "
+            "a multi-process site needs a name: pass join(..., name='...'), the same in "
             "every process and after every restart"
         )
     name = name or _host_name()
     if not is_name(name):
         raise JoinError(
-            f"{name!r} can't be a learner's name: use 1 to {LONGEST_NAME} letters, digits, - and _"
+            f"{name!r} can't be a site's name: use 1 to {LONGEST_NAME} letters, digits, - and _"
         )
     return name
 
@@ -629,7 +629,7 @@ def _num_processes() -> int:
         if os.environ.get("WORLD_SIZE", "1") != "1":
             log.warning(
                 "this is one of %s processes, but torch.distributed isn't initialised, so each is "
-                "a separate learner. To combine them, call init_process_group() before join()",
+                "a separate site. To combine them, call init_process_group() before join()",
                 os.environ["WORLD_SIZE"],
             )
         return 1

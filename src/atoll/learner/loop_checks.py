@@ -21,7 +21,7 @@ from atoll.learner.spot_checks import SpotChecks
 FROZEN_STEPS = 16
 """Steps between checks for unfrozen parameters. With LoRA there are hundreds to check."""
 UNFROZEN = (
-    "%s: parameters that were frozen when this learner joined won't be merged, such as %s. Before "
+    "%s: parameters that were frozen when this site joined won't be merged, such as %s. Before "
     "joining, unfreeze everything you plan to train, and keep its learning rate at 0 until you "
     "want it to train"
 )

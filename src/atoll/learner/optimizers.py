@@ -39,9 +39,7 @@ def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) 
     """Raise if an optimizer trains none of the merged tensors. Warn if it also trains others."""
     places = addresses_of(merged)
     for optimizer in optimizers:
-        if not any(
-            local_shard(parameter).data_ptr() in places for parameter in parameters_of(optimizer)
-        ):
+        if places.isdisjoint(addresses_of(parameters_of(optimizer))):
             raise OptimizerError(
                 f"{type(optimizer).__name__} trains none of the model's tensors: it belongs to "
                 "another model, trains fp32 copies, or was made before the model was sharded. Pass "
@@ -83,7 +81,7 @@ def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:
                 raise OptimizerError(
                     f"the parameters are in fp16, so {type(optimizer).__name__} would divide by 0 "
                     f"(eps={eps:g} underflows) and produce NaNs: train in bf16 (model.bfloat16()), "
-                    "or in fp32 (model.float()) under torch.autocast. Other learners can stay as "
+                    "or in fp32 (model.float()) under torch.autocast. Other sites can stay as "
                     "they are"
                 )
 

@@ -114,7 +114,7 @@ class SpotChecks:
         weights = self._access.tensors
         if self._step == 1 and not isinstance(weights, ZeroWeights) and engine_of(weights.values()):
             raise LearnerOverError(
-                "DeepSpeed was set up after this learner joined, and its own copy of the weights "
+                "DeepSpeed was set up after this site joined, and its own copy of the weights "
                 "would overwrite every merge: join after deepspeed.initialize, or after prepare"
             )
         name = self._find_unmerged() if self._step % COMPARE_EVERY == 1 else ""
@@ -204,7 +204,7 @@ class SpotChecks:
             if self._strikes[name] >= STRIKES:
                 raise LearnerOverError(
                     f"{name} returned to its old values right after each of {STRIKES} merges, so "
-                    "this learner undoes the other sites' training. Something writes its own copy "
+                    "this site undoes the other sites' training. Something writes its own copy "
                     "of the weights into the model, such as an optimizer with fp32 master weights. "
                     "Train the model's own parameters, or pass the copies as params=. "
                     "With JAX, continue with the parameters that step() returns"
@@ -214,7 +214,7 @@ class SpotChecks:
             return
         self._num_idle += 1
         if self._num_idle == IDLE_CHECKS:
-            what = "the steps don't seem to change the model, so this learner sends no training"
+            what = "the steps don't seem to change the model, so this site sends no training"
             if self._is_optimizer_idle:
                 raise LearnerOverError(
                     f"{what}. The optimizer that it joined with isn't taking steps: join with the "

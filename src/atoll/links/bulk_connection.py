@@ -127,7 +127,7 @@ class BulkConnection:
 
     def _ask(self, request: Request) -> Answer:
         if self._aborted:
-            raise GivenUpError("this learner has left")
+            raise GivenUpError("this site has left")
         connection = self._http or self._open()
         self.is_fetching = request.method == "GET"
         try:

@@ -101,7 +101,7 @@ class Conversation:
         answered: Future[Answer] = Future()
         with self._changed:
             if self._is_closing:
-                raise GivenUpError("this learner has left")
+                raise GivenUpError("this site has left")
             if self._crash is not None:
                 raise self._crash
             asked = Asked(next(self._numbers), request.method, request.path, bytes(request.body))
@@ -139,7 +139,7 @@ class Conversation:
         until_s = time.monotonic() + limit_s
         for thread in self._threads:
             thread.join(max(0.0, until_s - time.monotonic()))
-        self._fail(LinkBrokenError("this learner has left"))
+        self._fail(LinkBrokenError("this site has left"))
 
     def _write_within(self, delay_s: float) -> None:
         self._write_at_s = min(self._write_at_s, time.monotonic() + delay_s)

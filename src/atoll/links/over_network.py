@@ -46,7 +46,7 @@ class NetworkConnection:
         if request.lane not in self._by_lane:
             self._by_lane[request.lane] = BulkConnection(self._endpoint, self._limit, request.lane)
         if self._aborted:
-            raise GivenUpError("this learner has left")
+            raise GivenUpError("this site has left")
         self._last = self._by_lane[request.lane]
         return self._last.ask(request)
 

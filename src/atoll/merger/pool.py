@@ -165,9 +165,8 @@ class MergerPool:
         zeros = [0.0] * len(uploads)  # a fragment may have only buffers
         squares = [row for measures in found for row in measures.squares] or [zeros]
         peaks = [row for measures in found for row in measures.peaks] or [zeros]
-        products = [rows for measures in found for rows in measures.products] or [
-            [zeros] * len(uploads)
-        ]
+        no_products = [zeros] * len(uploads)
+        products = [rows for measures in found for rows in measures.products] or [no_products]
         return Sums(
             squares=_added(squares),
             products=tuple(_added(rows) for rows in zip(*products, strict=True)),

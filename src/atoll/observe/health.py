@@ -213,7 +213,7 @@ class Health:
             refused = next(
                 (fragment["refused"] for fragment in fragments if fragment["refused"]), ""
             )
-            late = "learners are training, but nothing is being merged"
+            late = "sites are training, but nothing is being merged"
             if refused:
                 late += f": {refused}"
             return STOPPED, _lines(status["trouble"], waiting or late, status["degraded"])

@@ -231,11 +231,9 @@ def model_files_in(body: bytes) -> ModelFiles:
         raise WireError("malformed", "two tensors of the model would have the same name")
     bad_names = [name for name in files.texts if _NAME.match(name) is None]
     if bad_names or len(files.texts) > MAX_FILES:
-        what = (
-            f"{bad_names[0][:80]!r} isn't a valid name"
-            if bad_names
-            else f"{len(files.texts)} files"
-        )
+        what = f"{len(files.texts)} files"
+        if bad_names:
+            what = f"{bad_names[0][:80]!r} isn't a valid name"
         raise WireError(
             "malformed",
             f"{what}: a model can have at most {MAX_FILES} files, with names ending in .json, .txt "

@@ -120,11 +120,9 @@ class Pass:
 
     def watch_only(self) -> Pass:
         """A pass that only allows watching, and can be given to others."""
-        return (
-            self
-            if self.is_watch_only
-            else replace(self, is_watch_only=True, seal=_seal(self.seal, _LOOKS))
-        )
+        if self.is_watch_only:
+            return self
+        return replace(self, is_watch_only=True, seal=_seal(self.seal, _LOOKS))
 
     @property
     def claim(self) -> str:
@@ -157,7 +155,7 @@ def issue(
     """Make a pass. See `Pass` for the parameters."""
     if not _NAME.match(name):
         raise AccessError(
-            f"{name!r} can't be a learner's name: use 1 to 64 letters, digits, - and _, "
+            f"{name!r} can't be a site's name: use 1 to 64 letters, digits, - and _, "
             "and * as a wildcard"
         )
     unsealed = Pass(name, role, int(1000 * time.time()), ends, tokens, learners, "")

@@ -23,7 +23,7 @@ from atoll.tensors.describe import digest
 from atoll.tensors.pieces import QUANTIZED
 
 FIX = (
-    "Use --base with the folder or Hub name of the model that the learners loaded, converted to "
+    "Use --base with the folder or Hub name of the model that the sites loaded, converted to "
     "safetensors if it isn't, or --partial to export only the trained tensors"
 )
 
@@ -43,7 +43,7 @@ def frozen_tensors(
     base = chosen or recorded
     if not base:
         raise SettingsError(
-            f"the run doesn't contain its {len(digests)} frozen tensors, and its learners didn't "
+            f"the run doesn't contain its {len(digests)} frozen tensors, and its sites didn't "
             f"load them from the Hub. {FIX}"
         )
     missing: dict[str, list[str]] = {}

@@ -35,7 +35,7 @@ def begin(
     """
     path = Path(folder)
     if not path.exists():
-        arguments = ["init", path, "--learners", learners]
+        arguments = ["init", path, "--sites", learners]
         arguments += ["--at", at] if at else ["--address", f"127.0.0.1:{free_port()}"]
         if steps:
             arguments += ["--steps", steps]

@@ -100,7 +100,7 @@ def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) ->
     if blobs is not None:
         return from_store(invite, run, blobs, fp32)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
-        why = status.get("waiting") or "a learner has to join first"
+        why = status.get("waiting") or "a site has to join first"
         raise NotPublishedError(f"run {invite.run!r} has no model yet: {why}. Try again later")
     return from_syncer(invite, fp32)
 
@@ -128,7 +128,7 @@ def from_store(invite: Invite, run: Path, blobs: Blobs, fp32: bool = False) -> P
         num_stored = 0 if found is None else len(found.chains)
         if found is None or num_stored < found.layout.num_fragments:
             raise NotPublishedError(
-                f"run {name!r} has no complete model yet ({num_stored} fragments): a learner "
+                f"run {name!r} has no complete model yet ({num_stored} fragments): a site "
                 "has to join first"
             )
         tensors = _LazyTensors(name, follow_run(invite, files=blobs), load_model_files(blobs), fp32)

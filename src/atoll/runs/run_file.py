@@ -97,7 +97,7 @@ def _without_receipt(plain: Mapping[str, Any]) -> Mapping[str, Any]:
     """Drop a setting of version 0.3. The folders of its runs list it, and have to stay readable."""
     protocol = dict(plain.get("protocol", {}))
     if protocol.pop("receipt", None) == "overwrite" and plain.get("recipe") != "paper":
-        log.warning('receipt = "overwrite" is ignored: learners keep their training during a merge')
+        log.warning('receipt = "overwrite" is ignored: sites keep their training during a merge')
     return {**plain, "protocol": protocol}
 
 

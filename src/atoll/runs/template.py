@@ -26,7 +26,7 @@ def run_file_text(
     if tokens and steps:
         raise SettingsError("--tokens and --steps: use only one of them")
     if learners < 1:
-        raise SettingsError(f"learners = {learners}: set it to 1 or more")
+        raise SettingsError(f"a run can't have {learners} sites: set --sites to 1 or more")
     # Refuse a bad name or recipe before anything is written.
     parse({"recipe": recipe, "run": {"run": run}, "protocol": {"M": learners}})
     return TEXT.format(
@@ -44,7 +44,7 @@ TEXT = """\
 # Settings for run '{run}'. Commented-out settings show their defaults. docs/settings.md explains
 # the rest, and run.toml lists them all once the run has started. Don't edit run.toml.
 #
-# The syncer reads this file and passes it on to the learners. Once the run has started, you can
+# The syncer reads this file and passes it on to the sites. Once the run has started, you can
 # still raise the budget and change data, shares, max_held_s, K, on_quorum_loss, guest_share and
 # [service] (except host, port and standby). Changes take effect when you restart the syncer.
 
@@ -55,7 +55,7 @@ recipe = "{recipe}"
 
 [run]
 run = "{run}"
-# The run's length, as budget_tokens or budget_steps. It counts the merged work of all learners.
+# The run's length, as budget_tokens or budget_steps. It counts the merged work of all sites.
 # With 0, the length comes from the config of a Trainer, Lightning or torchtitan.
 {budget}
 # If sites have different kinds of data, each counts by its share, whatever the site's speed. Atoll
@@ -63,9 +63,9 @@ run = "{run}"
 # data = "auto"
 
 [protocol]
-# How many learners you expect. More or fewer may join.
+# How many sites you expect. More or fewer may join.
 M = {learners}
-# How many learners a merge needs: a number, or "all".
+# How many sites a merge needs: a number, or "all".
 K = 1
 
 [service]

@@ -66,8 +66,8 @@ class LinkBook(dict[tuple[str, str], Link]):
             raise Refusal(
                 503,
                 "full",
-                f"this invite allows {pass_.learners} learners named {pass_.name} at a time, and "
+                f"this invite allows {pass_.learners} sites named {pass_.name} at a time, and "
                 "that limit has been reached: stop one, or create an invite with a higher limit: "
-                f"`atoll invite FOLDER '{pass_.name}' --learners {2 * pass_.learners}`",
+                f"`atoll invite RUN '{pass_.name}' --sites {2 * pass_.learners}`",
                 retry_s=1,
             )

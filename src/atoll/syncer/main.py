@@ -195,7 +195,7 @@ class _Process:
         while not service.ended.is_set():
             if service.wait(POLL_S) and not service.ended.is_set():
                 return
-        log.info("the run is over; this syncer will exit when all learners have left")
+        log.info("the run is over; this syncer will exit when all sites have left")
         while service.num_learners() and not service.wait(POLL_S):
             pass  # a learner that is away counts for up to `max_away_s`
         service.wait(self._process_options.linger_s)  # so that an open page can show the end

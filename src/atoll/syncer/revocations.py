@@ -44,7 +44,7 @@ class Revocations(dict[str, int]):
                 raise Refusal(403, "revoked", f"the invite for {name} was revoked; {_ANOTHER}")
 
 
-_ANOTHER = "ask for a new one: `atoll invite FOLDER NAME` in the run's folder"
+_ANOTHER = "ask for a new one: `atoll invite RUN NAME` on the machine that created the run"
 
 
 def revocations_in(recovered: Recovered | None) -> Revocations:

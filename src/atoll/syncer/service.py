@@ -339,7 +339,7 @@ class SyncerService:
             if why and driver.phase == TRAINING:
                 driver.context.control.ask(driver.stop_run, why)
             elif why and driver.phase in ("starting", INITIAL):
-                self._fail(SyncerError(f"no learner has brought a model yet, and {why}"))
+                self._fail(SyncerError(f"no site has brought a model yet, and {why}"))
             for place in driver.uploads.forget_idle(time.monotonic() - idle_s):
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
 

@@ -89,9 +89,7 @@ class Uploads:
             raise Refusal(409, "replaced", "a newer cut has replaced it")
         for other in unfinished:
             if _order(other) < _order(cut):
-                self.drop(
-                    (other, fragment), Reason("replaced", f"its learner is now sending {cut}")
-                )
+                self.drop((other, fragment), Reason("replaced", f"its site is now sending {cut}"))
         owner, is_guest = guest or cut.learner, bool(guest)
         self._check_share(owner, is_guest, num_bytes)
         if not is_guest:

@@ -120,7 +120,7 @@ def test_all_causes_are_listed_with_the_most_important_first() -> None:
     state = state_of(LIVE, LIVE, AWAY, merged=fragments(("a", "b"), ("a", "b")))
     state.rivals["b"] = Rival("p2", asked_s=state.now_s - 20, refused_s=state.now_s - 10)
     found = causes(state, "a")
-    assert found["degraded"].startswith("more than one learner is called b")
+    assert found["degraded"].startswith("more than one site is called b")
     assert {*found["troubles"]} == {"a", "b", "c"}
     state.now_s = 5000.0
     assert {*causes(state, "a")["troubles"]} == {"a", "c"}, "the second learner has stopped trying"

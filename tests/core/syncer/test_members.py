@@ -366,7 +366,7 @@ def test_run_whose_learners_all_evaluate_is_not_stopped() -> None:
         noted += codes(syncer.wait(1.0), fx.Note) + codes(syncer.beat("a", busy="saving"), fx.Note)
     status = syncer.core.status()
     assert (status["live"], status["waiting"]) == (0, "")
-    assert status["remark"] == "no merges while learners evaluate or save: a"
+    assert status["remark"] == "no merges while sites evaluate or save: a"
     assert "quorum_lost" not in noted
 
 
@@ -892,13 +892,13 @@ def test_state_of_other_settings_is_refused() -> None:
 
 def test_status_names_what_the_run_is_waiting_for() -> None:
     syncer = empty()
-    assert "waiting for a learner" in syncer.core.status()["waiting"]
+    assert "waiting for a site" in syncer.core.status()["waiting"]
     syncer.join("a")
     assert syncer.core.status()["waiting"].startswith("a is sending the initial weights: 0 of 4")
     syncer.begin()
     assert syncer.core.status()["waiting"] == ""
     syncer.wait(60.0)
-    assert "0 of 1 required learners" in syncer.core.status()["waiting"]
+    assert "0 of 1 required sites" in syncer.core.status()["waiting"]
     msgspec.json.encode(syncer.core.status())
 
 

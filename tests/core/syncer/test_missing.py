@@ -143,7 +143,7 @@ def test_status_explains_how_to_continue_after_all_learners_left() -> None:
     syncer = run_of("a", "b")
     for name in ("a", "b"):
         syncer(words.Leave(name, syncer.life[name], "its loop is over", is_done=True))
-    assert "restart the learners, or end the run" in syncer.core.status()["waiting"]
+    assert "restart the sites, or end the run" in syncer.core.status()["waiting"]
 
 
 @pytest.mark.parametrize("data", ["alike", "unlike"])

@@ -269,7 +269,7 @@ def test_more_learners_than_streams_cause_a_warning(
 ) -> None:
     monkeypatch.setattr(streams_module, "FIRST_LEASE_S", 0.2)
     syncer.lends = False
-    with pytest.raises(DataError, match="at least as many streams as learners"):
+    with pytest.raises(DataError, match="at least as many streams as sites"):
         next(join().streams(2))
 
 

@@ -142,7 +142,7 @@ def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
     assert all(len(texts) == 1 for texts in said.values()), said
     for reason, part in {
         "another_name": "must use the same name",
-        "no_name": "process 1: a multi-process learner needs a name",
+        "no_name": "process 1: a multi-process site needs a name",
         "another_width": "process 1: this process has a different model than rank 0: 0.weight has",
         "another_dtype": "2.bias is torch.bfloat16 in this process and torch.float32 in rank 0",
         "frozen_in_one": "2.weight is trained in rank 0, but frozen in this process",
@@ -151,7 +151,7 @@ def test_error_in_one_process_is_raised_in_all(islands: Islands) -> None:
         "optimizer_from_before": "made after fully_shard",
         "optimizer_of_another": "AdamW trains none of the model's tensors",
         "no_invite": "nowhere doesn't exist",
-        "one_call_more": "(optimizer steps taken: [7, 6]): every process of a learner",
+        "one_call_more": "(optimizer steps taken: [7, 6]): every process of a site",
     }.items():
         assert part in said[reason].pop(), reason
 

@@ -127,4 +127,4 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
         }
 
 
-IN_GRACE = "2 of 3 learners have sent their work; waiting up to 1 s more for island-2"
+IN_GRACE = "2 of 3 sites have sent their work; waiting up to 1 s more for island-2"

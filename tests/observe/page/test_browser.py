@@ -83,7 +83,7 @@ def test_page_follows_a_run_through_a_restart(tmp_path: Path, page: Any) -> None
         ben.close()
         until(lambda: "away" in text(page, "#learners"), "ben, away")
         assert time.monotonic() - lost_s < 3
-        assert "1 of 2 learners connected" in text(page, "#why")
+        assert "1 of 2 sites connected" in text(page, "#why")
         process.popen.kill()
         until(lambda: text(page, "#state").lower() == "unknown", "that nothing is known")
         anna.close()

@@ -145,7 +145,7 @@ class LearnerCore:
         if state.non_finite_cuts >= MAX_NON_FINITE:
             text = (
                 "the parameters have been infinite, NaN or far too large since step "
-                f"{state.non_finite_step} or earlier, so this learner's work can't be merged: "
+                f"{state.non_finite_step} or earlier, so this site's work can't be merged: "
                 "restart it to load the run's current parameters. If it happens again, "
                 "lower the learning rate, and use bf16 instead of fp16 parameters"
             )
@@ -493,7 +493,7 @@ class LearnerCore:
         if news.refused == REPLACED:
             text = (
                 f"a newer process joined as {self.state.name!r}. For both to take part, give each "
-                "its own name: atoll learner --name, or atoll.join(name=...)"
+                "its own name: --name, or atoll.join(name=...)"
             )
             self._stop(Reason(REPLACED, text), failed=True)
         elif news.final:

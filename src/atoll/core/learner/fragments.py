@@ -146,9 +146,8 @@ class LearnerFragments:
         holding.last_call, self.state.tau = news.call, news.tau
         # The same call may come several times. It is answered once, or again if that cut was
         # refused. A cut that is ordered but not taken yet answers the newest call.
-        if holding.cut is not None or all(
-            cut.call != news.call for cut in holding.ledger.outstanding
-        ):
+        is_answered = any(cut.call == news.call for cut in holding.ledger.outstanding)
+        if holding.cut is not None or not is_answered:
             if not holding.call:
                 holding.called_s = self._now
             holding.call = news.call
@@ -233,9 +232,8 @@ class LearnerFragments:
         limit = self.settings.installs_at_a_boundary(self.state.tau)
         if self.state.phase == JOINING:
             limit = self.settings.P
-        num_free = limit - len(
-            [holding for holding in self.state.holdings if holding.install is not None]
-        )
+        ordered = [holding for holding in self.state.holdings if holding.install is not None]
+        num_free = limit - len(ordered)
         # The own weights are installed as version 0 before that is announced.
         waiting = [
             holding
@@ -260,11 +258,9 @@ class LearnerFragments:
     def _receipt(self, holding: Holding) -> fx.InstallOrder:
         """How to install the new version: see the table at the top."""
         settings, ledger, scale = self.settings, holding.ledger, 0.0
-        own_cut = (
-            ledger.find(holding.merged_cut)
-            if holding.base < holding.merged_in <= holding.fetched
-            else None
-        )
+        own_cut = None
+        if holding.base < holding.merged_in <= holding.fetched:
+            own_cut = ledger.find(holding.merged_cut)
         if holding.base < 0 or self.state.phase == JOINING:
             rule, code = "set", "joined"
         elif own_cut is not None and settings.receipt == "overwrite":
@@ -309,7 +305,7 @@ class LearnerFragments:
             holding.num_discarded += 1
             if holding.num_discarded == DISCARDS_IN_A_ROW:
                 text = (
-                    "this learner or its link is so slow that new versions overwrite its work "
+                    "this site or its link is so slow that new versions overwrite its work "
                     "before it can be merged: start the run with a larger H, or the default recipe"
                 )
                 self._out.note("discarded", text)

@@ -19,7 +19,7 @@ def refusal(
     if not has_work or not has_valid_numbers:
         return Reason("malformed", f"the counters of {cut.id} contradict each other")
     if cut.id.incarnation != member.incarnation:
-        return Reason(LIFE_OVER, f"{cut.id} is from before this learner rejoined")
+        return Reason(LIFE_OVER, f"{cut.id} is from before this site rejoined")
     if fragment.final:
         return Reason("closed", f"fragment {fragment.number} is finished")
     version, staleness = fragment.version, fragment.version - cut.base

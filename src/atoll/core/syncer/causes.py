@@ -25,8 +25,8 @@ CAUSES = {
     OLD_COPY: "{who} saw versions that this syncer doesn't have, so one of the two has an old copy "
     "of the run. If it is the syncer, start it from the other copy. If the syncer's copy is the "
     "one to keep, such as a restored backup, restart {who}",
-    DISPUTED: "more than one learner is called {who}, and only the first one can join. Give each "
-    "its own name (atoll learner --name, or atoll.join(name=...)), or stop the first one",
+    DISPUTED: "more than one site is called {who}, and only the first one can join. Give each "
+    "its own name (--name, or atoll.join(name=...)), or stop the first one",
     OUTLIER: "work from {who} is out of line with the rest, so almost none of it is merged. "
     "Check the GPU, learning rate and data there. A guest with unusual data needs an invite with "
     "`--role trusted`",

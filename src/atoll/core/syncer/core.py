@@ -306,7 +306,7 @@ class SyncerCore:
         if not ahead or self.state.phase in (FINISHING, ENDED):
             return
         if not book.offers_data:
-            self._out.refuse_partly(name, "no_data", "learners in this run bring their own data")
+            self._out.refuse_partly(name, "no_data", "sites in this run bring their own data")
             return
         for _ in range(min(ahead, MOST_AHEAD) - len(book.waiting(member.incarnation))):
             if guests.has_had_its_share(self.state, member, self.settings.M):
@@ -314,7 +314,7 @@ class SyncerCore:
                 return
             lease = book.grant(name, member.incarnation)
             if lease is None:
-                self._out.refuse_partly(name, "no_data", "other learners hold all the streams")
+                self._out.refuse_partly(name, "no_data", "other sites hold all the streams")
                 return
             member.num_leases += 1
             piece = lease.piece
@@ -406,9 +406,7 @@ class SyncerCore:
         self._rounds.restarted()
         self._phases.restarted()
         num_members = len(state.roster.everybody())
-        text = (
-            f"the syncer was restarted (epoch {state.epoch}); learners expected back: {num_members}"
-        )
+        text = f"the syncer was restarted (epoch {state.epoch}); sites expected back: {num_members}"
         self._out.note("restarted", text)
 
     def _tick(self) -> None:

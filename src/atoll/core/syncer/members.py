@@ -143,9 +143,7 @@ class Members:
         name, state = said.learner, self.state
         present = state.roster.present(name)
         if not is_name(name):
-            text = (
-                f"{name[:LONGEST_NAME]!r} can't be a learner's name: use letters, digits, - and _"
-            )
+            text = f"{name[:LONGEST_NAME]!r} can't be a site's name: use letters, digits, - and _"
             return Reason("malformed", text)
         if said.layout != self.run.layout:
             return Reason(
@@ -394,7 +392,7 @@ class Members:
         name, incarnation = member.name, member.incarnation
         reason = Reason(code, f"{name} {ENDED_BY[code]}: {why}")
         if code != LEFT:
-            self._rounds.drop_cuts_of(name, code, f"the learner {ENDED_BY[code]}: {why}")
+            self._rounds.drop_cuts_of(name, code, f"the site {ENDED_BY[code]}: {why}")
         if incarnation == self.state.initialiser_life:
             self._phases.no_initialiser()
         self.out.add(fx.Note(reason))

@@ -138,13 +138,13 @@ class Round:
         """What the round is waiting for, or why it is closing."""
         num_arrived, is_over = len(self.arrived), now_s >= self.over_s()
         if self.enough_s == NEVER:
-            text = f"{num_arrived} of {self.needed} required learners have sent their work"
+            text = f"{num_arrived} of {self.needed} required sites have sent their work"
             if is_over:
                 return Reason(ABANDONED, f"a round ended without a merge: {text}")
             return Reason("below_quorum", text)
         if not self.missing:
-            return Reason("all_in", f"all {num_arrived} learners have sent their work")
-        sent = f"{num_arrived} of {len(self.expected)} learners have sent their work"
+            return Reason("all_in", f"all {num_arrived} sites have sent their work")
+        sent = f"{num_arrived} of {len(self.expected)} sites have sent their work"
         if is_over:
             code = THIN if self.quorum_s == NEVER else "grace_over"
             return Reason(code, f"{sent}, and the others ran out of time")

@@ -272,7 +272,7 @@ class Rounds:
         if num_live >= needed:
             if since_s >= 0 and state.tell_quorum_at_s == NEVER:
                 took_s = self._now - since_s
-                text = f"enough learners are live again ({num_live}), after {took_s:.0f} s"
+                text = f"enough sites are live again ({num_live}), after {took_s:.0f} s"
                 self.out.note("quorum_back", text)
             state.below_quorum_since_s, state.tell_quorum_at_s = -1.0, NEVER
             return
@@ -282,7 +282,7 @@ class Rounds:
         if self._now >= state.tell_quorum_at_s:
             state.tell_quorum_at_s = NEVER
             what = "merging their work anyway" if may_lower else "merging is paused"
-            text = f"{num_live} of {needed} required learners are live: {what}"
+            text = f"{num_live} of {needed} required sites are live: {what}"
             self.out.note("quorum_lowered" if may_lower else "quorum_lost", text)
 
     # ------------------------------------------------------------ what arrives
@@ -499,7 +499,7 @@ class Rounds:
         if len(cuts) < self._needed() or not guests.has_trusted(self.state, cuts):
             return False
         fragment.round = None
-        self._close(fragment, round, Reason("early", "the learners that sent it have left"))
+        self._close(fragment, round, Reason("early", "the sites that sent it have left"))
         return True
 
     # ------------------------------------------------------------ merged

@@ -182,7 +182,7 @@ def _limited_guests(state: SyncerState, settings: ProtocolSettings) -> str:
         return ""
     return (
         f"only part of the work of these guests counts: {enumerated(names)}. Each counts at most "
-        f"like a trusted learner, and together they get {settings.guest_share:.0%} of a merge "
+        f"like a trusted site, and together they get {settings.guest_share:.0%} of a merge "
         "([protocol] guest_share). If you trust them, invite them with `--role trusted`"
     )
 
@@ -194,7 +194,7 @@ def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
     are_guests = live >= settings.quorum and not trusted_live(state) and has_trusted(state, pausing)
     if state.phase != TRAINING or not (are_too_few or are_guests):
         return ""
-    return f"no merges while learners evaluate or save: {enumerated(pausing)}"
+    return f"no merges while sites evaluate or save: {enumerated(pausing)}"
 
 
 def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
@@ -206,7 +206,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         return f"{state.why}; merging the last work, {final} of {len(state.fragments)} parts done"
     if state.roster.count(LIVE) and not trusted_live(state):
         return (
-            "only guests are live, and their work is only merged with that of a trusted learner: "
+            "only guests are live, and their work is only merged with that of a trusted site: "
             "start one with run.invite, or with an invite for `--role trusted`"
         )
     if state.phase == INITIAL:
@@ -215,7 +215,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         if run.initial == "file":
             return f"reading the initial weights from a file: {ready}"
         if not state.initialiser_life:
-            return f"waiting for a learner to send the initial weights: {ready}"
+            return f"waiting for a site to send the initial weights: {ready}"
         names = [
             member.name for member in state.roster.everybody() if state.is_asked_for_initial(member)
         ]
@@ -228,10 +228,10 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         share = state.spent / max(1, state.length(run))
         return (
             f"all training loops have ended, but only {share:.0%} of the budget has been merged: "
-            "restart the learners, or end the run with `atoll down`"
+            "restart the sites, or end the run with `atoll down`"
         )
     if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
-        return f"{live} of {settings.quorum} required learners are live"
+        return f"{live} of {settings.quorum} required sites are live"
     return ""
 
 

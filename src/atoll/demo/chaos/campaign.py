@@ -52,7 +52,7 @@ def run_for(file: DemoFile, minutes: float) -> DemoFile:
     train, local = file.train, file.local
     if local.min_step_s <= 0:
         raise SettingsError(
-            "local.min_step_s is 0: set it, for example to 0.5. Without it, the other learners "
+            "local.min_step_s is 0: set it, for example to 0.5. Without it, the other sites "
             "train faster when one is killed, and the figures are wrong"
         )
     steps = (START_S + 60 * minutes + HEAL_S) / local.min_step_s
@@ -173,9 +173,8 @@ class Campaign:
             return part
         folder = self.session.folder
         invite = read_invite(folder.own_invite(part.name))
-        if any(
-            fault.who == part.name and KINDS[fault.kind].group == "lie" for fault in self.faults
-        ):
+        liars = {fault.who for fault in self.faults if KINDS[fault.kind].group == "lie"}
+        if part.name in liars:
             invite = invite.with_pass(folder.own_secret(), part.name, Role.LEARNER)
         address = Address(LOOPBACK, self.links.ports[self._link_of[part.name]])
         text = text_of(replace(invite, addresses=(address,))).decode()
@@ -203,11 +202,11 @@ class Campaign:
         if self.now_s >= self._together_s + WARM_ROUNDS * self._round_s:
             self.begun_s = self.now_s
             self.session.launch.say(
-                "run", f"all {len(training)} learners are training: starting the faults"
+                "run", f"all {len(training)} sites are training: starting the faults"
             )
             self.injector.begin()
         elif self.now_s > TOGETHER_S:
             raise EngineError(
-                f"only {len(training)} of {self.file.local.learners} learners are training "
+                f"only {len(training)} of {self.file.local.learners} sites are training "
                 f"after {TOGETHER_S:.0f} s: see {self.root / 'logs'}, or start fewer"
             )

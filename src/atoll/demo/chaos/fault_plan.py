@@ -7,11 +7,11 @@
     [[fault]]                           a fault at a fixed time
     at_s = 20                           counted from the start of the plan, after a warm-up
     kind = "kill"
-    who = "island-1"                    omit it for kinds that hit the syncer
+    who = "site-1"                    omit it for kinds that hit the syncer
 
     [storm]                             random faults, with or without fixed ones
     faults_per_hour = 125
-    spares = ["island-0"]               never killed, but other faults may hit them
+    spares = ["site-0"]               never killed, but other faults may hit them
     [storm.mix]                         how often each kind occurs. Omit it for the default mix
     kill = 3
     cut = 1
@@ -51,7 +51,7 @@ class PlannedFault:
                 f"fault '{self.kind}' always hits the syncer: remove who = '{self.who}'"
             )
         if kind.aim == "learner" and self.who == SYNCER:
-            raise SettingsError(f"fault '{self.kind}' needs a target, such as who = 'island-0'")
+            raise SettingsError(f"fault '{self.kind}' needs a target, such as who = 'site-0'")
         if self.for_s and not kind.lasts:
             raise SettingsError(f"fault '{self.kind}' has no duration: remove for_s")
         if kind.lasts and not self.for_s:
@@ -150,7 +150,7 @@ def faults_of(plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
 def _check_learner(where: str, name: str, learners: Sequence[str]) -> None:
     if name not in learners:
         raise SettingsError(
-            f"{where}: there is no learner '{name}'. Name one from {learners[0]} to {learners[-1]}"
+            f"{where}: there is no site '{name}'. Name one from {learners[0]} to {learners[-1]}"
         )
 
 
@@ -162,7 +162,7 @@ def _draw_storm(
         _check_learner("storm.spares", name, learners)
     if storm.shares.get("kill") and set(learners) <= set(storm.spares):
         raise SettingsError(
-            "storm.spares lists every learner, so none can be killed: remove one, or set kill = 0 "
+            "storm.spares lists every site, so none can be killed: remove one, or set kill = 0 "
             "in [storm.mix]"
         )
     dice, length_s = random.Random(plan.seed), 60 * plan.minutes

@@ -127,9 +127,8 @@ class Injector:
 
     def _inject_if_ready(self, fault: PlannedFault, late_s: float) -> bool:
         """Inject a fault if its target is ready. Returns whether it was injected."""
-        last = next(
-            (earlier for earlier in reversed(self.struck) if earlier.who == fault.who), None
-        )
+        earlier = [struck for struck in self.struck if struck.who == fault.who]
+        last = earlier[-1] if earlier else None
         if last is not None and not last.is_lifted:
             return False
         if last is not None and not last.is_back and late_s < PATIENCE_S:

@@ -266,9 +266,8 @@ class Kubernetes(Engine):
         pods.sort(key=lambda pod: pod["metadata"]["creationTimestamp"])
         newest = {_rank_of(pod): pod["metadata"]["name"] for pod in pods}
         calls = ([*self._kubectl, "logs", f"--tail={num_lines}", newest[n]] for n in sorted(newest))
-        return "".join(
-            reversed([call(command).stdout for command in calls])
-        )  # the first node's last
+        logs = [call(command).stdout for command in calls]
+        return "".join(reversed(logs))  # the first node's last
 
     def stop(self, name: str) -> None:
         # The pod of a dead node would never go away, so don't wait for pods that were evicted.

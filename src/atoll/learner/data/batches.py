@@ -118,8 +118,8 @@ class Batches:
         if not self.has_leases:
             log.log(
                 logging.WARNING if terms.dataset_items else logging.INFO,
-                "the run shares %d items, but this data set has %d: this learner will train on its "
-                "whole data set, in its own order. To share one pass between the learners, start a "
+                "the run shares %d items, but this data set has %d: this site will train on its "
+                "whole data set, in its own order. To share one pass between the sites, start a "
                 "run with dataset_items = %d in [run]",
                 terms.dataset_items,
                 num_items,

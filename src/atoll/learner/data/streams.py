@@ -186,10 +186,10 @@ class Streams:
         if last is None:
             self._loop.wait(self._has_lease, FIRST_LEASE_S)
             if not self._has_lease():
-                why = self._loop.channel.trouble or "other learners hold all the streams"
+                why = self._loop.channel.trouble or "other sites hold all the streams"
                 raise DataError(
                     f"got no stream within {FIRST_LEASE_S:g} s ({why}): a run needs at least as "
-                    f"many streams as learners, and this one has {self._loop.terms.num_streams}"
+                    f"many streams as sites, and this one has {self._loop.terms.num_streams}"
                 )
         if self._has_lease():
             granted = self._loop.channel.leases.popleft().granted

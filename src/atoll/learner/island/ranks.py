@@ -41,7 +41,7 @@ POLL_S = 0.02
 FAILED_PATIENCE_S = 10.0
 """How long a process whose loop has raised waits to see whether the others' have too."""
 EVERY_PROCESS = (
-    "every process of a learner has to call join(), call step() once after each optimizer step, "
+    "every process of a site has to call join(), call step() once after each optimizer step, "
     "and end its loop after the same step"
 )
 OWN_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
@@ -147,7 +147,7 @@ class Ranks:
         except RuntimeError as error:
             why = str(error).partition("\n")[0]
             raise JoinError(
-                f"this learner's processes couldn't reach each other: {why}. "
+                f"this site's processes couldn't reach each other: {why}. "
                 f"{self._who_is_late()}. If torchrun restarted them, set {OWN_STORE}=1 in its "
                 "environment. If they are on several machines, set GLOO_SOCKET_IFNAME to the "
                 "network interface that connects them",
@@ -340,4 +340,4 @@ def explain_lost_connection() -> Iterator[None]:
         yield
     except RuntimeError as error:
         why = str(error).partition(". ")[0]
-        raise LinkError(f"another of this learner's processes has died: {why}") from error
+        raise LinkError(f"another of this site's processes has died: {why}") from error

@@ -179,7 +179,7 @@ class Together:
         trained = [row.trained for row in rows if not row.is_closing]
         if len(set(trained)) > 1 and not self._out_of_step:
             self._out_of_step = (
-                f"this learner's processes are out of step (optimizer steps taken: {trained}): "
+                f"this site's processes are out of step (optimizer steps taken: {trained}): "
                 f"{EVERY_PROCESS}"
             )
             self._raise_at_step = max(trained) + 1

@@ -71,9 +71,8 @@ def _why_not(engine: Any) -> str:
         return "pipeline parallelism isn't supported. Use ZeRO stage 3 instead of a PipelineModule"
     if engine.has_moe_layers or engine.mp_world_size > 1:
         return "its processes hold different experts or columns. Use ZeRO alone, or FSDP2"
-    if any(
-        getattr(optimizer, name, False) for name in ("swap_optimizer", "params_in_nvme_and_cpu")
-    ):
+    on_nvme = ("swap_optimizer", "params_in_nvme_and_cpu")
+    if any(getattr(optimizer, name, False) for name in on_nvme):
         return 'it swaps weights out to a disk. Offload with "device": "cpu" instead of "nvme"'
     if getattr(optimizer, "zenflow", False):
         return "ZenFlow updates the weights in the background. Remove it from the config"

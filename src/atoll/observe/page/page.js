@@ -175,7 +175,7 @@ function drawHead() {
   const there = islands.filter((each) => each.state !== "away");
   const details = [];
   if (!isOver && islands.length) {
-    details.push(`${there.length} of ${status.expected} learners connected`);
+    details.push(`${there.length} of ${status.expected} sites connected`);
     if (health.tokens_per_s) details.push(`${short(health.tokens_per_s)} ${inputs()}/s`);
     if (health.last_merge_s !== null) details.push(`last merge ${ago(health.last_merge_s)}`);
   }
@@ -275,14 +275,14 @@ function totals({ tally, ...status }) {
     ["share of the training merged", percent(Math.min(1, status.merged / status.trained || 0))],
     ["merges", tally.merges],
     ["merges with under half the expected work", tally.thin],
-    ["merges with only one learner", tally.solo],
+    ["merges with only one site", tally.solo],
     ["rounds without a merge", tally.abandoned],
     ["contributions not merged", dropped.join(", ") || "none"],
-    ["time spent waiting for slow learners", `${time(tally.waited_s)} of ${time(tally.grace_s)} allowed`],
-    ["total learner time", time(last[ASKED_S])],
+    ["time spent waiting for slow sites", `${time(tally.waited_s)} of ${time(tally.grace_s)} allowed`],
+    ["total time of all sites", time(last[ASKED_S])],
     ["share of that time in merged steps (goodput)", percent(Math.min(1, last[MERGED_S] / last[ASKED_S] || 0))],
-    ["received from learners", bytes(last[RECEIVED])],
-    ["sent to learners", bytes(last[SENT])],
+    ["received from sites", bytes(last[RECEIVED])],
+    ["sent to sites", bytes(last[SENT])],
     ["passes over the data", status.data_pass],
     ["items repeated", status.repeated_items],
     ["syncer starts", status.epoch],

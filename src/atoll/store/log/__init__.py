@@ -62,7 +62,7 @@ class TileDamaged(StoreError):
         super().__init__(
             f"{name} is damaged ({reason}), and so is another file of that version. Restore them "
             "in state/RUN from a backup, or return to an earlier model with `atoll rollback`. "
-            "Learners that are running still have the newest model, and can save it"
+            "Sites that are running still have the newest model, and can save it"
         )
 
 

@@ -145,7 +145,7 @@ def _read(blobs: Blobs) -> Recovered:
     if damage is not None:
         notes.append(f"{damage.what}; using an older one and the log instead")
     if not entries and not blobs.names(LOG):  # retention never deletes the first entry
-        lost = "Later merges and revocations are lost, and running learners must be restarted"
+        lost = "Later merges and revocations are lost, and running sites must be restarted"
         notes.append(f"the log is missing; continuing from snapshot {end.number}. {lost}")
     return Recovered(snapshot, entries, end, owners, tuple(notes))
 

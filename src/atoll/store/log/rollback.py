@@ -67,9 +67,8 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
             name = version_name(fragment, following, writer.epoch, 0, ALL)
             written += files_of(name, len(tiles), num_spares=1)
             read = partial(values_of, TileReader(blobs.get, tiles), old)
-            stored = write_full(blobs, name, tiles, read).stored(
-                name, num_mergers=1, before=old.newest
-            )
+            saved = write_full(blobs, name, tiles, read)
+            stored = saved.stored(name, num_mergers=1, before=old.newest)
             state = then.fragments[fragment]
             merge = Merge(
                 fragment,

@@ -198,9 +198,8 @@ class Download:
             return False
         if len(increments) <= FEW_INCREMENTS:
             return True
-        return sum(increment.num_bytes for increment in increments) <= self._full_bytes(
-            self._is_served
-        )
+        num_bytes = sum(increment.num_bytes for increment in increments)
+        return num_bytes <= self._full_bytes(may_fold=self._is_served)
 
     def _full_bytes(self, may_fold: bool) -> int:
         """The bytes for all values: as they are stored, or added up in one file for each tile."""

@@ -55,7 +55,7 @@ class Following:
         run = read_run(self._blobs)
         found = stored_model(run)
         if found is None:
-            raise RunNotFound("no learner has joined yet")
+            raise RunNotFound("no site has joined yet")
         self._end, self.model = run.end, found
 
     def poll(self) -> None:

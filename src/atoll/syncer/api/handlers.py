@@ -177,7 +177,7 @@ class Handlers:
     async def stop(self, _: Call) -> Result:
         """End the run now, after its last rounds."""
         if self._driver.run is None:
-            text = "no learner has joined yet, so there is nothing to end"
+            text = "no site has joined yet, so there is nothing to end"
             raise Refusal(409, "not_begun", f"{text}: stop the syncer with Ctrl-C")
         await self._control.answer(self._driver.stop_run, "stopped by the operator")
         return Result(202)
@@ -246,7 +246,7 @@ class Handlers:
         """The run's layout; 404 until a learner has sent it."""
         run = self._driver.run
         if run is None:
-            raise Refusal(404, "no_layout", "no learner has sent the layout yet: PUT it")
+            raise Refusal(404, "no_layout", "no site has sent the layout yet: PUT it")
         return Result(body=run.parameters.layout_json)
 
     async def put_layout(self, call: Call) -> Result:

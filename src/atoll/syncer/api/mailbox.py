@@ -152,7 +152,7 @@ class SyncerMailbox:
 
     async def _poll(self) -> None:
         while True:
-            with self.surviving("read the learners' messages"):
+            with self.surviving("read the sites' messages"):
                 listing = await self.in_thread(OWN, by_folder, self.store, IN)
                 for folder, names in listing.items():
                     self._start_reading(folder, names)
@@ -423,7 +423,7 @@ class _Sender:
                     await self.has_news.wait()
             is_linked = self._link is not None and not self._link.why
             if self.has_news.is_set() or self._running or is_linked:
-                with self._mailbox.surviving("write to the learners"):
+                with self._mailbox.surviving("write to the sites"):
                     if await self._write():
                         continue
                 await asyncio.sleep(RETRY_S)
