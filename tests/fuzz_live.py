@@ -204,12 +204,12 @@ class Attack:
             number += 1
 
     def _act(self, client: Client) -> None:
-        dice, now = self.dice, client.voice.now
+        dice, now = self.dice, client.standing
         if dice.random() < 0.1:
             self._contribute(client)
             return
         said = self._standing(replace(now, number=now.number + 1))
-        client.voice.now = replace(now, number=now.number + 1)
+        client.standing = replace(now, number=now.number + 1)
         with suppress(WireError, OverflowError):
             frame = encode(said)
             client.socket.send(changed(frame, dice) if dice.random() < 0.002 else frame)
@@ -267,9 +267,9 @@ class Attack:
 
     def _contribute(self, client: Client) -> None:
         """Upload a random cut."""
-        dice, cut = self.dice, self._cut(client.voice.now)
+        dice, cut = self.dice, self._cut(client.standing)
         if dice.random() < 0.5:  # a valid cut with random values
-            now, fragment = client.voice.now, dice.randrange(2)
+            now, fragment = client.standing, dice.randrange(2)
             id, base = CutId("guest", now.incarnation, now.number), client.chain(fragment).version
             first = max(0, now.tokens - 100)
             cut = Cut(id, fragment, base, first, first + 100, 1, 0, max(1, now.step))

@@ -10,11 +10,11 @@ from dataclasses import replace
 
 import pytest
 
-import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
+from atoll.core.reasons import ENDED
 from atoll.core.syncer.causes import causes_of
-from pair import FAST, ROUGH, HandSyncer, Run, event_of, of, sail
+from pair import FAST, ROUGH, HandSyncer, Run, called, news_for, of, published, sail
 
 NOTHING_LOST = {"merged", "in_flight", "open"}
 """The fates of tokens if a learner has lost nothing."""
@@ -242,15 +242,17 @@ def test_merge_lost_with_a_full_disk_was_never_published() -> None:
 
 def test_learners_ignore_an_old_syncer() -> None:
     run = began(sail([1.0, 1.0]))
-    stale_call = words.Call(1, 0, 1 << 30, 2)
-    stale_version = words.Published(1, 0, 99, "old")
     run.world.syncer.kill()
     run.world.syncer.start()
     run.go(20.0)
     learner = run["a"].core
     before = learner.snapshot()
-    for message in (stale_call, stale_version, words.Ended(1, "the old syncer")):
-        (effect,) = of(learner.handle(run.now_s, event_of(learner, message)), fx.Refuse)
+    for old in (
+        {"fragments": called(0, 1 << 30)},
+        {"fragments": published(0, 99)},
+        {"phase": ENDED},
+    ):
+        (effect,) = of(learner.handle(run.now_s, news_for(learner, epoch=1, **old)), fx.Refuse)
         assert effect.reason.code == "old_epoch"
     learner.state.now_s = before.now_s
     assert learner.state == before

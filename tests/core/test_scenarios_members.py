@@ -9,13 +9,31 @@ from itertools import cycle
 
 import pytest
 
-import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import CutId
 from atoll.core.learner.core import LAST_VERSIONS_S, LearnerCore
+from atoll.core.messages import WANTED
+from atoll.core.reasons import ENDED
 from atoll.core.syncer.core import SyncerCore
-from pair import LAYOUT, HandLearner, HandSyncer, Run, codes, event_of, of, refused, said, sail
+from pair import (
+    HandLearner,
+    HandSyncer,
+    Run,
+    called,
+    calls_in,
+    codes,
+    fates_in,
+    leaves,
+    new_cut,
+    news_for,
+    news_in,
+    of,
+    phases_in,
+    published,
+    refused,
+    sail,
+)
 
 # ---------------------------------------------------------------- version 0
 
@@ -74,7 +92,7 @@ def test_new_process_does_not_overwrite_an_existing_model() -> None:
     syncer.round("a")
     syncer(ev.InitialStored(0, "random weights"))
     assert syncer.fragment().digest == "1"
-    assert not said(syncer.out, words.Published)
+    assert not news_in(syncer.out)
 
 
 # ---------------------------------------------------------------- live, busy, away, gone
@@ -154,7 +172,7 @@ def test_any_message_ends_the_state_away() -> None:
     syncer.wait(2.0)
     assert syncer.core.state.roster.members["b"].state == "away"
     assert syncer.core.state.roster.members["a"].state == "live"
-    syncer(words.Announce(syncer.cut("b", end_token=100, steps=1, at_step=1)))
+    syncer.announce(syncer.cut("b", end_token=100, steps=1, at_step=1))
     syncer.report("b")
     assert syncer.core.state.roster.members["b"].state == "live"
 
@@ -171,8 +189,8 @@ def test_replaced_process_does_not_rejoin() -> None:
     run.go(30.0)
     assert run["b"].core.state.incarnation == 3
     assert run["b"].core.state.phase == "training"
-    over = words.Rejected(1, "b", "replaced", "by a newer one", True, old.state.process)
-    effects = old.handle(run.now_s, event_of(old, over))
+    news = news_for(old, refused="replaced", why="by a newer one", final=True)
+    effects = old.handle(run.now_s, news)
     assert [(over.failed, over.reason.code) for over in of(effects, fx.Over)] == [
         (True, "replaced")
     ]
@@ -222,7 +240,7 @@ def test_last_cut_is_merged_at_once_if_no_round_comes_in_time(
     assert syncer.fragment().at_rest
     syncer.leave("b")
     if returns:
-        syncer(words.Hello("b", "its next process", LAYOUT))
+        syncer.hello("b", "its next process")
     else:
         syncer.leave("a")
     assert [part.cut.id.learner for part in syncer.fragment().merge.contributions] == ["b"]
@@ -270,10 +288,11 @@ def test_last_rounds_end_at_their_deadline_without_a_frozen_learner() -> None:
 def test_open_round_becomes_the_last_one() -> None:
     syncer = HandSyncer("a")
     syncer.steps(4)
+    number = syncer.fragment().round_number
     syncer(ev.StopAsked("enough"))
-    assert not said(syncer.out, words.Call)
+    assert syncer.fragment().round_number == number
     syncer.arrive("a")
-    assert said(syncer.merge(), words.Ended)
+    assert phases_in(syncer.merge()) == {"a": ENDED}
     assert syncer.fragment().version == 1
 
 
@@ -282,10 +301,10 @@ def test_running_merge_is_followed_by_one_last_round() -> None:
     syncer.steps(4)
     syncer.arrive("a")
     syncer(ev.StopAsked("enough"))
-    assert len(said(syncer.merge(), words.Call)) == 1, "without waiting for H steps"
+    assert calls_in(syncer.merge()) == {0: {"a"}}, "without waiting for H steps"
     syncer.report("a")
     syncer.arrive("a")
-    assert said(syncer.merge(), words.Ended)
+    assert phases_in(syncer.merge()) == {"a": ENDED}
     assert syncer.fragment().version == 2
 
 
@@ -297,9 +316,9 @@ def test_last_rounds_wait_for_away_learners_until_their_deadline() -> None:
     syncer(ev.StopAsked("enough"))
     assert syncer.core.state.phase == "finishing"
     kept = syncer.core.snapshot()
-    assert said(syncer.back("a"), words.Call)
+    assert calls_in(syncer.back("a"))
     syncer.arrive("a")
-    assert said(syncer.merge(), words.Ended)
+    assert phases_in(syncer.merge()) == {"a": ENDED}
     syncer.core = SyncerCore.restore(syncer.settings, syncer.run, kept)
     syncer.wait(syncer.run.last_round_s)
     assert syncer.core.state.phase == "ended"
@@ -315,12 +334,12 @@ def test_run_without_learners_ends_at_once() -> None:
 
 def test_progress_only_falls_after_a_restart_of_the_syncer() -> None:
     learner = HandLearner()
-    learner(words.Progress(1, 1000, 10_000))
-    learner(words.Progress(1, 500, 10_000))  # an older message that arrives late
+    learner.hear(merged=1000, budget=10_000)
+    learner.hear(merged=500, budget=10_000)  # an older message that arrives late
     assert (learner.core.state.merged, learner.core.state.budget) == (1000, 10_000)
-    learner(words.Progress(1, 6000, 20_000))
+    learner.hear(merged=6000, budget=20_000)
     assert (learner.core.state.merged, learner.core.state.budget) == (6000, 20_000)
-    learner(words.Progress(2, 3000, 20_000))  # a restarted syncer may have an older model
+    learner.hear(epoch=2, merged=3000, budget=20_000)  # a restarted syncer may have an older model
     assert (learner.core.state.merged, learner.core.state.budget) == (3000, 20_000)
 
 
@@ -394,10 +413,9 @@ def test_leases_of_a_dead_learner_go_to_others_and_repeats_are_counted() -> None
 
 def test_learner_refuses_a_lower_epoch() -> None:
     learner = HandLearner(P=2)
-    learner(words.Published(3, 0, 1, "x"))
-    assert refused(learner.core, words.Published(2, 1, 5, "y")) == "old_epoch"
-    assert refused(learner.core, words.Call(2, 1, 9, 2)) == "old_epoch"
-    assert refused(learner.core, words.Ended(1, "an old syncer")) == "old_epoch"
+    learner.hear(epoch=3, fragments=published(0, 1))
+    for old in ({"fragments": published(1, 5)}, {"fragments": called(1, 9)}, {"phase": ENDED}):
+        assert refused(learner.core, news_for(learner.core, epoch=2, **old)) == "old_epoch"
 
 
 def test_restarted_syncer_uses_a_higher_epoch() -> None:
@@ -405,7 +423,7 @@ def test_restarted_syncer_uses_a_higher_epoch() -> None:
     syncer.round("a")
     syncer.crash()
     syncer.back("a")
-    assert {p.epoch for p in said(syncer.out, words.Published)} == {2}
+    assert {news.epoch for news in news_in(syncer.out)} == {2}
     with pytest.raises(AssertionError, match="higher epoch"):
         syncer(ev.Restarted(2))
 
@@ -457,7 +475,7 @@ def test_restarted_syncer_asks_again_for_unmerged_cuts() -> None:
     assert syncer.fragment().round is None
     syncer.back("b")
     syncer.beat("b", sent=(cut,))
-    assert [wanted.cut for wanted in said(syncer.out, words.Wanted)] == [cut.id]
+    assert fates_in(syncer.out) == [(cut.id.number, WANTED)]
     syncer(ev.Arrived(cut))
     assert syncer.fragment().fallback == {"b": cut}
 
@@ -472,7 +490,8 @@ def test_restarted_syncer_uses_new_round_numbers() -> None:
     syncer.crash(kept)
     syncer.back("a")
     effects = syncer.steps(8)
-    assert min(call.number for call in said(effects, words.Call)) > lost
+    calls = [told.call for news in news_in(effects) for told in news.fragments if told.call]
+    assert min(calls) > lost
 
 
 def test_restored_cores_continue_exactly_as_before() -> None:
@@ -497,6 +516,8 @@ def test_restored_cores_continue_exactly_as_before() -> None:
 
 # ---------------------------------------------------------------- refused events
 
+STEP = {"step": 9, "tokens": 900, "pace_s": 1.0}
+
 
 @pytest.mark.parametrize(
     ("event", "code"),
@@ -504,14 +525,14 @@ def test_restored_cores_continue_exactly_as_before() -> None:
         (ev.Merged(0, 9, "x"), "unasked"),
         (ev.MergeFailed(0, 9, "x", "y"), "unasked"),
         (ev.InitialStored(7, "x"), "unasked"),
-        (words.Report("a", 9, 1, 100, 1.0), "life_over"),
-        (words.Report("z", 1, 1, 100, 1.0), "life_over"),
-        (words.Report("a", 1, 9, 900, -1.0), "malformed"),
-        (words.Report("a", 1, 9, 900, float("nan")), "malformed"),
-        (words.Report("a", 1, 9, 900, 1e17), "malformed"),
-        (words.Beat("a", 9), "life_over"),
-        (words.Beat("a", 1, float("inf")), "malformed"),
-        (words.Beat("a", 1, 0.0, 1e17), "malformed"),
+        (STEP | {"incarnation": 9}, "life_over"),
+        (STEP | {"name": "z"}, "life_over"),
+        (STEP | {"pace_s": -1.0}, "malformed"),
+        (STEP | {"pace_s": float("nan")}, "malformed"),
+        (STEP | {"pace_s": 1e17}, "malformed"),
+        ({"incarnation": 9}, "life_over"),
+        ({"step_age_s": float("inf")}, "malformed"),
+        ({"fetch_s": 1e17}, "malformed"),
     ],
     ids=str,
 )
@@ -519,6 +540,8 @@ def test_event_refused_by_the_syncer_has_a_reason_and_changes_nothing(
     event: object, code: str
 ) -> None:
     syncer = HandSyncer("a")
+    if isinstance(event, dict):  # changes to a's next standing
+        event = syncer.standing(**({"name": "a"} | event))
     assert refused(syncer.core, event) == code
 
 
@@ -539,16 +562,16 @@ def test_syncer_refuses_foreign_and_repeated_cuts() -> None:
 @pytest.mark.parametrize(
     "event",
     [
-        words.Call(1, 9, 1, 2),
-        words.Call(1, -1, 1, 2),
-        words.Call(1, 0, 1, 0),
-        words.Published(1, 0, -1, "x"),
-        words.Published(1, 9, 1, "x"),
-        words.Progress(1, -1, 100),
-        words.Progress(1, 10, 0),
-        words.Welcome(1, "b", 2, True, "process-1"),
-        words.Welcome(1, "a", 2, True, "process-2"),
-        words.Rejected(1, "a", "x", "y", True, "process-2"),
+        {"fragments": called(9)},
+        {"fragments": called(-1)},
+        {"fragments": called(tau=0)},
+        {"fragments": published(0, -1)},
+        {"fragments": published(9, 1)},
+        {"merged": -1, "budget": 100},
+        {"merged": 10, "budget": 0},
+        {"learner": "b", "incarnation": 2},
+        {"process": "process-2", "incarnation": 2},
+        {"process": "process-2", "refused": "x", "why": "y", "final": True},
         ev.Fetched(0, 5),
         ev.JoinAsked("process-1"),
     ],
@@ -557,21 +580,22 @@ def test_syncer_refuses_foreign_and_repeated_cuts() -> None:
 def test_event_refused_by_a_learner_has_a_reason_and_changes_nothing(event: object) -> None:
     learner = HandLearner()
     learner.steps(3)
+    if isinstance(event, dict):  # changes to the next news
+        event = news_for(learner.core, **event)
     assert refused(learner.core, event)
 
 
 def test_learner_refuses_everything_after_the_end() -> None:
     learner = HandLearner()
-    goodbyes = said(learner(words.Ended(1, "the budget is reached")), words.Leave)
-    assert goodbyes, "the syncer exits after all learners have left"
-    assert refused(learner.core, words.Call(1, 0, 1, 2)) == "over"
+    assert leaves(learner.end()), "the syncer exits after all learners have left"
+    assert refused(learner.core, news_for(learner.core, fragments=called())) == "over"
 
 
 def test_learner_leaves_after_it_has_fetched_the_last_version() -> None:
     learner = HandLearner()
     learner.announce(0, 1)
-    assert not said(learner(words.Ended(1, "the budget is reached")), words.Leave)
-    assert said(learner(ev.Fetched(0, 1)), words.Leave)
+    assert not leaves(learner.end())
+    assert leaves(learner(ev.Fetched(0, 1)))
 
 
 def behind_at_the_end() -> HandLearner:
@@ -579,7 +603,7 @@ def behind_at_the_end() -> HandLearner:
     learner = HandLearner(P=2)
     learner.announce(0, 1)
     learner.announce(1, 1)
-    learner(words.Ended(1, "the budget is reached"))
+    learner.end()
     return learner
 
 
@@ -634,7 +658,7 @@ def facts(syncer: HandSyncer) -> object:
 @pytest.mark.parametrize("times", [1, 2, 5])
 def test_repeated_messages_change_nothing(times: int) -> None:
     syncer, once = HandSyncer("a", "b"), HandSyncer("a", "b")
-    standing = syncer.standing(words.Report("a", 1, 2, 200, 1.0))
+    standing = syncer.standing("a", step=2, tokens=200, pace_s=1.0)
     once(standing)
     for _ in range(times):
         syncer(standing)
@@ -643,13 +667,13 @@ def test_repeated_messages_change_nothing(times: int) -> None:
     learner = HandLearner()
     learner.steps(4)
     for _ in range(times):
-        learner(words.Call(1, 0, 1, 2))
+        learner.hear(fragments=called())
     assert len(learner.cuts) == 1
-    (announce,) = said(learner.boundary(), words.Announce)
-    learner(words.Call(1, 0, 1, 2))
+    sent = new_cut(learner.boundary())
+    learner.hear(fragments=called())
     assert not learner.cuts, "a call is answered only once"
     for _ in range(times):
-        learner.announce(0, 1, announce.cut)
+        learner.announce(0, 1, sent)
     learner(ev.Fetched(0, 1))
     learner.boundary()
     assert learner.fates() == {"merged": 500, "open": 100}

@@ -10,11 +10,21 @@ from typing import Any
 
 import pytest
 
-import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import CutId, Mark
-from pair import LAYOUT, HandLearner, codes, of, refused, said
+from atoll.core.ids import CutId
+from atoll.core.messages import WANTED, Fate, FragmentNews
+from pair import (
+    HandLearner,
+    called,
+    codes,
+    leaves,
+    new_cut,
+    of,
+    published,
+    refused,
+    standings_in,
+)
 
 EVERY_RECEIPT = ("overwrite", "keep")
 
@@ -53,30 +63,29 @@ def test_call_is_answered_at_the_next_boundary() -> None:
     learner = HandLearner()
     learner.steps(1)
     (order,) = of(learner.call(), fx.CutOrder)
-    (announce,) = said(learner.boundary(), words.Announce)
-    assert announce.cut.id == order.id
-    assert announce.cut.steps == 2
-    assert [upload.cut for upload in of(learner.out, fx.Upload)] == [announce.cut]
+    cut = new_cut(learner.boundary())
+    assert (cut.id, cut.steps) == (order.id, 2)
+    assert learner.last.sending == (cut,)
 
 
 def test_repeated_call_is_answered_only_if_the_first_cut_was_refused() -> None:
     learner = HandLearner()
     learner.steps(4)
-    again = words.Call(1, 0, 1, 2)
+    again = called()
     cut = learner.cut()
-    assert not of(learner(again), fx.CutOrder)
+    assert not of(learner.hear(fragments=again), fx.CutOrder)
     learner.drop(cut, "checksum")
-    (order,) = of(learner(again), fx.CutOrder)
-    assert not of(learner(again), fx.CutOrder), "the cut is already ordered"
-    (announce,) = said(learner.boundary(), words.Announce)
-    assert (announce.cut.id, announce.cut.call) == (order.id, cut.call)
+    (order,) = of(learner.hear(fragments=again), fx.CutOrder)
+    assert not of(learner.hear(fragments=again), fx.CutOrder), "the cut is already ordered"
+    second = new_cut(learner.boundary())
+    assert (second.id, second.call) == (order.id, cut.call)
 
 
 def test_call_without_work_gets_no_cut() -> None:
     learner = HandLearner()
     learner.call()
     effects = learner.boundary(0)
-    assert not said(effects, words.Announce)
+    assert not of(effects, fx.Upload)
     assert codes(effects, fx.Forget) == ["empty"]
     assert learner.fates() == {}
 
@@ -104,8 +113,8 @@ def test_keep_subtracts_only_the_merged_part() -> None:
 @pytest.mark.parametrize("receipt", EVERY_RECEIPT)
 def test_learner_that_missed_a_version_still_learns_of_its_merge(receipt: str) -> None:
     learner, cut = after_a_cut(receipt=receipt)
-    mark = Mark("a", 1, cut.id.number, 1)
-    learner(words.Published(1, 0, 2, "2", mark))  # version 1 was lost
+    news = FragmentNews(0, 2, "2", merged_cut=cut.id.number, merged_in=1)
+    learner.hear(fragments=(news,))  # version 1 was lost
     learner(ev.Fetched(0, 2))
     learner.boundary()
     assert learner.fates()["merged"] == 500
@@ -216,8 +225,8 @@ def test_a_learner_that_is_back_after_the_others_says_how_much_is_lost_and_why()
     learner.publish(0, 8, learner.cut())
     learner.steps(11)
     learner(ev.LeaveAsked("the loop is over", 30.0))
-    (announce,) = said(learner.boundary(0), words.Announce)
-    (over,) = of(learner(ev.Uploaded(announce.cut.id)), fx.Over)
+    sent = new_cut(learner.boundary(0))
+    (over,) = of(learner(ev.Uploaded(sent.id)), fx.Over)
     assert str(over.reason) == (
         "the loop is over; 28% of its training was merged or sent, 2% was overwritten during "
         "merges, 70% was lost (dropped by the syncer, or never sent)"
@@ -321,8 +330,8 @@ def test_cut_waits_until_a_version_with_own_work_is_installed() -> None:
     assert not learner.cuts, "its difference would include the work merged in version 1"
     learner(ev.Fetched(0, 1))
     assert sorted(learner.installs) == sorted(learner.cuts) == [0]
-    (announce,) = said(learner.boundary(), words.Announce)
-    assert (announce.cut.base, announce.cut.first_token) == (1, 500)
+    sent = new_cut(learner.boundary())
+    assert (sent.base, sent.first_token) == (1, 500)
 
 
 def test_cut_waits_if_its_base_is_too_old() -> None:
@@ -388,14 +397,14 @@ def test_failed_upload_is_repeated_after_doubling_pauses() -> None:
     learner = HandLearner(retry_s=1.0, beat_s=1000.0, silence_s=3000.0)
     learner.steps(4)
     learner.call()
-    (announce,) = said(learner.boundary(), words.Announce)
+    sent = new_cut(learner.boundary())
     pauses = []
     for _ in range(8):
-        learner(ev.UploadFailed(announce.cut.id, "reset", final=False))
+        learner(ev.UploadFailed(sent.id, "reset", final=False))
         pauses.append(learner.core.next_deadline_s() - learner.now_s)
         learner.now_s = learner.core.next_deadline_s()
         learner(ev.Tick())
-        assert [upload.cut for upload in of(learner.out, fx.Upload)] == [announce.cut]
+        assert [upload.cut for upload in of(learner.out, fx.Upload)] == [sent]
     assert pauses == [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0]
     assert learner.fates() == {"in_flight": 500}
 
@@ -404,8 +413,8 @@ def test_upload_refused_for_good_is_not_repeated() -> None:
     learner = HandLearner()
     learner.steps(4)
     learner.call()
-    (announce,) = said(learner.boundary(), words.Announce)
-    learner(ev.UploadFailed(announce.cut.id, "409 stale", final=True))
+    sent = new_cut(learner.boundary())
+    learner(ev.UploadFailed(sent.id, "409 stale", final=True))
     assert learner.core.state.transfers == []
     assert learner.fates() == {"open": 500}
 
@@ -414,18 +423,18 @@ def test_upload_refused_after_its_merge_still_counts_as_merged() -> None:
     learner = HandLearner()
     learner.steps(4)
     learner.call()
-    (announce,) = said(learner.boundary(), words.Announce)
-    learner.publish(0, 1, announce.cut)
-    learner(ev.UploadFailed(announce.cut.id, "410 closed", final=True))
+    sent = new_cut(learner.boundary())
+    learner.publish(0, 1, sent)
+    learner(ev.UploadFailed(sent.id, "410 closed", final=True))
     learner.boundary()
     assert learner.fates() == {"merged": 500, "open": 100}
 
 
 def test_lost_cut_is_uploaded_again_on_request() -> None:
     learner, cut = after_a_cut()
-    wanted = words.Wanted(1, cut.id, 0)
-    assert [upload.cut for upload in of(learner(wanted), fx.Upload)] == [cut]
-    assert not of(learner(wanted), fx.Upload), "it is uploaded only once"
+    wanted = (Fate(cut.id.number, 0, WANTED, ""),)
+    assert [upload.cut for upload in of(learner.hear(fates=wanted), fx.Upload)] == [cut]
+    assert not of(learner.hear(fates=wanted), fx.Upload), "it is uploaded only once"
 
 
 def test_failed_download_is_repeated_in_full() -> None:
@@ -440,7 +449,9 @@ def test_failed_download_is_repeated_in_full() -> None:
 def fetched_in_turn(learner: HandLearner, version: int) -> list[list[int]]:
     """Publish a version of every fragment, and fetch all. Returns which were fetched together."""
     fragments = range(learner.settings.P)
-    effects = [effect for f in fragments for effect in learner(published(f, version))]
+    effects = [
+        effect for f in fragments for effect in learner.hear(fragments=published(f, version))
+    ]
     turns = []
     while fetches := of(effects, fx.Fetch):
         turns.append([fetch.fragment for fetch in fetches])
@@ -448,14 +459,9 @@ def fetched_in_turn(learner: HandLearner, version: int) -> list[list[int]]:
     return turns
 
 
-def published(fragment: int, version: int) -> words.Published:
-    return words.Published(1, fragment, version, str(version))
-
-
 def test_learner_far_behind_fetches_one_fragment_after_another() -> None:
     learner = HandLearner(P=3, joined=False)
-    for event in (ev.JoinAsked("p"), ev.LinkUp(), words.Welcome(1, "a", 1, True, "p")):
-        learner(event)
+    learner.connect()
     assert fetched_in_turn(learner, 5) == [[0], [1], [2]]
     learner.boundary(0)
     assert fetched_in_turn(learner, 6) == [[0, 1, 2]]
@@ -468,7 +474,9 @@ def test_learner_always_far_behind_fetches_fragments_in_turn() -> None:
     turns: list[int] = []
     for version in range(3, 21, 3):
         learner.boundary()
-        effects = [effect for f in range(3) for effect in learner(published(f, version))]
+        effects = [
+            effect for f in range(3) for effect in learner.hear(fragments=published(f, version))
+        ]
         if turns:
             effects += learner(ev.Fetched(turns[-1], version - 3))
         turns += [fetch.fragment for fetch in of(effects, fx.Fetch)]
@@ -477,12 +485,11 @@ def test_learner_always_far_behind_fetches_fragments_in_turn() -> None:
 
 def test_joining_learner_fetches_missing_fragments_before_newer_versions() -> None:
     learner = HandLearner(P=2, joined=False)
-    for event in (ev.JoinAsked("p"), ev.LinkUp(), words.Welcome(1, "a", 1, True, "p")):
-        learner(event)
+    learner.connect()
     for fragment in (0, 1):
-        learner(published(fragment, 5))
+        learner.hear(fragments=published(fragment, 5))
     learner(ev.Fetched(0, 5))
-    assert not of(learner(published(0, 9)), fx.Fetch)
+    assert not of(learner.hear(fragments=published(0, 9)), fx.Fetch)
     learner(ev.Fetched(1, 5))
     assert [fetch.fragment for fetch in of(learner.boundary(0), fx.Fetch)] == [0]
 
@@ -502,7 +509,7 @@ def test_fetched_version_may_be_newer_than_requested() -> None:
 
 def test_new_life_drops_old_work_and_installs_everything_again() -> None:
     learner, cut = after_a_cut()
-    learner(words.Welcome(1, "a", 5, True, "process-1"))
+    learner.hear(incarnation=5)
     assert learner.core.state.tokens == 0
     assert learner.core.state.holdings[0].base == -1
     assert cut.id in [forget.cut for forget in of(learner.out, fx.Forget)]
@@ -516,32 +523,35 @@ def test_reconnected_learner_keeps_its_work() -> None:
     learner, _ = after_a_cut()
     learner(ev.LinkDown("cut"))
     learner(ev.LinkUp())
-    (beat,) = said(learner.out, words.Beat)
-    assert beat.incarnation == 1
-    learner(words.Welcome(1, "a", 1, True, "process-1"))
+    (standing,) = standings_in(learner.out)
+    assert standing.incarnation == 1
+    learner.hear()
     assert learner.fates() == {"in_flight": 500, "open": 200}
 
 
 def test_learner_asks_for_a_new_life_until_it_gets_one() -> None:
     learner, _ = after_a_cut()
-    who = ("a", "life_over", "this session is over", False, "process-1", 1)
-    over, hello = words.Rejected(1, *who), words.Hello("a", "process-1", LAYOUT)
-    assert said(learner(over), words.Hello) == [hello]
-    assert not said(learner(over), words.Hello), "it has already asked for a new life"
-    assert not said(learner.boundary(), words.Hello)
+    over = {"refused": "life_over", "why": "this session is over"}
+
+    def num_requests(effects: list[fx.Effect]) -> int:
+        return len([standing for standing in standings_in(effects) if not standing.incarnation])
+
+    assert num_requests(learner.hear(**over)) == 1
+    assert num_requests(learner.hear(**over)) == 0, "it has already asked for a new life"
+    assert num_requests(learner.boundary()) == 0
     learner.now_s += learner.settings.beat_s
-    assert said(learner(ev.Tick()), words.Hello) == [hello]
+    assert num_requests(learner(ev.Tick())) == 1
 
 
 def test_leaving_learner_sends_its_last_work_first() -> None:
     learner = HandLearner()
     learner.steps(3)
     learner(ev.LeaveAsked("the loop is over", 30.0))
-    (announce,) = said(learner.boundary(0), words.Announce)
-    assert (announce.cut.call, announce.cut.steps) == (0, 3)
-    assert not said(learner.out, words.Leave)
-    learner(ev.Uploaded(announce.cut.id))
-    assert len(said(learner.out, words.Leave)) == 1
+    sent = new_cut(learner.boundary(0))
+    assert (sent.call, sent.steps) == (0, 3)
+    assert not leaves(learner.out)
+    learner(ev.Uploaded(sent.id))
+    assert leaves(learner.out)
     assert [over.failed for over in of(learner.out, fx.Over)] == [False]
 
 
@@ -550,10 +560,10 @@ def test_cut_ordered_before_leaving_is_the_last_one() -> None:
     learner.steps(3)
     learner.call()
     learner(ev.LeaveAsked("the loop is over", math.inf))
-    (announce,) = said(learner.boundary(0), words.Announce)
+    sent = new_cut(learner.boundary(0))
     assert not of(learner.out, fx.CutOrder)
-    learner(ev.Uploaded(announce.cut.id))
-    assert said(learner.out, words.Leave)
+    learner(ev.Uploaded(sent.id))
+    assert leaves(learner.out)
 
 
 def test_last_cut_waits_until_the_previous_one_is_merged() -> None:
@@ -563,26 +573,25 @@ def test_last_cut_waits_until_the_previous_one_is_merged() -> None:
     learner.publish(0, 1, cut)
     assert not of(learner.out, fx.CutOrder), "a cut before the install would be void"
     effects = learner.boundary(0)
-    (announce,) = said(effects + learner.boundary(0), words.Announce)
-    assert (announce.cut.base, announce.cut.first_token, announce.cut.end_token) == (1, 500, 700)
-    assert not said(learner.out, words.Leave)
-    assert len(said(learner(ev.Uploaded(announce.cut.id)), words.Leave)) == 1
+    sent = new_cut(effects + learner.boundary(0))
+    assert (sent.base, sent.first_token, sent.end_token) == (1, 500, 700)
+    assert not leaves(learner.out)
+    assert leaves(learner(ev.Uploaded(sent.id)))
 
 
 def test_last_cut_is_repeated_if_the_previous_one_was_merged_meanwhile() -> None:
     learner, first = after_a_cut()
     learner(ev.Uploaded(first.id))
     learner.call()
-    (announce,) = said(learner.boundary(), words.Announce)
-    last = announce.cut
+    last = new_cut(learner.boundary())
     learner(ev.LeaveAsked("the loop is over", 30.0))
     learner.announce(0, 1, first)
     (fetch,) = of(learner.drop(last, "counted"), fx.Fetch)
     learner(ev.Fetched(0, fetch.version))
     effects = learner.boundary(0)
-    (announce,) = said(effects + learner.boundary(0), words.Announce)
-    assert (announce.cut.first_token, announce.cut.end_token) == (first.end_token, last.end_token)
-    assert len(said(learner(ev.Uploaded(announce.cut.id)), words.Leave)) == 1
+    sent = new_cut(effects + learner.boundary(0))
+    assert (sent.first_token, sent.end_token) == (first.end_token, last.end_token)
+    assert leaves(learner(ev.Uploaded(sent.id)))
 
 
 def leaving_after_a_late_cut() -> tuple[HandLearner, Any, Any]:
@@ -591,15 +600,15 @@ def leaving_after_a_late_cut() -> tuple[HandLearner, Any, Any]:
     learner.publish(0, 1)
     learner.boundary(0)
     learner(ev.LeaveAsked("the loop is over", 30.0))
-    (announce,) = said(learner.boundary(0), words.Announce)
-    return learner, first, announce.cut
+    sent = new_cut(learner.boundary(0))
+    return learner, first, sent
 
 
 def test_last_cut_includes_a_previous_one_that_was_not_merged() -> None:
     learner, first, last = leaving_after_a_late_cut()
     assert (last.first_token, last.end_token) == (0, 700)
-    assert not said(learner(ev.Uploaded(last.id)), words.Leave), "the first may be merging"
-    assert said(learner.drop(first, "replaced"), words.Leave)
+    assert not leaves(learner(ev.Uploaded(last.id))), "the first may be merging"
+    assert leaves(learner.drop(first, "replaced"))
 
 
 @pytest.mark.parametrize("how", ["the upload is refused", "it arrives during the merge"])
@@ -615,9 +624,9 @@ def test_last_steps_are_sent_again_if_a_late_cut_wins_the_race(how: str) -> None
     learner.announce(0, 2, first)
     (fetch,) = of(learner.drop(last, "counted"), fx.Fetch)
     learner(ev.Fetched(0, fetch.version))
-    (announce,) = said(learner.boundary(0) + learner.boundary(0), words.Announce)
-    assert (announce.cut.base, announce.cut.first_token, announce.cut.end_token) == (2, 500, 700)
-    assert said(learner(ev.Uploaded(announce.cut.id)), words.Leave)
+    sent = new_cut(learner.boundary(0) + learner.boundary(0))
+    assert (sent.base, sent.first_token, sent.end_token) == (2, 500, 700)
+    assert leaves(learner(ev.Uploaded(sent.id)))
 
 
 def test_last_cut_waits_at_most_half_of_the_time_to_leave() -> None:
@@ -629,8 +638,8 @@ def test_last_cut_waits_at_most_half_of_the_time_to_leave() -> None:
     learner.now_s += 0.1
     assert learner.core.next_deadline_s() <= learner.now_s
     learner(ev.Tick())
-    (announce,) = said(learner.boundary(0), words.Announce)
-    assert (announce.cut.first_token, announce.cut.end_token) == (0, 700)
+    sent = new_cut(learner.boundary(0))
+    assert (sent.first_token, sent.end_token) == (0, 700)
 
 
 def test_learner_leaves_within_its_time_limit() -> None:

@@ -9,14 +9,24 @@ from dataclasses import replace
 
 import pytest
 
-import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import CutId
 from atoll.core.syncer.state import INITIAL
 from atoll.core.syncer.status import doing
 from atoll.simulator.network import Link
-from pair import HandLearner, HandSyncer, Run, codes, of, said, sail, sends
+from pair import (
+    HandLearner,
+    HandSyncer,
+    Run,
+    calls_in,
+    codes,
+    fates_in,
+    news_in,
+    of,
+    sail,
+    versions_in,
+)
 
 # ---------------------------------------------------------------- calls
 
@@ -25,24 +35,26 @@ def test_no_fragment_is_called_before_version_0() -> None:
     syncer = HandSyncer("a", P=1, H=4)
     empty = HandSyncer("a", P=1, H=4)
     empty.core.state.phase, empty.core.state.fragments[0].version = INITIAL, -1
-    assert said(syncer.steps(4), words.Call)
-    assert not said(empty.steps(9), words.Call)
+    assert calls_in(syncer.steps(4))
+    assert not calls_in(empty.steps(9))
 
 
 def test_all_live_learners_are_called_after_h_steps() -> None:
     syncer = HandSyncer("a", "b", "c", H=4, look_ahead=0)
-    assert not said(syncer.steps(3), words.Call)
-    assert sends(syncer.steps(1), words.Call) == [(("a", "b", "c"), words.Call(1, 0, 1, 2))]
+    assert not calls_in(syncer.steps(3))
+    assert calls_in(syncer.steps(1)) == {0: {"a", "b", "c"}}
+    calls = {(told.call, told.tau) for news in news_in(syncer.out) for told in news.fragments}
+    assert calls == {(1, 2)}
 
 
 def test_look_ahead_only_changes_the_spread_first_calls() -> None:
     syncer = HandSyncer("a", P=4, H=8, look_ahead=1)
     called = []
     for step in range(1, 17):
-        for call in said(syncer.steps(1), words.Call):
-            called.append((step, call.fragment))
-            syncer.arrive("a", call.fragment)
-            syncer.merge(call.fragment)
+        for fragment in calls_in(syncer.steps(1)):
+            called.append((step, fragment))
+            syncer.arrive("a", fragment)
+            syncer.merge(fragment)
     assert called == [(1, 1), (3, 2), (5, 3), (7, 0), (9, 1), (11, 2), (13, 3), (15, 0)]
 
 
@@ -62,7 +74,7 @@ def test_calls_are_h_steps_apart_at_any_speed(
     syncer = HandSyncer("a", H=4, pace_s=pace_s)
     called = []
     for step in range(1, 20):
-        if said(syncer.steps(1), words.Call):
+        if calls_in(syncer.steps(1)):
             called.append(step)
             syncer.arrive("a")
             syncer.merge()
@@ -76,7 +88,7 @@ def test_kth_fastest_learner_sets_the_pace(K: int, caller: str) -> None:
         effects: list[fx.Effect] = []
         for _ in range(9):
             effects += syncer.report(name)
-        assert bool(said(effects, words.Call)) == (name == caller)
+        assert bool(calls_in(effects)) == (name == caller)
         if name == caller:
             return
 
@@ -88,7 +100,7 @@ def test_step_numbers_of_learners_are_independent() -> None:
     syncer.join("b")
     assert syncer.step == {"a": 12, "b": 0}
     effects = syncer.steps(4)
-    assert sends(effects, words.Call)[0][0] == ("a", "b")
+    assert calls_in(effects) == {0: {"a", "b"}}
     syncer.arrive("a")
     syncer.arrive("b")
     assert {p.cut.id.learner: p.weight for p in syncer.merge_order().contributions} == {
@@ -101,25 +113,25 @@ def test_only_live_learners_are_called() -> None:
     syncer = HandSyncer("a", "b", "c", H=4, look_ahead=0)
     syncer.beat("b", busy="evaluation")
     syncer.lose("c")
-    assert sends(syncer.steps(4, "a"), words.Call)[0][0] == ("a",)
+    assert calls_in(syncer.steps(4, "a")) == {0: {"a"}}
 
 
 def test_overdue_fragments_are_called_one_per_h_over_p_steps() -> None:
     syncer = HandSyncer("a", P=3, H=9, look_ahead=0)
     for _ in range(9):
-        for call in said(syncer.steps(1), words.Call):
-            syncer.arrive("a", call.fragment)
-            syncer.merge(call.fragment)
+        for fragment in calls_in(syncer.steps(1)):
+            syncer.arrive("a", fragment)
+            syncer.merge(fragment)
     syncer.lose("a")
     syncer.now_s += 1000
     syncer.back("a")
     syncer.step["a"] += 100
     called = []
     for step in range(1, 10):
-        for call in said(syncer.steps(1), words.Call):
-            called.append((step, call.fragment))
-            syncer.arrive("a", call.fragment)
-            syncer.merge(call.fragment)
+        for fragment in calls_in(syncer.steps(1)):
+            called.append((step, fragment))
+            syncer.arrive("a", fragment)
+            syncer.merge(fragment)
     assert called == [(1, 1), (4, 2), (7, 0)], "one per H/P steps, the most overdue first"
 
 
@@ -240,7 +252,7 @@ def test_cut_of_an_abandoned_round_can_be_used_in_the_next() -> None:
         newer.id,
         CutId("b", 2, 2),
     ]
-    assert [d.cut for d in said(syncer.out, words.Dropped)] in ([early.id], [])
+    assert fates_in(syncer.out) in ([(early.id.number, "replaced")], [])
 
 
 def test_deadline_depends_on_measured_upload_times() -> None:
@@ -302,7 +314,7 @@ def test_lost_quorum_and_its_end_are_reported() -> None:
     assert told(syncer, "quorum_lost")
     assert syncer.core.state.below_quorum_since_s == 0.0
     effects = syncer.steps(20, "a")
-    assert not said(effects, words.Call), "learners keep training, but nothing is merged"
+    assert not calls_in(effects), "learners keep training, but nothing is merged"
     assert "quorum_lost" not in codes(effects, fx.Note), "reported only once"
     syncer.back("b")
     assert "30 s" in told(syncer, "quorum_back")
@@ -341,7 +353,7 @@ def test_k_is_only_lowered_with_degrade_and_that_is_reported() -> None:
     assert told(syncer, "quorum_back")
     for name in "abc":
         syncer.lose(name)
-    assert not said(syncer.wait(100.0), words.Call), "one learner is the minimum"
+    assert not calls_in(syncer.wait(100.0)), "one learner is the minimum"
 
 
 def test_round_with_a_lowered_k_does_not_wait_for_new_learners() -> None:
@@ -485,9 +497,9 @@ def test_newer_cut_replaces_a_late_one() -> None:
     syncer.arrive("a")
     assert syncer.merged_names() == ["a", "b"]
     assert [p.cut for p in syncer.merge_order().contributions][1] == newer
-    assert [(d.cut, d.code) for d in said(syncer.out, words.Dropped)] in (
+    assert fates_in(syncer.out) in (
         [],
-        [(late.id, "replaced")],
+        [(late.id.number, "replaced")],
     )
     assert late.id not in syncer.fragment().fallback.values()
     assert syncer.core.state.tally.dropped == {"replaced": 1}
@@ -504,7 +516,7 @@ def test_older_cut_that_arrives_later_is_dropped() -> None:
     newer = syncer.arrive("b")
     syncer(ev.Arrived(older))
     assert syncer.fragment().fallback == {"b": newer}
-    assert [(d.cut, d.code) for d in said(syncer.out, words.Dropped)] == [(older.id, "replaced")]
+    assert fates_in(syncer.out) == [(older.id.number, "replaced")]
 
 
 def test_older_cut_is_discarded_after_its_round_was_abandoned() -> None:
@@ -517,7 +529,7 @@ def test_older_cut_is_discarded_after_its_round_was_abandoned() -> None:
     effects = syncer.out + syncer.wait(60.0)
     assert syncer.fragment().fallback == {"a": newer}
     assert [d.cut for d in of(effects, fx.Discard)] == [older.id]
-    assert [(d.cut, d.code) for d in said(effects, words.Dropped)] == [(older.id, "replaced")]
+    assert fates_in(effects) == [(older.id.number, "replaced")]
 
 
 def test_last_cut_of_a_leaving_learner_replaces_its_earlier_one() -> None:
@@ -526,14 +538,14 @@ def test_last_cut_of_a_leaving_learner_replaces_its_earlier_one() -> None:
     answer = syncer.arrive("b")
     syncer.report("b")
     last = syncer.arrive("b", call=0)
-    syncer(words.Leave("b", 2, "the loop is over"))
+    syncer.say("b", leaving="the loop is over")
     syncer.arrive("a")
     assert [part.cut for part in syncer.merge_order().contributions][1] == last
     assert syncer.core.state.tally.dropped == {"replaced": 1}
     assert answer.id.number < last.id.number
 
 
-def test_version_is_announced_before_the_cuts_that_it_voids() -> None:
+def test_version_is_announced_with_the_cuts_that_it_voids() -> None:
     """Otherwise a leaving learner would send its work again, based on the old version."""
     syncer = HandSyncer("a", "b", H=4)
     syncer.steps(4)
@@ -541,10 +553,9 @@ def test_version_is_announced_before_the_cuts_that_it_voids() -> None:
     syncer.arrive("b")
     syncer.steps(1)
     void = syncer.arrive("b", call=0)
-    effects = syncer.merge()
-    messages = [type(send.message) for send in of(effects, fx.Send)]
-    assert messages.index(words.Published) < messages.index(words.Dropped)
-    assert [dropped.cut for dropped in said(effects, words.Dropped)] == [void.id]
+    (news,) = [news for news in news_in(syncer.merge()) if news.fates]
+    assert [fate.cut for fate in news.fates] == [void.id.number]
+    assert [fragment.version for fragment in news.fragments] == [1]
 
 
 @pytest.mark.parametrize("K", [1, 2])
@@ -556,7 +567,7 @@ def test_huge_times_in_reports_do_not_delay_rounds_for_long(
     for _ in range(8):
         for _ in range(4):
             syncer.steps(1, "a", "b")
-            syncer(words.Report("c", 3, syncer.step["a"], syncer.step["a"] * 100, 1e5))
+            syncer.stepped("c", syncer.step["a"], syncer.step["a"] * 100, pace_s=1e5)
             syncer.beat("c", fetch_s=1e5)
         round = syncer.fragment().round
         assert round is not None
@@ -666,7 +677,7 @@ def deliver(syncer: HandSyncer, name: str = "b", defect: str = "", **changes: ob
     """A cut arrives. Returns the reason code if it is dropped."""
     cut = replace(syncer.cut(name), **changes)
     syncer(ev.Arrived(cut, defect))
-    return [dropped.code for dropped in said(syncer.out, words.Dropped)]
+    return [code for number, code in fates_in(syncer.out) if number == cut.id.number]
 
 
 @pytest.mark.parametrize("defect", ["non_finite", "layout", "size", "checksum"])
@@ -749,8 +760,8 @@ def test_published_version_names_the_last_merged_cut_of_each_learner() -> None:
     syncer = HandSyncer("a", "b")
     syncer.round("a", "b")
     syncer.round("a")
-    told = [each.mine for _, each in sends(syncer.out, words.Published)]
-    assert {mark.learner: mark.version for mark in told if mark} == {"a": 2, "b": 1}
+    merged_in = {news.learner: news.fragments[0].merged_in for news in news_in(syncer.out)}
+    assert merged_in == {"a": 2, "b": 1}
 
 
 # ---------------------------------------------------------------- durable before visible
@@ -760,10 +771,8 @@ def test_version_is_published_after_its_merge_is_durable() -> None:
     syncer = HandSyncer("a")
     syncer.steps(4)
     syncer.arrive("a")
-    assert not said(syncer.out, words.Published)
-    assert not said(syncer.beat("a"), words.Published)
-    (published,) = said(syncer.merge(), words.Published)
-    assert published.version == 1
+    assert 1 not in versions_in(syncer.out + syncer.beat("a")).values()
+    assert versions_in(syncer.merge()) == {0: 1}
 
 
 def test_learner_is_warned_if_its_work_repeatedly_does_not_fit() -> None:
@@ -782,7 +791,7 @@ def test_learner_is_warned_if_its_work_repeatedly_does_not_fit() -> None:
 
     warnings = [warning_after("b") for _ in range(4)]
     assert [bool(each) for each in warnings] == [False, False, False, True]
-    told = replace(learner.teller.now, number=99, warning=warnings[-1])
+    told = replace(learner.news, number=99, warning=warnings[-1])
     assert [each.reason.code for each in of(learner(told), fx.Note)] == ["warning"]
     assert not of(learner(replace(told, number=100)), fx.Note), "reported only once"
     assert not warning_after(), "its work fits again"
@@ -812,7 +821,7 @@ def test_merge_that_can_never_work_is_dropped_with_its_cuts() -> None:
     cuts = [syncer.arrive(name) for name in "ab"]
     syncer(ev.MergeFailed(0, 1, "not_finite", "inf in block 3", final=True))
     assert not of(syncer.out, fx.Merge)
-    assert [d.cut for d in said(syncer.out, words.Dropped)] == [cut.id for cut in cuts]
+    assert fates_in(syncer.out) == [(cut.id.number, "not_finite") for cut in cuts]
     assert syncer.core.state.tally.dropped == {"not_finite": 2}
     assert syncer.fragment().at_rest and not syncer.fragment().fallback
 
@@ -822,8 +831,7 @@ def test_cut_with_the_least_work_is_dropped_first_if_memory_is_full() -> None:
     syncer.steps(1, "b")
     syncer.steps(1)
     for cut in [syncer.arrive(name) for name in "ab"]:
-        (dropped,) = said(syncer(ev.OutOfMemory()), words.Dropped)
-        assert (dropped.cut, dropped.code) == (cut.id, "memory")
+        assert fates_in(syncer(ev.OutOfMemory())) == [(cut.id.number, "memory")]
     assert syncer(ev.OutOfMemory()) == []
 
 
@@ -854,8 +862,7 @@ def test_returning_learner_joins_an_open_round_without_a_quorum() -> None:
         "it was the only one when the round was called"
     )
     syncer.step["b"] += 4
-    calls = sends(syncer.back("b"), words.Call)
-    assert [to for to, _ in calls] == [("b",)]
+    assert calls_in(syncer.back("b")) == {0: {"b"}}
     syncer.report("b")
     syncer.arrive("b")
     syncer.close()
@@ -868,14 +875,14 @@ def test_returning_learner_does_not_delay_a_round_with_a_quorum() -> None:
     syncer.lose("c")
     syncer.steps(4)
     syncer.arrive("a")
-    assert not sends(syncer.back("c"), words.Call)
+    assert not calls_in(syncer.back("c"))
     assert "c" not in syncer.fragment().round.expected
 
 
 def test_huge_token_count_without_a_cut_does_not_change_the_scale() -> None:
     syncer = HandSyncer("a", "b", "c")
     syncer.steps(4)
-    syncer(words.Report("c", syncer.life["c"], 5, 10**12, 1.0))
+    syncer.stepped("c", 5, 10**12)
     syncer.arrive("a")
     syncer.arrive("b")
     syncer.close()

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 import torch
 
-import words
 from atoll.learner import JoinError
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import LIMIT_S, SOON, call, flats, syncer, tiny
@@ -56,7 +55,7 @@ def test_jax_learner_joins_sends_its_work_and_gets_the_final_model(
         sent = syncer.values_at(place)
         trained = 0.5 * said["cut"]["steps"]
         assert torch.allclose(sent, torch.full_like(sent, trained), atol=1e-4)
-        syncer.say(words.Ended(1, "the budget is trained"))
+        syncer.end()
         learner.learner._processes.driver.join(LIMIT_S)
         params, on = learner.step(params, tokens=10)
         assert not on

@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import Tensor
 
-import words
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import SOON, syncer, tiny
 from learner.test_spot_checks import publish
@@ -65,8 +64,7 @@ def test_manual_optimization_counts_one_step_per_turn(
 ) -> None:
     told = fit(ByHand(), syncer, tmp_path).state_dict()
     assert (told["step"], told["tokens"]) == (3, 12)
-    reports = [each for each in syncer.heard if isinstance(each, words.Report)]
-    assert reports[-1].figures == {"accuracy": 0.5}, "what the module logs"
+    assert syncer.reports()[-1].figures == {"accuracy": 0.5}, "what the module logs"
 
 
 class Gan(ByHand):

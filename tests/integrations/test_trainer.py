@@ -10,7 +10,6 @@ import torch
 from torch import Tensor, nn
 
 import atoll
-import words
 from atoll.learner import JoinError
 from atoll.runs.watcher import fetch_status
 from learner.scripted_syncer import ScriptedSyncer
@@ -131,8 +130,7 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
     trainer.train()
     assert callback.learner.state_dict()["step"] == 4
     assert "the best merged model, from" in caplog.text
-    reports = [each for each in syncer.heard if isinstance(each, words.Report)]
-    assert {*reports[-1].figures} == {"loss", "grad_norm", "learning_rate", "eval_loss"}
+    assert {*syncer.reports()[-1].figures} == {"loss", "grad_norm", "learning_rate", "eval_loss"}
     assert "the Trainer stopped after 4 steps" in caplog.text
     merged = [syncer.chains[fragment].published.values for fragment in range(len(syncer.chains))]
     assert all(map(torch.equal, flats(model), merged)), (

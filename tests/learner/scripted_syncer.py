@@ -22,8 +22,10 @@ from websockets.frames import Frame, Opcode
 from websockets.http11 import Request
 from websockets.server import ServerProtocol
 
-from atoll.core.messages import News, Standing
+from atoll.core.messages import FragmentNews, News, Standing
+from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.state import INITIAL, TRAINING
 from atoll.protocol.addresses import Address
 from atoll.protocol.frames import decode, encode
 from atoll.protocol.invite import Invite, invite_to
@@ -32,8 +34,8 @@ from atoll.store.log.chain import place_of, tile_digest
 from atoll.tensors import Layout
 from atoll.tensors.flat import gather
 from atoll.tensors.settings import Codec
+from messages import next_news
 from tiled import Versions, values_in
-from words import Hello, Published, Teller, Welcome, overheard
 
 
 @dataclass
@@ -48,36 +50,28 @@ class Rule:
 
 
 class Control:
-    """The syncer's end of a control connection. It uses the words of `words.py`."""
+    """The syncer's end of a control connection."""
 
     def __init__(self, sock: socket.socket):
         self.sock = sock
         self.protocol = ServerProtocol()
-        self.lock = threading.Lock()
-        self.last: Standing | None = None
-        self.teller: Teller | None = None
-        self.telling = threading.Lock()
+        self.lock = threading.RLock()
+        self.news: News | None = None
+        """The last news. None until the learner has said who it is."""
 
-    def hear(self, text: str) -> list[Any]:
-        """The new words in a standing. The first one of a connection also contains a Hello."""
-        standing, last = decode(text, Standing), self.last
-        self.last = standing
-        who = (standing.learner, standing.process)
-        found = overheard(standing, last)
-        if last is None:
-            news = News(
-                1, standing.heard, *who, standing.incarnation, "initialising", budget=10**12
-            )
-            self.teller = Teller(news)
-            if standing.incarnation:
-                found.insert(0, Hello(*who, standing.layout, standing.incarnation))
-        return found
+    def begin(self, first: Standing) -> None:
+        who = (first.learner, first.process, first.incarnation)
+        self.news = News(1, first.heard, *who, INITIAL, budget=10**12)
 
-    def tell(self, word: object) -> None:
-        """Send news with this word to the learner."""
-        if self.teller is not None:
-            with self.telling:
-                self.send(encode(self.teller.tell(word)))
+    def next_news(self, **changes: Any) -> News:
+        assert self.news is not None
+        self.news = next_news(self.news, **changes)
+        return self.news
+
+    def say(self, **changes: Any) -> None:
+        with self.lock:
+            if self.news is not None:
+                self.send(encode(self.next_news(**changes)))
 
     def send(self, text: str) -> None:
         with self.lock:
@@ -118,8 +112,10 @@ class ScriptedSyncer:
     tiles: dict[str, dict[int, bytes]] = field(default_factory=dict)
     commits: dict[str, dict[str, Any]] = field(default_factory=dict)
     asked: list[tuple[str, str]] = field(default_factory=list)
-    heard: list[object] = field(default_factory=list)
-    on_message: Callable[[ScriptedSyncer, object], None] = lambda _syncer, _message: None
+    heard: list[Standing] = field(default_factory=list)
+    hellos: list[Standing] = field(default_factory=list)
+    """The standings that begin a connection, or ask for a life."""
+    on_hello: Callable[[ScriptedSyncer], None] = lambda _syncer: None
     on_commit: Callable[[ScriptedSyncer, str], None] = lambda _syncer, _place: None
 
     def __post_init__(self) -> None:
@@ -162,13 +158,38 @@ class ScriptedSyncer:
                 pass
             sock.close()
 
-    def say(self, word: object) -> None:
-        """Send a word to all connected learners."""
+    def say(self, **changes: Any) -> None:
+        """Send news with these changes to all connected learners."""
         for control in list(self.controls):
             try:
-                control.tell(word)
+                control.say(**changes)
             except (OSError, InvalidState):
                 pass
+
+    def newest(self, fragment: int, merged_cut: int = 0) -> FragmentNews:
+        """News of a fragment's newest version. `merged_cut`: the learner's cut that it contains."""
+        version = self.chains[fragment].published
+        merged_in = version.version if merged_cut else -1
+        return FragmentNews(fragment, version.version, version.digest, merged_cut, merged_in)
+
+    def publish(self, fragment: int, merged_cut: int = 0) -> None:
+        """Announce a fragment's newest version."""
+        self.say(fragments=(self.newest(fragment, merged_cut),))
+
+    def end(self) -> None:
+        """End the run."""
+        self.say(phase=ENDED, why="the budget is trained")
+
+    def hear(self, standing: Standing) -> None:
+        """For subclasses: a standing has arrived."""
+
+    def reports(self) -> list[Standing]:
+        """The first standing after each step that was reported."""
+        first: dict[tuple[int, int], Standing] = {}
+        for standing in self.heard[:]:
+            if standing.step:
+                first.setdefault((standing.incarnation, standing.step), standing)
+        return list(first.values())
 
     def wait(self, until: Callable[[], bool], limit_s: float = 20.0) -> None:
         """Wait until a condition holds. It is checked after every request and message."""
@@ -205,12 +226,18 @@ class ScriptedSyncer:
         try:
             for text in control.frames():
                 self.open.wait()
-                found = control.hear(text)
+                standing = decode(text, Standing)
+                is_hello = control.news is None or not standing.incarnation
+                if control.news is None:
+                    control.begin(standing)
                 with self.changed:
-                    self.heard += found
+                    self.heard.append(standing)
+                    if is_hello:
+                        self.hellos.append(standing)
                     self.changed.notify_all()
-                for word in found:
-                    self.on_message(self, word)
+                if is_hello:
+                    self.on_hello(self)
+                self.hear(standing)
         finally:
             self.controls.remove(control)
 
@@ -243,13 +270,10 @@ class ScriptedSyncer:
         return values_in(tiles, [self.tiles[place][tile.number] for tile in tiles])
 
 
-def greet(syncer: ScriptedSyncer, message: object) -> None:
-    """Answer a Hello, in a run that has version 0."""
-    if isinstance(message, Hello):
-        syncer.say(Welcome(1, message.learner, 1, True, message.process))
-        for fragment, chain in syncer.chains.items():
-            published = chain.published
-            syncer.say(Published(1, fragment, published.version, published.digest))
+def greet(syncer: ScriptedSyncer, incarnation: int = 1) -> None:
+    """Let a learner into a run that has version 0."""
+    fragments = tuple(syncer.newest(fragment) for fragment in syncer.chains)
+    syncer.say(incarnation=incarnation, phase=TRAINING, fragments=fragments)
 
 
 def _handler(syncer: ScriptedSyncer) -> type[BaseHTTPRequestHandler]:

@@ -10,7 +10,6 @@ import torch
 from torch import nn
 
 import atoll
-import words
 from atoll.core.events import NEVER
 from atoll.core.settings import ProtocolSettings
 from atoll.learner import JoinError, Learner
@@ -35,7 +34,7 @@ def tiny() -> nn.Module:
 @pytest.fixture
 def syncer() -> Iterator[ScriptedSyncer]:
     made = ScriptedSyncer(SETTINGS)
-    made.on_message = greet
+    made.on_hello = greet
     model = tiny()
     layout, tensors = Layout.from_module(model, SETTINGS.P), tensors_of(model)
     made.begin_with(layout, tensors)
@@ -74,7 +73,7 @@ def test_reconnecting_in_time_resets_the_limit(syncer: ScriptedSyncer) -> None:
     learner = joined(syncer, LIMIT_S)
     for number in range(2, 4):
         syncer.cut_all()
-        steps_until(learner, lambda _, n=number: hellos(syncer) == n)  # type: ignore[misc]
+        steps_until(learner, lambda _, n=number: len(syncer.hellos) == n)  # type: ignore[misc]
         steps_until(learner, lambda _: learner._processes.driver._lost_s == NEVER)
     assert learner.step(tokens=10) and not learner.why_over and not learner.is_alone
     learner.close(0.0)
@@ -82,10 +81,10 @@ def test_reconnecting_in_time_resets_the_limit(syncer: ScriptedSyncer) -> None:
 
 def test_connection_without_any_answer_does_not_reset_the_limit(syncer: ScriptedSyncer) -> None:
     learner = joined(syncer, 5 * ALONE_S)  # for a new connection on a busy machine
-    syncer.on_message = lambda _syncer, _message: None
+    syncer.on_hello = lambda _syncer: None
     syncer.cut_all()
     steps_until(learner, lambda is_on: not is_on)
-    assert learner.is_alone and hellos(syncer) > 1
+    assert learner.is_alone and len(syncer.hellos) > 1
     learner.close(0.0)
 
 
@@ -95,15 +94,11 @@ def test_joining_without_a_syncer_waits_without_spinning(
     turns: list[object] = []
     take = LearnerDriver._dispatch
     monkeypatch.setattr(LearnerDriver, "_dispatch", lambda *given: (turns.append(0), take(*given)))
-    syncer.on_message = lambda syncer, _message: syncer.cut_all()
+    syncer.on_hello = lambda syncer: syncer.cut_all()
     options = SiteOptions(join_s=2.0, max_alone_s=0.01)
     with pytest.raises(JoinError):
         atoll.join(tiny(), invite=syncer.invite, name="ann", options=options)
     assert len(turns) < 1000
-
-
-def hellos(syncer: ScriptedSyncer) -> int:
-    return len([message for message in syncer.heard if isinstance(message, words.Hello)])
 
 
 def test_learner_without_a_limit_keeps_training(syncer: ScriptedSyncer) -> None:

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 
 import atoll
-import words
 from atoll.learner import Learner, LearnerOverError
 from atoll.learner.attach import num_tokens
 from learner.scripted_syncer import ScriptedSyncer
@@ -82,7 +81,7 @@ def test_attach_counts_steps_and_tokens_with_accumulation_and_evaluation(
 
 def busy(syncer: ScriptedSyncer) -> str:
     """The last reason for which the learner reported itself as busy."""
-    return [each.busy for each in syncer.heard if isinstance(each, words.Beat)][-1]
+    return syncer.heard[-1].busy
 
 
 def test_two_models_with_two_optimizers_are_one_learner(syncer: ScriptedSyncer) -> None:
@@ -143,7 +142,7 @@ def test_end_of_the_run_leaves_the_with_block(
     model, optimizer, learner = attached(syncer)
     num_steps = 0
     with learner:
-        syncer.say(words.Ended(1, "the budget is trained"))
+        syncer.end()
         learner._processes.driver.join(LIMIT_S)
         num_steps = loop(model, optimizer, 100)
     assert num_steps == 0 and learner.is_closed
@@ -155,7 +154,7 @@ def test_traceback_of_a_revoked_learner_ends_at_the_users_line(
     syncer: ScriptedSyncer,
 ) -> None:
     model, optimizer, learner = attached(syncer)
-    syncer.say(words.Rejected(1, "ann", "revoked", "ask for a new one", True, "", 1))
+    syncer.say(refused="revoked", why="ask for a new one", final=True)
     learner._processes.driver.join(LIMIT_S)
     with pytest.raises(LearnerOverError, match="ask for a new one") as raised, learner:
         loop(model, optimizer, 1)
@@ -167,7 +166,7 @@ def test_end_of_the_run_exits_a_process_without_a_with_block(
     syncer: ScriptedSyncer,
 ) -> None:
     model, optimizer, learner = attached(syncer)
-    syncer.say(words.Ended(1, "the budget is trained"))
+    syncer.end()
     learner._processes.driver.join(LIMIT_S)
     with pytest.raises(SystemExit) as ended:
         loop(model, optimizer, 100)
@@ -179,7 +178,7 @@ def test_end_of_the_run_can_be_caught_like_ctrl_c(
     syncer: ScriptedSyncer,
 ) -> None:
     model, optimizer, learner = attached(syncer)
-    syncer.say(words.Ended(1, "the budget is trained"))
+    syncer.end()
     learner._processes.driver.join(LIMIT_S)
     try:
         loop(model, optimizer, 100)
@@ -226,7 +225,7 @@ def test_joining_a_model_again_closes_its_first_learner(
 def test_learners_in_one_process_do_not_affect_each_other(
     syncer: ScriptedSyncer,
 ) -> None:
-    other = ScriptedSyncer(syncer.protocol, chains=syncer.chains, on_message=syncer.on_message)
+    other = ScriptedSyncer(syncer.protocol, chains=syncer.chains, on_hello=syncer.on_hello)
     try:
         with ExitStack() as stack:
             places = [(syncer, "ann"), (syncer, "bob"), (other, "ann")]
@@ -309,7 +308,7 @@ def test_schedule_follows_the_progress_of_the_run(
     _, optimizer, learner = attached(syncer)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 100)
     with learner:
-        syncer.say(words.Progress(1, 400, 1000))
+        syncer.say(merged=400, budget=1000)
         steps_until(learner, lambda: learner.progress >= 0.4)
         atoll.lr_by_progress(schedule, 100)
         (rate,) = {group["lr"] for group in optimizer.param_groups}

@@ -16,7 +16,6 @@ from torch import nn
 
 import atoll
 import forked
-import words
 from atoll.core.syncer.causes import OUTLIER, sentence
 from atoll.learner import SiteOptions
 from atoll.learner.follower import follow_run
@@ -154,7 +153,7 @@ def test_next_learner_completes_version_0_if_the_first_one_dies(tmp_path: Path) 
         gone = Client(port, layout=layout)
         gone.bring_layout()
         gone.hello()
-        gone.expect(words.Initialise)
+        gone.await_initialise()
         brought = gather(layout, 0, tensors_of(first))
         gone.initial({0: brought})
         gone.close()

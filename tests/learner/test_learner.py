@@ -21,9 +21,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import atoll
-import words
-from atoll.core.ids import Mark
+from atoll.core.messages import FragmentNews
 from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.state import TRAINING
 from atoll.learner import DriverDiedError, JoinError, Learner, LearnerOverError
 from atoll.learner.errors import OptimizerError
 from atoll.learner.join import SiteOptions
@@ -66,7 +66,7 @@ def flats(model: nn.Module) -> list[torch.Tensor]:
 @pytest.fixture
 def syncer() -> Iterator[ScriptedSyncer]:
     made = ScriptedSyncer(SETTINGS)
-    made.on_message = greet
+    made.on_hello = greet
     begin_with(made, tiny(1))
     yield made
     made.close()
@@ -101,7 +101,7 @@ def steps_until(learner: Learner, until: Callable[[], bool], model: nn.Module | 
 
 
 def call(syncer: ScriptedSyncer, fragment: int, number: int) -> None:
-    syncer.say(words.Call(1, fragment, number, 1))
+    syncer.say(fragments=(FragmentNews(fragment, 0, "", call=number),))
 
 
 def merge(syncer: ScriptedSyncer, place: str) -> None:
@@ -109,9 +109,8 @@ def merge(syncer: ScriptedSyncer, place: str) -> None:
     said = syncer.commits[place]["cut"]
     fragment = said["fragment"]
     chain = syncer.chains[fragment]
-    published = chain.move_to(chain.published.values + syncer.values_at(place), syncer.downlink)
-    mark = Mark("ann", 1, said["id"]["number"], published.version)
-    syncer.say(words.Published(1, fragment, published.version, published.digest, mark))
+    chain.move_to(chain.published.values + syncer.values_at(place), syncer.downlink)
+    syncer.publish(fragment, merged_cut=said["id"]["number"])
 
 
 # ---------------------------------------------------------------- joining
@@ -160,15 +159,7 @@ def test_the_token_is_in_no_log(syncer: ScriptedSyncer, caplog: pytest.LogCaptur
 
 def draws(syncer: ScriptedSyncer, name: str, life: int = 1) -> list[float]:
     """Random numbers after joining, in a script that uses the same seed everywhere."""
-
-    def welcome(_: ScriptedSyncer, message: object) -> None:
-        if isinstance(message, words.Hello):
-            syncer.say(words.Welcome(1, name, life, True, message.process))
-            for fragment, chain in syncer.chains.items():
-                digest = chain.published.digest
-                syncer.say(words.Published(1, fragment, 0, digest))
-
-    syncer.on_message = welcome
+    syncer.on_hello = lambda _: greet(syncer, life)
     model = tiny()
     torch.manual_seed(1337)
     with atoll.join(model, invite=syncer.invite, name=name, options=SOON):
@@ -237,11 +228,7 @@ def test_a_model_without_values_is_refused_before_the_run_takes_its_layout(
 
 
 def test_final_rejection_has_the_syncers_reason(syncer: ScriptedSyncer) -> None:
-    def reject(_: ScriptedSyncer, message: object) -> None:
-        if isinstance(message, words.Hello):
-            syncer.say(words.Rejected(1, "ann", "full", "no berth is free", True, message.process))
-
-    syncer.on_message = reject
+    syncer.on_hello = lambda _: syncer.say(refused="full", why="no berth is free", final=True)
     with pytest.raises(atoll.LinkError, match="no berth is free") as caught:
         atoll.join(tiny(), invite=syncer.invite, name="ann", options=SOON)
     assert not caught.value.retryable, "a restart wouldn't help"
@@ -253,17 +240,15 @@ def test_join_ends_at_the_deadline_without_version_0(syncer: ScriptedSyncer) -> 
         atoll.join(tiny(), invite=syncer.invite, options=SiteOptions(join_s=0.5))
 
 
+def ask_for_version_0(syncer: ScriptedSyncer) -> None:
+    syncer.say(incarnation=1, initialise=True)
+
+
 def test_model_with_nan_cannot_be_version_0(
     syncer: ScriptedSyncer,
 ) -> None:
     syncer.chains = {}
-
-    def script(_: ScriptedSyncer, message: object) -> None:
-        if isinstance(message, words.Hello):
-            syncer.say(words.Welcome(1, "ann", 1, False, message.process))
-            syncer.say(words.Initialise(1))
-
-    syncer.on_message = script
+    syncer.on_hello = ask_for_version_0
     model = tiny()
     with torch.no_grad():
         model[1].weight[2, 3] = torch.nan  # type: ignore[index]
@@ -289,21 +274,16 @@ def test_first_learner_sends_version_0_unchanged(syncer: ScriptedSyncer, is_know
     mine = flats(model)
     syncer.chains = {}
 
-    def script(_: ScriptedSyncer, message: object) -> None:
-        if isinstance(message, words.Hello):
-            syncer.say(words.Welcome(1, "ann", 1, False, message.process))
-            syncer.say(words.Initialise(1))
-
     def keep(_: ScriptedSyncer, place: str) -> None:
         fragment = int(place.removeprefix("initial/"))
         tiles = Layout.from_dict(syncer.layout).tiles[fragment]
         syncer.chains[fragment] = Versions(fragment, tiles, syncer.values_at(place))
         if len(syncer.chains) == SETTINGS.P:
-            for number, chain in syncer.chains.items():
-                syncer.say(words.Published(1, number, 0, chain.published.digest))
-            syncer.say(words.Begin(1))
+            for number in syncer.chains:
+                syncer.publish(number)
+            syncer.say(phase=TRAINING, initialise=False)
 
-    syncer.on_message, syncer.on_commit = script, keep
+    syncer.on_hello, syncer.on_commit = ask_for_version_0, keep
     with atoll.join(model, invite=syncer.invite, name="ann", options=SOON):
         for fragment, flat in enumerate(mine):
             assert torch.equal(syncer.chains[fragment].published.values, flat)
@@ -363,7 +343,7 @@ def test_nan_parameters_stop_the_loop_with_the_step_and_the_fix(
 
     with pytest.raises(LearnerOverError, match=r"NaN.* since step \d+ .* restart it"):
         steps_until(learner, call_again)
-    syncer.wait(lambda: isinstance(syncer.heard[-1], words.Leave))
+    syncer.wait(lambda: bool(syncer.heard[-1].leaving))
 
 
 def test_only_finite_scalar_losses_are_reported(
@@ -373,8 +353,7 @@ def test_only_finite_scalar_losses_are_reported(
     losses = [2.5, torch.tensor(1.5), torch.tensor(1e30), math.nan, torch.ones(3), None]
 
     def told() -> list[float | None]:
-        reports = [each for each in syncer.heard if isinstance(each, words.Report)]
-        return [each.figures.get("loss") for each in reports]
+        return [report.figures.get("loss") for report in syncer.reports()]
 
     for number, loss in enumerate(losses):
         learner.step(tokens=10, loss=loss)
@@ -388,7 +367,7 @@ def test_own_figures_are_reported_with_the_next_step(
     syncer, _, learner = joined
 
     def told() -> list[dict[str, float]]:
-        return [each.figures for each in syncer.heard if isinstance(each, words.Report)]
+        return [report.figures for report in syncer.reports()]
 
     learner.show(grad_norm=torch.tensor(0.5, requires_grad=True), broken=math.inf)
     learner.step(tokens=10, loss=2.5)
@@ -410,14 +389,10 @@ def test_learner_reconnects_and_continues(
     joined: tuple[ScriptedSyncer, nn.Module, Learner],
 ) -> None:
     syncer, model, learner = joined
-    num_hellos = len([m for m in syncer.heard if isinstance(m, words.Hello)])
+    num_hellos = len(syncer.hellos)
     syncer.cut_all()
-    steps_until(
-        learner,
-        lambda: len([m for m in syncer.heard if isinstance(m, words.Hello)]) > num_hellos,
-    )
-    hello = [m for m in syncer.heard if isinstance(m, words.Hello)][-1]
-    assert hello.incarnation == 1, "it asks to resume"
+    steps_until(learner, lambda: len(syncer.hellos) > num_hellos)
+    assert syncer.hellos[-1].incarnation == 1, "it asks to resume"
     syncer.on_commit = merge
     steps_until(learner, lambda: learner._processes.driver.core.state.linked)
     call(syncer, 1, 1)
@@ -451,10 +426,8 @@ def test_late_download_of_an_older_version_is_ignored(
     for fragment in (1, 0, 0):  # one install is ordered at a time, so that the second one waits
         chain = syncer.chains[fragment]
         chain.move_to(chain.published.values + 1, "fp32")
-        newest = chain.published
-        teller = syncer.controls[0].teller
-        assert teller is not None
-        driver.tell(teller.tell(words.Published(1, fragment, newest.version, newest.digest)))
+        newest = syncer.newest(fragment)
+        driver.tell(syncer.controls[0].next_news(fragments=(newest,)))
         if newest.version == 2:
             driver.tell(old)
         else:
@@ -478,7 +451,7 @@ def test_normal_exit_sends_the_last_work(
         base = syncer.chains[fragment].published.values
         sent = syncer.values_at(place)
         assert torch.equal(sent, last[fragment] - base)
-    assert isinstance(syncer.heard[-1], words.Leave)
+    assert syncer.heard[-1].leaving
     assert "can't send its remaining work" not in caplog.text
 
 
@@ -493,7 +466,7 @@ def test_exception_leaves_at_once(syncer: ScriptedSyncer) -> None:
 
     with pytest.raises(RuntimeError, match="out of memory"):
         loop()
-    syncer.wait(lambda: any(isinstance(m, words.Leave) for m in syncer.heard))
+    syncer.wait(lambda: any(standing.leaving for standing in syncer.heard))
     assert syncer.commits == {}
 
 
@@ -579,9 +552,8 @@ def test_last_step_returns_false_and_leaves_the_final_model(
     syncer, model, learner = joined
     chain = syncer.chains[1]
     chain.move_to(chain.published.values + 1, syncer.downlink)
-    last = chain.published
-    syncer.say(words.Published(1, 1, last.version, last.digest))
-    syncer.say(words.Ended(1, "the budget is trained"))
+    syncer.publish(1)
+    syncer.end()
     learner._processes.driver.join(LIMIT_S)
     train(model)
     assert learner.step(tokens=1) is False
@@ -612,8 +584,8 @@ def test_loop_that_is_behind_at_the_end_gets_the_final_model_or_an_error(
     monkeypatch.setattr(learner._processes, "wait", lambda *a: is_waiting.set() or wait(*a))
     chain = syncer.chains[1]
     chain.move_to(chain.published.values + 1, syncer.downlink)
-    syncer.say(words.Published(1, 1, chain.published.version, chain.published.digest))
-    syncer.say(words.Ended(1, "the budget is trained"))
+    syncer.publish(1)
+    syncer.end()
     until(lambda: learner._channel.progress.is_over, "the news of the end")
     end = learner.close if ending == "close" else lambda: learner.step(tokens=1)
     if arrives:
@@ -627,19 +599,17 @@ def test_loop_that_is_behind_at_the_end_gets_the_final_model_or_an_error(
 def test_joining_in_the_last_rounds_gives_the_final_model(
     syncer: ScriptedSyncer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def has_ended(_: ScriptedSyncer, message: object) -> None:
-        greet(syncer, message)
-        if isinstance(message, words.Hello):
-            syncer.say(words.Ended(1, "the budget is trained"))
+    def has_ended(_: ScriptedSyncer) -> None:
+        greet(syncer)
+        syncer.end()
 
-    def finishes(_: ScriptedSyncer, message: object) -> None:
-        if isinstance(message, words.Hello):
-            chain = syncer.chains[1]
-            chain.move_to(chain.published.values + 1, syncer.downlink)
-            syncer.say(words.Rejected(1, "ann", "finishing", "last rounds", False, message.process))
-            syncer.on_message = has_ended
+    def finishes(_: ScriptedSyncer) -> None:
+        chain = syncer.chains[1]
+        chain.move_to(chain.published.values + 1, syncer.downlink)
+        syncer.say(refused="finishing", why="last rounds")
+        syncer.on_hello = has_ended
 
-    syncer.on_message = finishes
+    syncer.on_hello = finishes
     model = tiny()
     with (
         caplog.at_level("INFO", "atoll.learner"),
@@ -674,7 +644,7 @@ def test_replaced_learner_raises_an_error(
     joined: tuple[ScriptedSyncer, nn.Module, Learner],
 ) -> None:
     syncer, _, learner = joined
-    syncer.say(words.Rejected(1, "ann", "replaced", "by a newer one", True, ""))
+    syncer.say(refused="replaced", why="by a newer one", final=True)
     learner._processes.driver.join(LIMIT_S)
     with pytest.raises(LearnerOverError, match=r"newer process.*its own name"):
         learner.step(tokens=1)
@@ -686,7 +656,7 @@ def test_progress_never_falls_and_reaches_1_only_at_the_end(
     syncer, _, learner = joined
     factor = atoll.lr_lambda(lambda progress: 1 - progress)
     assert factor(99) == 1.0
-    syncer.say(words.Progress(1, 500, 1000))
+    syncer.say(merged=500, budget=1000)
     steps_until(learner, lambda: learner.progress >= 0.5)
     own = learner.state_dict()["tokens"] + 100
     learner.step(tokens=100)
@@ -694,9 +664,9 @@ def test_progress_never_falls_and_reaches_1_only_at_the_end(
     assert factor(0) == pytest.approx(1 - learner.progress)
     learner.step(tokens=10_000)
     assert 0.9 < learner.progress < 1.0, "it is cut off, and the run goes on"
-    syncer.say(words.Progress(2, 100, 100_000))
+    syncer.say(epoch=2, merged=100, budget=100_000)
     steps_until(learner, lambda: learner.progress < 0.2)  # after `atoll rollback`
-    syncer.say(words.Progress(2, 1000, 1000))
+    syncer.say(epoch=2, merged=1000, budget=1000)
     steps_until(learner, lambda: learner.progress == 1.0)
 
 
@@ -713,9 +683,7 @@ def test_running_total_instead_of_step_tokens_is_refused(
 def test_busy_reason_is_sent(joined: tuple[ScriptedSyncer, nn.Module, Learner]) -> None:
     syncer, _, learner = joined
     with learner.busy("evaluation"):
-        syncer.wait(
-            lambda: any(isinstance(m, words.Beat) and m.busy == "evaluation" for m in syncer.heard)
-        )
+        syncer.wait(lambda: any(standing.busy == "evaluation" for standing in syncer.heard))
 
 
 def test_evaluating_the_merged_model_loses_no_work(
@@ -781,9 +749,9 @@ def test_optimizer_is_not_blamed_for_steps_that_repeat_after_installs(
         parameter.grad = -torch.ones_like(parameter)
     chain = syncer.chains[0]
     with atoll.join(model, optimizer, invite=syncer.invite, name="ann", options=SOON) as learner:
-        for version in range(1, 6):
-            published = chain.move_to(chain.published.values - 1e-3, syncer.downlink)
-            syncer.say(words.Published(1, 0, version, published.digest))
+        for _ in range(5):
+            chain.move_to(chain.published.values - 1e-3, syncer.downlink)
+            syncer.publish(0)
             syncer.wait(lambda: bool(learner._processes.jobs.ready))
             optimizer.step()
             assert learner.step(tokens=1)
@@ -844,7 +812,7 @@ def test_many_short_steps_are_reported_without_delay(
         learner.step(tokens=10)
 
     def told() -> list[int]:
-        return [each.step for each in syncer.heard if isinstance(each, words.Report)]
+        return [report.step for report in syncer.reports()]
 
     syncer.wait(lambda: num_steps in told())
     assert len(told()) < num_steps / 2
@@ -873,7 +841,7 @@ def test_heartbeats_continue_while_an_install_is_prepared(
     monkeypatch.setattr(learner._processes.jobs.shard, "prepare", slowly)
     chain = syncer.chains[0]
     chain.move_to(chain.published.values + 1, "fp32")
-    syncer.say(words.Published(1, 0, 1, chain.published.digest))
+    syncer.publish(0)
     try:
         steps_until(learner, is_preparing.is_set, model)
         num_heard = len(syncer.heard)
@@ -891,7 +859,7 @@ def test_buffers_are_still_merged_after_the_model_was_moved(syncer: ScriptedSync
         model.double().float()  # like a move to another device, this replaces the buffers
         for fragment, chain in syncer.chains.items():
             chain.move_to(chain.published.values + 1, "fp32")
-            syncer.say(words.Published(1, fragment, 1, chain.published.digest))
+            syncer.publish(fragment)
         steps_until(learner, lambda: learner.version == SETTINGS.P)
         assert torch.equal(model.get_buffer("1.running_mean"), torch.ones(8))
         learner.close(0.0)

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 import atoll
-import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.learner import JoinError, Learner
@@ -27,7 +26,7 @@ HEARS = replace(SOON, leave_on=(signal.SIGUSR1,))
 @pytest.fixture
 def syncer() -> Iterator[ScriptedSyncer]:
     made = ScriptedSyncer(SETTINGS)
-    made.on_message = greet
+    made.on_hello = greet
     begin_with(made, tiny(1))
     yield made
     made.close()
@@ -46,8 +45,8 @@ def test_step_returns_false_after_sigterm_and_the_last_work_is_sent(
         assert not learner.step(tokens=10)
     assert {said["cut"]["end_token"] for said in syncer.commits.values()} == {20}
     left = syncer.heard[-1]
-    assert isinstance(left, words.Leave) and left.why == "it received SIGUSR1"
-    assert learner.why_over.startswith(left.why)
+    assert left.leaving == "it received SIGUSR1"
+    assert learner.why_over.startswith(left.leaving)
     assert signal.getsignal(signal.SIGUSR1) is before, "the handler is as it was"
 
 
@@ -73,7 +72,7 @@ def test_ctrl_c_in_a_loop_sends_its_last_work(syncer: ScriptedSyncer) -> None:
     after_ctrl_c(syncer, press_ctrl_c)
     assert {said["cut"]["end_token"] for said in syncer.commits.values()} == {10}
     left = syncer.heard[-1]
-    assert isinstance(left, words.Leave) and left.why == "its loop raised KeyboardInterrupt"
+    assert left.leaving == "its loop raised KeyboardInterrupt"
 
 
 def test_a_second_ctrl_c_ends_a_learner_that_sends_its_last_work(syncer: ScriptedSyncer) -> None:
@@ -141,7 +140,7 @@ def test_failed_join_leaves_no_learner_behind(syncer: ScriptedSyncer) -> None:
         atoll.join(tiny(), invite=syncer.invite, name="ann", options=nobody_hears_it)
     assert "atoll-driver" not in {thread.name for thread in threading.enumerate()}
     left = syncer.heard[-1]
-    assert isinstance(left, words.Leave) and left.why == "it couldn't join"
+    assert left.leaving == "it couldn't join"
 
 
 def test_tape_of_a_learner_contains_its_end(syncer: ScriptedSyncer, tmp_path: Path) -> None:

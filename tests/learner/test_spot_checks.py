@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 import atoll
-import words
 from atoll.learner import JoinError, Learner, LearnerOverError, spot_checks
 from atoll.tensors import describe
 from learner.scripted_syncer import ScriptedSyncer
@@ -26,7 +25,7 @@ def publish(syncer: ScriptedSyncer, learner: Learner, size: float = 0.1) -> None
     fragment, chain = min(syncer.chains.items(), key=lambda each: each[1].published.version)
     values = chain.published.values
     chain.move_to(values + size * torch.randn_like(values), "fp32")
-    syncer.say(words.Published(1, fragment, chain.published.version, chain.published.digest))
+    syncer.publish(fragment)
     deadline_s = time.monotonic() + LIMIT_S
     while not learner._processes.jobs.ready:
         assert time.monotonic() < deadline_s, "the versions never arrived"

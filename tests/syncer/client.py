@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import torch
@@ -23,8 +23,9 @@ from torch import Tensor
 from websockets.sync.client import ClientConnection, connect
 
 from atoll.core.ids import Cut, CutId
-from atoll.core.messages import News, Standing
+from atoll.core.messages import Fate, FragmentNews, News, Standing
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.state import TRAINING
 from atoll.protocol.addresses import Address
 from atoll.protocol.constants import PROTOCOL, PROTOCOL_HEADER
 from atoll.protocol.frames import decode
@@ -37,24 +38,12 @@ from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSetting
 from atoll.tensors import Layout, TensorSpec, published
 from atoll.tensors.settings import MergeSettings, OuterSettings
 from atoll.tensors.tiles import TILE_NUMEL
+from messages import next_standing
 from tiled import copy_of, files_of
-from words import (
-    Announce,
-    Begin,
-    Call,
-    Ears,
-    Hello,
-    Initialise,
-    Leave,
-    Published,
-    Report,
-    Voice,
-    WantData,
-    Welcome,
-)
 
 SECRET = Secret("s" * 43)
 RUN = "syncer-test"
+T = TypeVar("T")
 
 
 @cache  # each new pass would have its own allowance
@@ -253,7 +242,7 @@ def control_of(
 
 @dataclass
 class Client:
-    """A scripted learner. It uses the words of `words.py`."""
+    """A scripted learner."""
 
     port: int
     name: str = "a"
@@ -264,14 +253,11 @@ class Client:
     tokens: int = 0
     step: int = 0
     cuts: int = 0
-    heard: list[Any] = field(default_factory=list)
     pass_: Pass = field(default_factory=lambda: issue(SECRET))
-    waiting: list[Any] = field(default_factory=list)
-    """Received words that no test has asked for yet."""
 
     def __post_init__(self) -> None:
         fingerprint = self.layout.fingerprint()
-        self.voice = Voice(Standing(self.name, self.process, fingerprint, 0))
+        self.standing = Standing(self.name, self.process, fingerprint, 0)
         self.http = Http(self.port, "localhost" if self.tls else "127.0.0.1", tls=self.tls)
         if (num_lanes := self.layout.num_lanes) > 1:
             self.http.lane_of = lambda p, tile: self.layout.tiles[p][tile].owner(num_lanes)
@@ -282,25 +268,28 @@ class Client:
         return self.http.ask("PUT", f"{ROOT}/layout", json.dumps(self.layout.to_dict()).encode())
 
     def greet(self) -> None:
-        """Connect, and send a Hello."""
-        self.ears, self.waiting = Ears(), []
+        """Connect, and ask to take part."""
+        self.news: News | None = None
+        self.fragments: dict[int, FragmentNews] = {}
+        self.fates: dict[int, Fate] = {}
+        """What was heard last over this connection: the news, and of each fragment and cut."""
+        self._answered: set[tuple[int, int]] = set()
         self._stack = ExitStack()
         authorization = self.pass_.authorization
         control = control_of(self.port, self.tls, Authorization=authorization)
         self.socket = self._stack.enter_context(control)
-        self.say(Hello(self.name, self.process, self.layout.fingerprint(), self.incarnation))
+        self.say()
 
-    def hello(self) -> Welcome:
+    def hello(self) -> News:
+        """Join the run."""
         self.greet()
-        welcome: Welcome = self.expect(Welcome)
-        self.incarnation = welcome.incarnation
-        self.voice.now = replace(self.voice.now, incarnation=self.incarnation)
-        return welcome
+        return self.await_welcome()
 
-    def say(self, word: object) -> None:
-        last = self.ears.last
-        heard = (last.epoch, last.number) if last else ()
-        self.socket.send(frame_of(self.voice.say(word, *heard)))
+    def say(self, **changes: Any) -> None:
+        """Send a standing with these changes."""
+        changes = {"incarnation": self.incarnation, **changes}
+        self.standing = next_standing(self.standing, self.news, **changes)
+        self.socket.send(frame_of(self.standing))
 
     def listen(self, limit_s: float) -> bool:
         """Receive the next news, if they come in time."""
@@ -308,33 +297,75 @@ class Client:
             frame = self.socket.recv(timeout=limit_s)
         except TimeoutError:
             return False
-        self.waiting += self.ears.words(decode(frame, News, 1 << 24))
+        self.news = decode(frame, News, 1 << 24)
+        self.fragments |= {fragment.fragment: fragment for fragment in self.news.fragments}
+        self.fates |= {fate.cut: fate for fate in self.news.fates}
         return True
 
-    def expect(self, kind: type, **fields: Any) -> Any:
-        """Wait for a word of this kind with these fields. Others are kept in `heard`."""
+    def _await(self, find: Callable[[], T | None], what: str) -> T:
         end_s = time.monotonic() + DEADLINE_S
         while time.monotonic() < end_s:
-            while self.waiting:
-                word = self.waiting.pop(0)
-                self.heard.append(word)
-                if isinstance(word, kind) and all(
-                    getattr(word, name) == value for name, value in fields.items()
-                ):
-                    return word
+            found = find()
+            if found is not None:
+                return found
             if not self.listen(0.5):
-                self.say(WantData(self.name, self.incarnation, 0))  # as every learner, at beats
-        raise AssertionError(f"no {kind.__name__} within {DEADLINE_S} s")
+                self.say()  # as every learner, at beats
+        raise AssertionError(f"not within {DEADLINE_S} s: {what}")
+
+    def _await_news(self, is_wanted: Callable[[News], bool], what: str) -> News:
+        return self._await(lambda: self.news if self.news and is_wanted(self.news) else None, what)
+
+    def await_welcome(self) -> News:
+        news = self._await_news(lambda news: not news.refused, "a life")
+        self.incarnation = news.incarnation
+        self.standing = replace(self.standing, incarnation=news.incarnation)
+        return news
+
+    def await_refusal(self) -> News:
+        return self._await_news(lambda news: bool(news.refused), "a refusal")
+
+    def await_initialise(self) -> News:
+        return self._await_news(lambda news: news.initialise, "the request for version 0")
+
+    def await_phase(self, phase: str) -> News:
+        return self._await_news(lambda news: news.phase == phase and not news.refused, phase)
+
+    def await_version(self, fragment: int, version: int = 0) -> FragmentNews:
+        """Wait until a fragment has at least this version."""
+
+        def find() -> FragmentNews | None:
+            known = self.fragments.get(fragment)
+            return known if known and known.version >= version else None
+
+        return self._await(find, f"version {version} of fragment {fragment}")
+
+    def await_fate(self, cut: Cut) -> Fate:
+        return self._await(lambda: self.fates.get(cut.id.number), f"the fate of {cut.id}")
+
+    def await_call(self) -> FragmentNews:
+        return self._await(self.take_call, "a call")
+
+    def take_call(self) -> FragmentNews | None:
+        """An open call that no test has taken yet."""
+        for news in self.fragments.values():
+            if news.call and (news.fragment, news.call) not in self._answered:
+                self._answered.add((news.fragment, news.call))
+                return news
+        return None
 
     def train(self, steps: int = 1, tokens: int = 100, pace_s: float = 0.05) -> None:
         for _ in range(steps):
             self.step += 1
             self.tokens += tokens
-            done = (self.step, self.tokens, pace_s, {"loss": 2.5})
-            self.say(Report(self.name, self.incarnation, *done))
+            self.say(step=self.step, tokens=self.tokens, pace_s=pace_s, figures={"loss": 2.5})
+
+    def announce(self, cut: Cut) -> None:
+        """Say that a cut is being uploaded. A real learner lists only a few."""
+        others = [other for other in self.standing.sending if other.id != cut.id]
+        self.say(sending=(*others[-8:], cut))
 
     def leave(self) -> None:
-        self.say(Leave(self.name, self.incarnation, "done"))
+        self.say(leaving="done")
         self.close()
 
     def close(self) -> None:
@@ -350,15 +381,15 @@ class Client:
             reply = self.http.commit(path, files)
             assert reply.is_committed, reply.body
 
-    def cut(self, call: Call | None, fragment: int, base: int, first_token: int) -> Cut:
+    def cut(self, call: FragmentNews | None, fragment: int, base: int, first_token: int) -> Cut:
         self.cuts += 1
         id = CutId(self.name, self.incarnation, self.cuts)
-        number = call.number if call else 0
+        number = call.call if call else 0
         steps = max(1, (self.tokens - first_token) // 100)
         return Cut(id, fragment, base, first_token, self.tokens, steps, number, self.step)
 
     def contribute(self, cut: Cut, values: Tensor) -> Reply:
-        self.say(Announce(cut))
+        self.announce(cut)
         files = self.files(cut, values)
         self.http.put_tiles(place(cut), files)
         return self.http.commit(place(cut), files, cut)
@@ -399,9 +430,9 @@ def begun(service_port: int, name: str = "a", layout: Layout | None = None) -> C
     client = Client(service_port, name, layout=layout or layout_of())
     assert client.bring_layout().status in (200, 201)
     client.hello()
-    client.expect(Initialise)
+    client.await_initialise()
     client.initial(thetas(client.layout))
-    client.expect(Begin)
+    client.await_phase(TRAINING)
     return client
 
 
@@ -413,24 +444,18 @@ class Merger:
     through: dict[int, int] = field(default_factory=dict)
     versions: dict[int, int] = field(default_factory=dict)
 
-    def round(self, value: float = 0.01) -> Published:
+    def round(self, value: float = 0.01) -> FragmentNews:
         """Train until a fragment is called, contribute, and wait for the new version."""
         client = self.client
-        call = None
-        while call is None:
-            if not client.waiting:
-                client.train(1)
-                client.listen(0.2)
-            while client.waiting and call is None:
-                word = client.waiting.pop(0)
-                client.heard.append(word)
-                call = word if isinstance(word, Call) else None
+        while (call := client.take_call()) is None:
+            client.train(1)
+            client.listen(0.2)
         p = call.fragment
         base = self.versions.get(p, 0)
         cut = client.cut(call, p, base, self.through.get(p, 0))
         numel = client.layout.fragments[p].numel
         reply = client.contribute(cut, torch.full((numel,), value) + torch.arange(numel) / 1e4)
         assert reply.is_committed, reply.body
-        announced: Published = client.expect(Published, fragment=p, version=base + 1)
+        announced = client.await_version(p, base + 1)
         self.through[p], self.versions[p] = cut.end_token, announced.version
         return announced

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-import words
+from atoll.core.reasons import ENDED
+from atoll.core.syncer.state import FINISHING
 from atoll.observe.status import load_status
 from atoll.protocol.passes import Role
 from atoll.store.disk import Disk
@@ -34,7 +35,7 @@ def test_only_an_operator_can_end_a_run(tmp_path: Path) -> None:
         Merger(client).round()
         assert stop(port, Role.LEARNER) == stop(port, Role.OBSERVER) == 403
         assert stop(port) == 202
-        assert client.expect(words.Ended).why == "stopped by the operator"
+        assert client.await_phase(ENDED).why == "stopped by the operator"
         client.leave()
         assert stop(port) == 202, "it has ended already"
     kept = load_status(blobs_of(tmp_path, RUN))
@@ -77,14 +78,14 @@ def test_syncer_killed_in_the_last_rounds_still_ends_the_run(tmp_path: Path) -> 
         client = begun(port)
         Merger(client).round()
         assert stop(port) == 202
-        client.expect(words.Finishing)
+        client.await_phase(FINISHING)
         process.popen.send_signal(signal.SIGKILL)
         process.popen.wait()
         client.close()
     with running(command) as process:
         client.port = client.http.port = process.ready()["port"]
         client.hello()
-        assert client.expect(words.Ended).why == "stopped by the operator"
+        assert client.await_phase(ENDED).why == "stopped by the operator"
         client.leave()
         assert process.code() == 0
 
@@ -98,7 +99,7 @@ def test_finished_run_is_still_served_and_can_get_a_larger_budget(
         merger = Merger(client)
         for _ in range(4):
             merger.round()
-        client.expect(words.Ended)
+        client.await_phase(ENDED)
         client.leave()
         assert process.code() == 0
         assert "quorum_lost" not in process.errors()
@@ -150,5 +151,5 @@ def test_max_hours_ends_a_run_but_a_clock_that_jumps_does_not(
         monkeypatch.setattr(time, "time", lambda: tomorrow_s)
         assert service.spending.over_limit() == ""
         driver.times["training"] -= 3600
-        assert client.expect(words.Ended).why == "it reached max_hours = 1"
+        assert client.await_phase(ENDED).why == "it reached max_hours = 1"
         client.leave()

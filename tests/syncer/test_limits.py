@@ -13,10 +13,9 @@ from select import select
 import pytest
 import torch
 
-import words
 from atoll.core.ids import CutId
 from atoll.core.messages import Standing
-from atoll.core.reasons import Reason
+from atoll.core.reasons import ENDED, Reason
 from atoll.core.syncer.core import SyncerCore
 from atoll.protocol import frames
 from atoll.protocol.constants import (
@@ -96,7 +95,7 @@ def test_run_ends_at_its_cost_limit(tmp_path: Path) -> None:
         client = begun(service.address.port)
         Merger(client).round()
         client.download(0)
-        ended = client.expect(words.Ended)
+        ended = client.await_phase(ENDED)
         assert "its cost" in ended.why and "max_cost = 0.5" in ended.why
         assert client.http.status()["cost"] >= 0.5
         client.leave()
@@ -278,7 +277,7 @@ def test_pattern_does_not_cover_version_0_of_a_learner_with_another_invite(tmp_p
         own = Client(service.address.port, "gpu-own")
         own.bring_layout()
         own.hello()
-        own.expect(words.Initialise)
+        own.await_initialise()
         with closing(own), closing(Http(own.port, name="gpu-*")) as guest:
             assert guest.put_tile(f"{ROOT}/initial/0", 0, b"x").code == "other_invite"
 
@@ -324,7 +323,7 @@ def test_guest_can_send_large_tiles_and_many_messages(tmp_path: Path) -> None:
         guest = Client(service.address.port, "guest", layout=layout, pass_=issue(SECRET, "guest"))
         guest.hello()
         for _ in range(25):
-            guest.socket.send(frames.encode(guest.voice.now) + " " * 50_000)
+            guest.socket.send(frames.encode(guest.standing) + " " * 50_000)
         guest.train(1)
         cut = guest.cut(None, 0, 0, 0)
         assert guest.contribute(cut, torch.ones(layout.fragments[0].numel)).is_committed

@@ -13,7 +13,6 @@ from atoll.cli.headline import data_seen
 from atoll.core.syncer.causes import CONSTANT_RATE
 from atoll.syncer.settings import settings_from
 from syncer.client import Client, Merger, begun, layout_of, serving, settings_of, tables_of
-from words import Call, Published
 
 
 @pytest.mark.slow
@@ -30,9 +29,9 @@ def test_work_that_is_opposed_makes_the_run_count_by_shares(tmp_path: Path) -> N
             a.train(2)
             b.train(2)
             for client, value in ((a, 0.1), (b, -0.1)):
-                cut = client.cut(client.expect(Call), 0, version, through)
+                cut = client.cut(client.await_call(), 0, version, through)
                 assert client.contribute(cut, torch.full((layout.numel,), value)).is_committed
-            a.expect(Published, version=version + 1)
+            a.await_version(0, version + 1)
         status = a.http.status()
         assert "opposes" in status["counting"] and status["counting"] in status["notes"]
         assert [" of its training" in line for line in data_seen(status)] == [True, True]
@@ -47,7 +46,7 @@ def test_hint_makes_the_outer_steps_mild_for_good(tmp_path: Path) -> None:
         merger = Merger(client := begun(service.address.port))
         merger.round()
         assert 'with rule = "isotropic"' in client.http.status()["merging"]
-        client.voice.now = replace(client.voice.now, hint=CONSTANT_RATE)
+        client.standing = replace(client.standing, hint=CONSTANT_RATE)
         for _ in range(2):
             merger.round()
         chosen = client.http.status()["merging"]

@@ -15,7 +15,6 @@ import torch
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection
 
-import words
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import News, Standing
 from atoll.protocol import AccessError, WireError
@@ -332,8 +331,8 @@ def test_nan_in_a_contribution_is_refused_and_reported_to_the_learner(
     http.put_tiles(place(cut), files)
     reply = http.commit(place(cut), files, cut)
     assert (reply.status, reply.code) == (422, "non_finite")
-    client.say(words.Announce(cut))
-    assert client.expect(words.Dropped, cut=cut.id).code == "non_finite"
+    client.announce(cut)
+    assert client.await_fate(cut).code == "non_finite"
     assert http.status()["contributions"]["waiting"] == 0
 
 
@@ -344,7 +343,7 @@ def test_a_cut_that_cannot_be_merged_is_refused_with_the_syncers_reason(
     cut = client.cut(None, 1, base=7, first_token=client.tokens - 100)
     reply = client.contribute(cut, torch.ones(128))
     assert (reply.status, reply.code) == (409, "unknown_base")
-    assert client.expect(words.Dropped, cut=cut.id).code == "unknown_base"
+    assert client.await_fate(cut).code == "unknown_base"
     stranger = Cut(CutId("nobody", 1, 1), 0, 0, 0, 100, 1, 0, 1)
     tile = http.put_tile(place(stranger), 0, ONES)
     assert (tile.status, tile.code) == (409, "life_over")
@@ -369,11 +368,10 @@ def test_cut_is_refused_if_a_newer_one_starts_during_its_check(
 
 
 def test_a_cut_that_was_merged_may_be_sent_and_committed_again(http: Http, client: Client) -> None:
-    news = next(m for m in client.heard if isinstance(m, words.Published) and m.mine)
-    mark = news.mine
-    path = f"{ROOT}/contributions/{mark.learner}.{mark.incarnation}.{mark.cut}/{news.fragment}"
+    news = next(news for news in client.fragments.values() if news.merged_cut)
+    id = CutId(client.name, client.incarnation, news.merged_cut)
+    path = f"{ROOT}/contributions/{id}/{news.fragment}"
     assert http.put_tile(path, 0, ONES).status == 204
-    id = CutId(mark.learner, mark.incarnation, mark.cut)
     cut = Cut(id, news.fragment, 0, 0, 100, 1, 1, 1)
     assert http.commit(path, [ONES], cut).is_committed
 
@@ -480,8 +478,8 @@ def test_learner_with_another_layout_is_rejected_with_the_reason(
 ) -> None:
     other = Client(service.address.port, "z", layout=layout_of(rows=4))
     other.greet()
-    rejected = other.expect(words.Rejected)
-    assert (rejected.code, rejected.final) == ("layout", True)
+    rejected = other.await_refusal()
+    assert (rejected.refused, rejected.final) == ("layout", True)
     other.close()
 
 
@@ -505,9 +503,9 @@ def test_newer_process_replaces_the_older_one(service: SyncerService, client: Cl
     old.hello()
     new = Client(service.address.port, "r", "second")
     assert new.hello().incarnation > old.incarnation
-    assert old.expect(words.Rejected).code == "replaced"
+    assert old.await_refusal().refused == "replaced"
     with pytest.raises(ConnectionClosed):
-        old.expect(words.Welcome)
+        old.await_welcome()
     old.close()
     until(lambda: new.http.status()["learners"]["r"]["connected"], "the newer one stays")
     new.leave()

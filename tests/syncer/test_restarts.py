@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from websockets.exceptions import ConnectionClosed
 
-import words
+from atoll.core.messages import FragmentNews, News
+from atoll.core.syncer.state import TRAINING
 from atoll.observe.tape.verify import verify
 from atoll.store import DiskFull
 from atoll.store.log import RunExists, RunNotFound, documents
@@ -33,10 +34,9 @@ from syncer.client import (
     until,
 )
 from syncer.processes import doomed, running
-from words import Leave
 
 
-def continue_as(client: Client, port: int) -> words.Welcome:
+def continue_as(client: Client, port: int) -> News:
     client.port, client.http = port, Http(port)
     return client.hello()
 
@@ -51,12 +51,11 @@ def test_restart_keeps_versions_and_incarnations(tmp_path: Path) -> None:
         client.close()
     with serving(tmp_path, settings_of(budget_tokens=2 * 10**9)) as service:
         welcome = continue_as(client, service.address.port)
-        assert (welcome.epoch, welcome.incarnation, welcome.ready) == (2, life, True)
+        assert (welcome.epoch, welcome.incarnation, welcome.phase) == (2, life, TRAINING)
         assert client.http.status()["budget"] == 2 * 10**9
         assert client.model() == before
         for p, version in sorted(merger.versions.items()):
-            published = client.expect(words.Published, fragment=p)
-            assert (published.version, published.epoch) == (version, 2)
+            assert client.await_version(p).version == version
         for _ in range(3):
             merger.round()
         client.leave()
@@ -98,7 +97,7 @@ def test_snapshots_shorten_the_replay(tmp_path: Path) -> None:
 @pytest.mark.parametrize("when", ["torn", "before", "after"])
 def test_syncer_killed_at_an_entry_loses_no_published_merge(tmp_path: Path, when: str) -> None:
     settings = settings_of()
-    seen: dict[int, words.Published] = {}
+    seen: dict[int, FragmentNews] = {}
     with running(doomed(tmp_path, settings, when, 3, "--new")) as process:
         client = begun(process.ready()["port"])
         merger = Merger(client)
@@ -227,7 +226,7 @@ def test_status_remembers_since_when_a_site_is_missing(
 ) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)
-        client.say(Leave("a", client.incarnation, "it crashed", is_done=False))
+        client.say(leaving="it crashed", is_done=False)
         before = until(lambda: client.http.status()["degraded"], "that it is missing")
         client.close()
     now = time.time

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-import words
 from atoll.protocol.passes import Role, issue
 from atoll.runs.watcher import ask_to_revoke
 from atoll.store.log.reader import blobs_of, read_run
@@ -60,13 +59,13 @@ def test_pass_for_a_pattern_limits_learners_at_a_time(tmp_path: Path) -> None:
         second, third = (Client(port, name, pass_=two) for name in ("gpu-2", "gpu-3"))
         second.hello()
         third.greet()
-        refused = third.expect(words.Rejected)
-        assert (refused.code, refused.final) == ("full", False)
-        assert "`atoll invite RUN 'gpu-*' --sites 4`" in refused.sentence
+        refused = third.await_refusal()
+        assert (refused.refused, refused.final) == ("full", False)
+        assert "`atoll invite RUN 'gpu-*' --sites 4`" in refused.why
         other = Client(port, "cpu-1")
         other.hello()
         second.leave()
-        third.expect(words.Welcome)  # it has asked again, over the same connection
+        third.await_welcome()  # it has asked again, over the same connection
         for each in (third, other, first):
             each.leave()
 
@@ -79,8 +78,8 @@ def test_revoked_name_is_also_refused_in_messages(tmp_path: Path) -> None:
         ask_to_revoke(operators_invite(port), "gpu-1")
         until(lambda: "gpu-1" in service.driver.context.revocations, "the revocation")
         liar.greet()
-        refused = liar.expect(words.Rejected)
-        assert (refused.code, refused.final) == ("revoked", True)
+        refused = liar.await_refusal()
+        assert (refused.refused, refused.final) == ("revoked", True)
         liar.close()
         client.leave()
 
@@ -93,7 +92,7 @@ def test_revoked_sites_are_no_longer_missing(tmp_path: Path) -> None:
         for site in sites:
             site.hello()
         for site in sites:
-            site.say(words.Leave(site.name, site.incarnation, "it crashed", is_done=False))
+            site.say(leaving="it crashed", is_done=False)
             site.close()
         state = service.driver.run.state
         until(lambda: len(state.missing) == 3, "the missing sites")

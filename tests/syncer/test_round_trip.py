@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-import words
+from atoll.core.syncer.state import TRAINING
 from syncer.client import Merger, begun, layout_of, serving, settings_of, thetas
 
 
@@ -25,8 +25,7 @@ def test_whole_round_from_hello_to_the_new_version(tmp_path: Path) -> None:
             assert (held[p].version, held[p].digest) == (published.version, published.digest)
             assert (held[p].values > before.values).all()
             assert torch.equal(client.download(p).values, held[p].values)
-            mark = published.mine
-            assert (mark.learner, mark.version) == ("a", published.version)
+            assert (published.merged_cut, published.merged_in) == (client.cuts, published.version)
         status = client.http.status()
         assert status["phase"] == "training"
         assert status["counts"]["merges"] == 6
@@ -43,9 +42,9 @@ def test_learner_that_joins_later_is_merged_too(tmp_path: Path) -> None:
         second = Client(service.address.port, "b")
         assert second.bring_layout().status == 200
         welcome = second.hello()
-        assert welcome.ready
+        assert welcome.phase == TRAINING
         assert welcome.incarnation > first.incarnation
-        second.expect(words.Published, fragment=0)
+        second.await_version(0)
         assert second.http.status()["live"] == 2
         first.leave()
         second.leave()

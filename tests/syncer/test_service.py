@@ -20,8 +20,10 @@ import torch
 from safetensors.torch import save_file
 from websockets.exceptions import ConnectionClosed
 
-import words
 from atoll.core import effects as fx
+from atoll.core.messages import FragmentNews
+from atoll.core.reasons import ENDED
+from atoll.core.syncer.state import TRAINING
 from atoll.learner.run_terms import FirstContact
 from atoll.links import OtherServerError
 from atoll.links.endpoint import endpoint_of
@@ -90,9 +92,9 @@ def test_whole_round_works_with_tls(tmp_path: Path) -> None:
         client = Client(service.address.port, tls=tls)
         client.bring_layout()
         client.hello()
-        client.expect(words.Initialise)
+        client.await_initialise()
         client.initial(thetas(client.layout))
-        client.expect(words.Begin)
+        client.await_phase(TRAINING)
         Merger(client).round()
         for role, status in ((Role.OBSERVER, 200), (None, 401)):
             said = {} if role else {"Authorization": ""}
@@ -133,7 +135,7 @@ def test_full_disk_stops_merging_until_there_is_room(tmp_path: Path) -> None:
         merger = Merger(client)
         first = merger.round()
         disk.faults = replace(disk.faults, room_bytes=600)
-        outcome: list[words.Published] = []
+        outcome: list[FragmentNews] = []
         waiting = Thread(target=lambda: outcome.append(merger.round()))
         waiting.start()
         other = Http(service.address.port)
@@ -236,7 +238,7 @@ def test_learner_that_reads_no_messages_is_disconnected(tmp_path: Path) -> None:
         until(lambda: not client.http.status()["learners"]["a"]["connected"], "it is away")
         assert client.http.status()["phase"] == "training"
         with pytest.raises((ConnectionClosed, EOFError)):
-            client.expect(words.Ended)
+            client.await_phase(ENDED)
         client.close()
 
 
@@ -253,7 +255,7 @@ def test_learner_is_away_until_it_reconnects(tmp_path: Path) -> None:
         # A second connection before the first is known to be gone takes its place.
         first = client._stack
         client.hello()
-        client.expect(words.Published, fragment=1)
+        client.await_version(1)
         until(lambda: http.status()["connections"] == 1, "only the newer one")
         assert http.status()["learners"]["a"]["connected"]
         first.close()
@@ -270,15 +272,15 @@ def test_two_learners_are_called_together_and_merged_into_one_version(tmp_path: 
         until(lambda: both[0].http.status()["live"] == 2, "both are live")
         for client in both:
             client.train(4)
-        for calls in [[client.expect(words.Call) for client in both] for _ in range(2)]:
+        for calls in [[client.await_call() for client in both] for _ in range(2)]:
             assert calls[0] == calls[1]
             p = calls[0].fragment
             for client, call in zip(both, calls, strict=True):
                 cut = client.cut(call, p, 0, 0)
                 assert client.contribute(cut, torch.full((128,), 0.01)).is_committed
-            published = [client.expect(words.Published, fragment=p, version=1) for client in both]
+            published = [client.await_version(p, 1) for client in both]
             assert published[0].digest == published[1].digest
-            assert [each.mine.learner for each in published] == ["a", "b"]
+            assert [news.merged_in for news in published] == [1, 1]
         for client in both:
             client.close()
 
@@ -298,7 +300,7 @@ def begun_of(port: int, name: str, layout: Any) -> Client:
         return begun(port, name, layout)
     client = Client(port, name, layout=layout)
     client.bring_layout()
-    assert client.hello().ready
+    assert client.hello().phase == TRAINING
     return client
 
 
@@ -390,7 +392,7 @@ def test_upload_of_several_tiles_continues_where_it_was(tmp_path: Path) -> None:
     with serving(tmp_path, replace(settings_of(P=1), tile_numel=256), new=True) as service:
         client = begun(service.address.port, layout=layout)
         client.train(2)
-        cut, http = client.cut(client.expect(words.Call), 0, 0, 0), client.http
+        cut, http = client.cut(client.await_call(), 0, 0, 0), client.http
         files = client.files(cut, torch.full((3 * 256,), 0.5))
         for tile in (2, 0):
             assert http.put_tile(place(cut), tile, files[tile]).status == 204
@@ -403,7 +405,7 @@ def test_upload_of_several_tiles_continues_where_it_was(tmp_path: Path) -> None:
         assert http.commit(place(cut), files, cut).plain["missing"] == [1]
         assert http.put_tile(place(cut), 1, files[1]).status == 204
         assert http.commit(place(cut), files, cut).is_committed
-        assert client.expect(words.Published, version=1).fragment == 0
+        assert client.await_version(0, 1).merged_cut == cut.id.number
         client.leave()
 
 
@@ -415,7 +417,7 @@ def test_sender_hears_that_its_tile_is_still_arriving(
     with serving(tmp_path, settings_of(P=1), new=True) as service:
         client = begun(service.address.port, layout=layout_of(P=1, rows=1024))
         client.train(2)
-        cut = client.cut(client.expect(words.Call), 0, 0, 0)
+        cut = client.cut(client.await_call(), 0, 0, 0)
         (file,) = client.files(cut, torch.full((1024 * 16,), 0.5))
         with announce(client.port, f"PUT {LANE}{place(cut)}/0", len(file)) as slow:
             slow.sendall(file[:-1])
@@ -452,7 +454,7 @@ def test_request_that_is_repeated_while_the_log_hangs_is_applied_once(
         if what != "layout":
             client.bring_layout()
             client.hello()
-            client.expect(words.Initialise)
+            client.await_initialise()
         monkeypatch.setattr(threads, "PATIENCE_S", 0.1)
         works.clear()
         assert [ask().status, ask().status] == [507, 507]

@@ -16,7 +16,6 @@ import pytest
 from aiohttp import web
 
 import forked
-import words
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
 from atoll.protocol.addresses import Address
@@ -214,7 +213,7 @@ def test_text_of_a_learner_cannot_forge_log_lines(
 ) -> None:
     with serving(tmp_path, settings_of(), new=True) as service, caplog.at_level("INFO"):
         client = begun(service.address.port)
-        client.say(words.Leave("a", client.incarnation, "é\nERROR all is lost\x1b[2J"))
+        client.say(leaving="é\nERROR all is lost\x1b[2J")
         http = Http(service.address.port)
         (note,) = until(lambda: [n for n in http.status()["notes"] if "all is" in n], "the note")
         assert "é\\nERROR all is lost\\x1b[2J" in note

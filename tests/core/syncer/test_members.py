@@ -14,17 +14,32 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import Position, Standing
+from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.leases import MOST_AHEAD
 from atoll.core.syncer.roster import LEFT
+from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.simulator.invariants import check_syncer
-from pair import LAYOUT, STEP_TOKENS, HandSyncer, codes, of, said, sends
+from pair import (
+    LAYOUT,
+    STEP_TOKENS,
+    HandSyncer,
+    calls_in,
+    codes,
+    fates_in,
+    initialisers_in,
+    leases_in,
+    news_in,
+    of,
+    phases_in,
+    refusals_in,
+    versions_in,
+)
 
 NEVER = float("inf")
 PROTOCOL = ProtocolSettings(M=3, P=4, H=8)
@@ -54,8 +69,10 @@ def begun(**run: Any) -> HandSyncer:
     return syncer
 
 
-def report(syncer: HandSyncer, name: str, step: int, tokens: int) -> list[fx.Effect]:
-    return syncer(words.Report(name, syncer.life[name], step, tokens, 1.0))
+def lives_in(effects: list[fx.Effect]) -> dict[tuple[str, str], int]:
+    """The life that each learner's process was told to have."""
+    welcomes = [news for news in news_in(effects) if not news.refused]
+    return {(news.learner, news.process): news.incarnation for news in welcomes}
 
 
 def alive(syncer: HandSyncer, name: str, seconds: float) -> list[fx.Effect]:
@@ -73,12 +90,12 @@ def alive(syncer: HandSyncer, name: str, seconds: float) -> list[fx.Effect]:
 def test_learner_joins_only_after_its_incarnation_is_durable() -> None:
     syncer = empty()
     syncer.hold_back = True
-    syncer(words.Hello("a", "p1", LAYOUT))
+    syncer.hello("a", "p1")
     assert [type(effect) for effect in syncer.out] == [fx.Persist]
-    assert syncer(words.Hello("a", "p1", LAYOUT)) == [], "one incarnation for one process"
+    assert syncer.hello("a", "p1") == [], "one incarnation for one process"
     syncer(ev.Persisted(1))
-    welcome = words.Welcome(1, "a", 1, False, "p1")
-    assert sends(syncer.out, words.Welcome) == [(("a",), welcome)]
+    assert lives_in(syncer.out) == {("a", "p1"): 1}
+    assert phases_in(syncer.out) == {"a": INITIAL}
 
 
 def test_repeated_hello_gets_the_same_incarnation() -> None:
@@ -88,18 +105,18 @@ def test_repeated_hello_gets_the_same_incarnation() -> None:
 
 def test_another_layout_is_rejected_with_both_named() -> None:
     syncer = empty()
-    syncer(words.Hello("a", "p1", "layout-2"))
-    (rejected,) = said(syncer.out, words.Rejected)
-    assert (rejected.code, rejected.final, rejected.process) == ("layout", True, "p1")
-    assert LAYOUT in rejected.sentence
-    assert "layout-2" in rejected.sentence
+    syncer.hello("a", "p1", layout="layout-2")
+    (rejected,) = refusals_in(syncer.out)
+    assert (rejected.refused, rejected.final, rejected.process) == ("layout", True, "p1")
+    assert LAYOUT in rejected.why
+    assert "layout-2" in rejected.why
     assert codes(syncer.out, fx.Refuse) == ["layout"]
 
 
 @pytest.mark.parametrize("name", ["", "a\nb", "a" * 201])
 def test_invalid_learner_name_is_rejected(name: str) -> None:
     syncer = empty()
-    syncer(words.Hello(name, "p1", LAYOUT))
+    syncer.hello(name, "p1")
     assert codes(syncer.out, fx.Refuse) == ["malformed"]
     assert not syncer.core.state.roster.members
 
@@ -109,14 +126,15 @@ def test_new_process_replaces_a_lost_one() -> None:
     old = syncer.join("a", "p1")
     new = syncer.join("a", "p2")
     assert new > old
-    kinds = [type(e.message) if isinstance(e, fx.Send) else type(e) for e in syncer.out]
-    order = [words.Rejected, fx.Close, words.Welcome]
-    assert [kind for kind in kinds if kind in order] == order
+    refusal, close, welcome = [e for e in syncer.out if isinstance(e, fx.Send | fx.Close)][-3:]
+    assert (refusal.message.process, refusal.message.refused) == ("p1", "replaced")
+    assert close.process == "p1"
+    assert lives_in([welcome]) == {("a", "p2"): new}
 
-    syncer(words.Hello("a", "p1", LAYOUT, old))
-    (rejected,) = said(syncer.out, words.Rejected)
-    assert (rejected.code, rejected.final, rejected.process) == ("replaced", True, "p1")
-    syncer(words.Hello("a", "p1", LAYOUT))
+    syncer.hello("a", "p1", incarnation=old)
+    (rejected,) = refusals_in(syncer.out)
+    assert (rejected.refused, rejected.final, rejected.process) == ("replaced", True, "p1")
+    syncer.hello("a", "p1")
     assert codes(syncer.out, fx.Refuse) == ["replaced"]
     assert syncer.core.state.roster.members["a"].incarnation == new
 
@@ -126,19 +144,19 @@ def test_replaced_process_is_told_at_its_next_message() -> None:
     old = syncer.join("a", "p1")
     syncer.join("a", "p2")
     syncer.beat("a", incarnation=old)
-    assert [(r.code, r.process) for r in said(syncer.out, words.Rejected)] == [("replaced", "p1")]
+    assert [(r.refused, r.process) for r in refusals_in(syncer.out)] == [("replaced", "p1")]
     assert codes(syncer.out, fx.Refuse) == ["replaced"]
 
 
 def test_later_of_two_processes_wins_in_any_order_of_records() -> None:
     syncer = empty()
     syncer.hold_back = True
-    syncer(words.Hello("a", "p1", LAYOUT))
-    syncer(words.Hello("a", "p2", LAYOUT))
+    syncer.hello("a", "p1")
+    syncer.hello("a", "p2")
     syncer(ev.Persisted(2))
-    assert said(syncer.out, words.Welcome)[0].process == "p2"
+    assert lives_in(syncer.out) == {("a", "p2"): 2}
     syncer(ev.Persisted(1))
-    assert said(syncer.out, words.Rejected)[0].process == "p1"
+    assert refusals_in(syncer.out)[0].process == "p1"
     assert syncer.core.state.roster.members["a"].incarnation == 2
 
 
@@ -148,7 +166,7 @@ def test_lost_process_cannot_take_its_name_back() -> None:
     wait_beside(syncer, 200.0)
     assert list(syncer.core.state.roster.members) == ["z"]
     syncer.join("a", "p2")
-    syncer(words.Hello("a", "p1", LAYOUT, 1))
+    syncer.hello("a", "p1", incarnation=1)
     assert codes(syncer.out, fx.Refuse) == ["replaced"]
 
 
@@ -167,16 +185,16 @@ def test_number_of_remembered_processes_is_limited() -> None:
 def test_first_learner_uploads_version_0_then_all_begin() -> None:
     syncer = empty()
     syncer.join("a")
-    assert sends(syncer.out, words.Initialise) == [(("a",), words.Initialise(1))]
+    assert initialisers_in(syncer.out) == ["a"]
     syncer.join("b")
-    assert not said(syncer.out, words.Initialise)
+    assert "b" not in initialisers_in(syncer.out)
     for fragment in (0, 1, 1, 2):
         syncer(ev.InitialStored(fragment, "0"))
-    assert not said(syncer.out, words.Begin)
+    assert TRAINING not in phases_in(syncer.out).values()
     syncer(ev.InitialStored(3, "0"))
-    assert sends(syncer.out, words.Begin) == [(("a", "b"), words.Begin(1))]
+    assert phases_in(syncer.out) == {"a": TRAINING, "b": TRAINING}
     syncer.join("c")
-    assert said(syncer.out, words.Welcome)[0].ready
+    assert phases_in(syncer.out) == {"c": TRAINING}
 
 
 def test_learners_begin_only_after_the_record_is_durable() -> None:
@@ -185,9 +203,9 @@ def test_learners_begin_only_after_the_record_is_durable() -> None:
     syncer.hold_back = True
     for fragment in range(4):
         syncer(ev.InitialStored(fragment, "0"))
-    assert not said(syncer.out, words.Begin)
+    assert TRAINING not in phases_in(syncer.out).values()
     syncer(ev.Persisted(syncer.core.state.record_number))
-    assert said(syncer.out, words.Begin)
+    assert phases_in(syncer.out) == {"a": TRAINING}
 
 
 def test_next_learner_uploads_version_0_if_the_first_leaves() -> None:
@@ -195,7 +213,7 @@ def test_next_learner_uploads_version_0_if_the_first_leaves() -> None:
     syncer.join("a")
     syncer.join("b")
     syncer.leave("a")
-    assert sends(syncer.out, words.Initialise)[0][0] == ("b",)
+    assert initialisers_in(syncer.out) == ["b"]
 
 
 def test_silent_initialiser_is_replaced_at_its_deadline() -> None:
@@ -206,8 +224,8 @@ def test_silent_initialiser_is_replaced_at_its_deadline() -> None:
     for _ in range(400):
         for name in ("b", "c"):
             syncer.beat(name)
-        asked += [to for to, _ in sends(syncer.wait(1.0), words.Initialise)]
-    assert asked == [("b",), ("c",), ("b",)]
+        asked += initialisers_in(syncer.wait(1.0))
+    assert asked == ["b", "c", "b"]
 
 
 def test_only_learner_stays_the_initialiser() -> None:
@@ -225,17 +243,17 @@ def test_each_fragment_of_version_0_extends_the_deadline() -> None:
     for fragment in range(3):
         for _ in range(100):
             syncer.beat("a")
-            assert not said(syncer.wait(1.0), words.Initialise)
+            assert "b" not in initialisers_in(syncer.wait(1.0))
         syncer(ev.InitialStored(fragment, "0"))
 
 
 def test_learners_do_not_upload_version_0_if_it_comes_from_a_file() -> None:
     syncer = empty(initial="file")
     syncer.join("a")
-    assert not said(syncer.out, words.Initialise)
+    assert not initialisers_in(syncer.out)
     assert "file" in syncer.core.status()["waiting"]
     syncer.begin()
-    assert said(syncer.out, words.Begin)
+    assert phases_in(syncer.out) == {"a": TRAINING}
 
 
 def test_lost_news_are_sent_again() -> None:
@@ -244,11 +262,11 @@ def test_lost_news_are_sent_again() -> None:
     syncer.loses_messages = True
     syncer.begin()
     syncer.loses_messages = False
-    assert not said(syncer.beat("a"), words.Begin), "the news may still arrive"
+    assert not news_in(syncer.beat("a")), "the news may still arrive"
     syncer.wait(syncer.settings.beat_s)
     syncer.beat("a")
-    assert said(syncer.out, words.Begin)
-    assert [each.fragment for each in said(syncer.out, words.Published)] == [0, 1, 2, 3]
+    assert phases_in(syncer.out) == {"a": TRAINING}
+    assert versions_in(syncer.out) == {0: 0, 1: 0, 2: 0, 3: 0}
     syncer.wait(syncer.settings.beat_s)
     assert syncer.beat("a") == [], "nothing is sent a third time"
 
@@ -259,13 +277,14 @@ def test_lost_news_are_sent_again() -> None:
 def test_away_learner_resumes_its_session_before_the_lease_ends() -> None:
     syncer = begun()
     a = syncer.join("a", "p1")
-    report(syncer, "a", 5, 500)
+    syncer.stepped("a", 5, 500)
     syncer.lose("a")
     assert syncer.core.status()["away"] == 1
     syncer.wait(119.0)
     syncer.back("a")
-    assert said(syncer.out, words.Welcome) == [words.Welcome(1, "a", a, True, "p1")]
-    assert said(syncer.out, words.Progress) == [words.Progress(1, 0, 1_000_000)]
+    (news,) = news_in(syncer.out)
+    assert (news.process, news.incarnation, news.phase) == ("p1", a, TRAINING)
+    assert (news.merged, news.budget) == (0, 1_000_000)
     alive(syncer, "a", 5.0)
     assert syncer.core.status()["registered"] == 1
 
@@ -278,7 +297,7 @@ def test_learner_away_for_longer_than_max_away_s_gets_a_new_life() -> None:
     assert [effect.reason.code for effect in of(syncer.out, fx.Close)] == ["lost"]
     assert syncer.core.status()["registered"] == 1
     syncer.beat("a")
-    (rejected,) = said(syncer.out, words.Rejected)
+    (rejected,) = refusals_in(syncer.out)
     assert not rejected.final
     assert syncer.join("a", "p1") > a
 
@@ -289,10 +308,10 @@ def test_sessions_survive_if_all_learners_vanish_at_once() -> None:
     syncer.wait(10_000.0)
     assert syncer.core.status()["away"] == 2, "the syncer's own network may have been down"
     syncer.back("a")
-    assert said(syncer.out, words.Welcome)[0].incarnation == lives[0]
+    assert news_in(syncer.out)[0].incarnation == lives[0]
     syncer.wait(5.0)
     syncer.back("b")
-    assert said(syncer.out, words.Welcome)[0].incarnation == lives[1]
+    assert news_in(syncer.out)[0].incarnation == lives[1]
     syncer.lose("b")
     wait_beside(syncer, 121.0)
     assert list(syncer.core.state.roster.members) == ["a", "z"]
@@ -327,7 +346,7 @@ def test_silent_learner_is_away_until_its_next_message() -> None:
     syncer.join("a")
     syncer.wait(11.0)
     assert "away" in codes(syncer.out, fx.Note)
-    report(syncer, "a", 1, 10)
+    syncer.stepped("a", 1, 10)
     assert "back" in codes(syncer.out, fx.Note)
     assert syncer.core.status()["live"] == 1
 
@@ -349,17 +368,17 @@ def test_time_away_starts_again_after_each_reconnect() -> None:
 def test_evaluating_learner_is_reported_as_busy_once() -> None:
     syncer = begun()
     syncer.join("a")
-    report(syncer, "a", 1, 10)
+    syncer.stepped("a", 1, 10)
     assert "busy" in codes(syncer.beat("a", busy="evaluation"), fx.Note)
     assert codes(syncer.beat("a", busy="evaluation"), fx.Note) == []
     assert syncer.core.status()["busy"] == 1
-    assert "steps_again" in codes(report(syncer, "a", 2, 20), fx.Note)
+    assert "steps_again" in codes(syncer.stepped("a", 2, 20), fx.Note)
 
 
 def test_run_whose_learners_all_evaluate_is_not_stopped() -> None:
     syncer = begun()
     syncer.join("a")
-    report(syncer, "a", 1, 10)
+    syncer.stepped("a", 1, 10)
     syncer.beat("a", busy="evaluation")
     noted: list[str] = []
     for _ in range(40):
@@ -385,12 +404,12 @@ def test_trained_tokens_count_every_life_once() -> None:
     old = syncer.join("a", "p1")
     syncer.join("b")
     for tokens in (100, 300, 200, 300):
-        report(syncer, "a", tokens, tokens)
-    report(syncer, "b", 1, 50)
+        syncer.stepped("a", tokens, tokens)
+    syncer.stepped("b", 1, 50)
     syncer.join("a", "p2")
-    syncer(words.Report("a", old, 9, 9999, 1.0))
+    syncer.stepped("a", 9, 9999, incarnation=old)
     assert codes(syncer.out, fx.Refuse) == ["replaced"]
-    report(syncer, "a", 1, 25)
+    syncer.stepped("a", 1, 25)
     assert syncer.core.state.trained == 375
 
 
@@ -404,18 +423,17 @@ def test_merged_tokens_are_weighted_by_fragment_size() -> None:
 def test_run_ends_after_last_rounds_at_the_budget() -> None:
     syncer = HandSyncer("a", silence_s=100.0, run={"budget_tokens": 1000, "max_away_s": 120.0})
     syncer.round("a")
-    assert sends(syncer.out, words.Progress) == [(("a",), words.Progress(1, 400, 1000))]
+    assert [(news.merged, news.budget) for news in news_in(syncer.out)] == [(400, 1000)]
     syncer.round("a")
     syncer.report("a", 10)
-    assert not said(syncer.out, words.Finishing), "only what is merged counts"
+    assert syncer.core.state.phase == TRAINING, "only what is merged counts"
     syncer.arrive("a")
     syncer.merge()
-    assert sends(syncer.out, words.Finishing) == [(("a",), words.Finishing(1))]
-    assert len(said(syncer.out, words.Call)) == 1, "one more round"
+    assert phases_in(syncer.out) == {"a": FINISHING}
+    assert calls_in(syncer.out) == {0: {"a"}}, "one more round"
     syncer.wait(31.0)  # no cut arrives
-    assert said(syncer.out, words.Ended) == [
-        words.Ended(1, "the budget of 1,000 tokens was reached")
-    ]
+    last = news_in(syncer.out)[-1]
+    assert (last.phase, last.why) == (ENDED, "the budget of 1,000 tokens was reached")
     assert syncer.core.status()["phase"] == "ended"
     syncer.wait(1000.0)
     assert syncer.core.next_deadline_s() == NEVER
@@ -433,7 +451,7 @@ def test_ended_run_continues_with_a_larger_budget(from_snapshot: bool) -> None:
     syncer.crash(syncer.core.durable() if from_snapshot else None)
     assert syncer.core.state.phase == "training"
     syncer.join("b")
-    assert not said(syncer.out, words.Ended)
+    assert phases_in(syncer.out) == {"b": TRAINING}
     syncer.steps(4)
     syncer.arrive("b")
     syncer.merge()
@@ -466,7 +484,7 @@ def test_huge_token_count_in_a_report_does_not_end_the_run() -> None:
     syncer = HandSyncer("a", "guest", run={"budget_tokens": 100_000})
     syncer.round("a")
     syncer.round("a")
-    syncer(words.Report("guest", syncer.life["guest"], 5, 10**12, 1.0))
+    syncer.stepped("guest", 5, 10**12)
     assert syncer.core.state.phase == "training"
     assert syncer.core.state.trained < 100_000, "the claim isn't shown as trained either"
 
@@ -476,7 +494,7 @@ def test_cut_with_far_too_many_tokens_is_dropped_with_the_reason() -> None:
     syncer.round("a")
     syncer.steps(4)
     syncer.arrive("b", end_token=10**9)
-    (dropped,) = said(syncer.out, words.Dropped)
+    (dropped,) = news_in(syncer.out)[-1].fates
     assert dropped.code == "miscounted"
     assert "125,000,000 tokens per step, but 100 is typical" in dropped.sentence
     assert "not a running total" in dropped.sentence
@@ -504,7 +522,7 @@ def test_large_cut_is_accepted_after_a_long_outage_but_not_from_a_new_learner() 
     for name, num_steps in (("b", 5000), ("c", 2000)):
         syncer.report(name, num_steps)
         syncer.arrive(name)
-        codes_told = [each.code for each in said(syncer.out, words.Dropped)]
+        codes_told = [code for _, code in fates_in(syncer.out)]
         assert codes_told == ([] if name == "b" else ["miscounted"])
 
 
@@ -524,7 +542,7 @@ def test_others_are_merged_after_the_learner_that_miscounted_left() -> None:
     syncer.merge()
     syncer.steps(4)
     syncer.arrive("a")
-    assert [each.code for each in said(syncer.out, words.Dropped)] == ["miscounted"]
+    assert [code for _, code in fates_in(syncer.out)] == ["miscounted"]
     syncer.leave("b")
     syncer.close()
     assert [part.cut.id.learner for part in syncer.round("a").contributions] == ["a"]
@@ -533,15 +551,15 @@ def test_others_are_merged_after_the_learner_that_miscounted_left() -> None:
 # ---------------------------------------------------------------- after the end
 
 
-def test_learner_gets_the_last_versions_before_the_news_of_the_end() -> None:
+def test_learner_gets_the_last_versions_with_the_news_of_the_end() -> None:
     syncer = begun()
     syncer.join("a", "p1")
     syncer(ev.StopAsked("enough"))
     syncer.wait(31.0)
     syncer.lose("a")
-    for effects in (syncer(words.Hello("b", "p", LAYOUT)), syncer.back("a")):
-        told = [type(each.message) for each in of(effects, fx.Send)]
-        assert told == [words.Welcome, *[words.Published] * 4, words.Progress, words.Ended]
+    for effects in (syncer.hello("b", "p"), syncer.back("a")):
+        (news,) = news_in(effects)
+        assert (news.phase, len(news.fragments)) == (ENDED, 4)
 
 
 def test_stop_while_the_begin_is_being_written_is_not_forgotten() -> None:
@@ -559,33 +577,33 @@ def test_stop_before_version_0_ends_the_run_at_once() -> None:
     syncer = empty()
     syncer.join("a")
     syncer(ev.StopAsked("a person asked"))
-    assert said(syncer.out, words.Ended) == [words.Ended(1, "a person asked")]
+    assert [(news.phase, news.why) for news in news_in(syncer.out)] == [(ENDED, "a person asked")]
 
 
 def test_no_new_learner_joins_in_the_last_rounds() -> None:
     syncer = begun()
     syncer.join("a")
     syncer(ev.StopAsked("enough"))
-    syncer(words.Hello("b", "p", LAYOUT))
-    (rejected,) = said(syncer.out, words.Rejected)
-    assert (rejected.code, rejected.final) == ("finishing", False)
+    syncer.hello("b", "p")
+    (rejected,) = refusals_in(syncer.out)
+    assert (rejected.refused, rejected.final) == ("finishing", False)
     syncer.lose("a")
-    assert said(syncer.back("a"), words.Finishing)
+    assert phases_in(syncer.back("a")) == {"a": FINISHING}
 
 
 # ---------------------------------------------------------------- data
 
 
 def pieces(effects: list[fx.Effect]) -> list[tuple[int, int]]:
-    return [(each.first, each.stop) for each in said(effects, words.Granted)]
+    return [(lease.first, lease.stop) for lease in leases_in(effects)]
 
 
 def want(syncer: HandSyncer, name: str, ahead: int) -> list[tuple[int, int]]:
-    return pieces(syncer(words.WantData(name, syncer.life[name], ahead)))
+    return pieces(syncer.say(name, ahead=ahead))
 
 
 def at(syncer: HandSyncer, name: str, tokens: int, lease: int, position: str) -> None:
-    syncer(words.DataPosition(name, syncer.life[name], tokens, lease, position, False))
+    syncer.say(name, positions=(Position(lease, tokens, position, False),))
 
 
 def one_fragment(*names: str, K: int = 1, **run: Any) -> HandSyncer:
@@ -660,21 +678,21 @@ def test_data_of_a_learner_that_left_waits_for_its_last_merge(merged: bool) -> N
 
 def test_stream_is_granted_again_after_its_learner_is_gone() -> None:
     syncer = one_fragment("a", "b", dataset_items=0, lease_items=0, num_streams=1)
-    (granted,) = said(syncer(words.WantData("a", syncer.life["a"], 1)), words.Granted)
+    (granted,) = leases_in(syncer.say("a", ahead=1))
     assert (granted.stream, granted.position, granted.stop) == (0, "", 0)
-    assert codes(syncer(words.WantData("b", syncer.life["b"], 1)), fx.Refuse) == ["no_data"]
+    assert codes(syncer.say("b", ahead=1), fx.Refuse) == ["no_data"]
     syncer.steps(1)
     at(syncer, "a", 100, granted.lease, "offset 77")
     syncer.round("a", "b")
     syncer.join("a")
-    (granted,) = said(syncer(words.WantData("b", syncer.life["b"], 1)), words.Granted)
+    (granted,) = leases_in(syncer.say("b", ahead=1))
     assert granted.position == "offset 77"
 
 
 def test_run_without_shared_data_refuses_leases() -> None:
     syncer = begun()
     syncer.join("a")
-    syncer(words.WantData("a", syncer.life["a"], 1))
+    syncer.say("a", ahead=1)
     assert codes(syncer.out, fx.Refuse) == ["no_data"]
 
 
@@ -685,15 +703,16 @@ def test_session_continues_after_a_restart_without_a_snapshot() -> None:
     syncer = begun(**DATA)
     a, b = syncer.join("a", "p1"), syncer.join("b")
     want(syncer, "a", 1)
-    report(syncer, "b", 3, 300)
+    syncer.stepped("b", 3, 300)
     syncer.leave("b")
     syncer.crash()
     assert syncer.core.state.trained == 300, "the record of a life's end has its tokens"
     assert syncer.core.status()["away"] == 1
     syncer.back("a")
-    assert said(syncer.out, words.Welcome) == [words.Welcome(2, "a", a, True, "p1")]
+    assert lives_in(syncer.out) == {("a", "p1"): a}
+    assert news_in(syncer.out)[0].epoch == 2
     assert pieces(syncer.out) == [(0, 10)]
-    report(syncer, "a", 8, 800)
+    syncer.stepped("a", 8, 800)
     assert syncer.core.state.trained == 1100
     assert want(syncer, "a", 2) == [(10, 20)]
     assert syncer.join("c") > b
@@ -724,21 +743,21 @@ def test_learner_can_return_if_its_removal_was_not_written() -> None:
     syncer.log = log
     syncer.crash()
     syncer.back("a")
-    assert said(syncer.out, words.Welcome)[0].incarnation == a
+    assert news_in(syncer.out)[0].incarnation == a
 
 
 @pytest.mark.parametrize("durable", [True, False])
 def test_crash_while_a_learner_joins_gives_one_life(durable: bool) -> None:
     syncer = empty()
     syncer.hold_back = True
-    syncer(words.Hello("a", "p1", LAYOUT))
+    syncer.hello("a", "p1")
     kept = syncer.core.durable()
     if not durable:
         syncer.log.clear()
     syncer.hold_back = False
     syncer.crash(kept)
-    syncer(words.Hello("a", "p1", LAYOUT))
-    assert said(syncer.out, words.Welcome)[0].incarnation == 1
+    syncer.hello("a", "p1")
+    assert news_in(syncer.out)[0].incarnation == 1
     assert len(syncer.core.state.roster.members) == 1
 
 
@@ -774,13 +793,13 @@ def test_pending_record_in_a_snapshot_is_applied_before_later_ones() -> None:
     syncer = begun()
     syncer.join("a")
     syncer.hold_back = True
-    syncer(words.Hello("b", "p1", LAYOUT))
+    syncer.hello("b", "p1")
     kept = syncer.core.durable()
     (number,) = kept.pending
     syncer.log.clear()
     syncer.hold_back = False
     syncer(ev.Persisted(number))
-    syncer.life["b"] = said(syncer.out, words.Welcome)[0].incarnation
+    syncer.life["b"] = news_in(syncer.out)[0].incarnation
     syncer.leave("b")
     assert len(syncer.log) == 1
     syncer.crash(kept)
@@ -792,7 +811,7 @@ def test_replaced_processes_stay_replaced_after_a_restart() -> None:
     syncer.join("a", "p1")
     syncer.join("a", "p2")
     syncer.crash()
-    syncer(words.Hello("a", "p1", LAYOUT))
+    syncer.hello("a", "p1")
     assert codes(syncer.out, fx.Refuse) == ["replaced"]
 
 
@@ -802,7 +821,7 @@ def test_initialiser_is_chosen_again_after_a_restart() -> None:
     syncer.crash()
     assert syncer.core.state.initialiser_life == 0
     syncer.back("a")
-    assert sends(syncer.out, words.Initialise) == [(("a",), words.Initialise(2))]
+    assert initialisers_in(syncer.out) == ["a"]
 
 
 def test_unknown_kind_of_record_is_refused() -> None:
@@ -812,37 +831,40 @@ def test_unknown_kind_of_record_is_refused() -> None:
 
 # ---------------------------------------------------------------- invalid and random events
 
+STEP = {"step": 1, "tokens": 10, "pace_s": 1.0}
 GARBAGE = [
     ev.Disconnected("a", "another process", ""),
     ev.Persisted(12345),
     ev.InitialStored(-1, "x"),
     ev.InitialStored(4, "x"),
-    words.Hello("a", "p", "other"),
-    words.Report("a", 99, 1, 10, 1.0),
-    words.Report("nobody", 1, 1, 10, 1.0),
-    words.Report("a", 1, 1, -10, 1.0),
-    words.Report("a", 1, -1, 10, 1.0),
-    words.Report("a", 1, 1, 10, float("nan")),
-    words.Report("a", 1, 1, 10, float("inf")),
-    words.Beat("a", 99),
-    words.Beat("a", 1, float("nan")),
-    words.Beat("a", 1, -1.0),
-    words.Beat("a", 1, sent=(Cut(CutId("a", 1, 1), 4, 0, 0, 1, 1, 0, 1),)),
-    words.Beat("a", 1, sent=(Cut(CutId("b", 1, 1), 0, 0, 0, 1, 1, 0, 1),)),
-    words.Leave("a", 99, ""),
-    words.Leave("nobody", 1, ""),
-    words.WantData("a", 99, 2),
-    words.WantData("a", 1, -1),
-    words.DataPosition("a", 99, 10, 1, "1", False),
+    {"process": "p", "incarnation": 0, "layout": "other"},
+    STEP | {"incarnation": 99},
+    STEP | {"name": "nobody"},
+    STEP | {"tokens": -10},
+    STEP | {"step": -1},
+    STEP | {"pace_s": float("nan")},
+    STEP | {"pace_s": float("inf")},
+    {"incarnation": 99},
+    {"step_age_s": float("nan")},
+    {"step_age_s": -1.0},
+    {"sent": (Cut(CutId("a", 1, 1), 4, 0, 0, 1, 1, 0, 1),)},
+    {"sent": (Cut(CutId("b", 1, 1), 0, 0, 0, 1, 1, 0, 1),)},
+    {"incarnation": 99, "leaving": "left"},
+    {"name": "nobody", "leaving": "left"},
+    {"incarnation": 99, "ahead": 2},
+    {"ahead": -1},
+    {"incarnation": 99, "positions": (Position(1, 10, "1", False),)},
 ]
 
 
-@pytest.mark.parametrize("garbage", GARBAGE, ids=lambda each: type(each).__name__)
+@pytest.mark.parametrize("garbage", GARBAGE, ids=str)
 def test_garbage_changes_nothing(garbage: Any) -> None:
     syncer = begun(**DATA)
     syncer.join("a")
     want(syncer, "a", 1)
     before = syncer.core.snapshot()
+    if isinstance(garbage, dict):  # changes to a's next standing
+        garbage = syncer.standing(**({"name": "a"} | garbage))
     effects = syncer(garbage)
     assert syncer.core.snapshot() == before
     assert all(isinstance(effect, fx.Refuse | fx.Send) for effect in effects)
@@ -859,8 +881,7 @@ def test_wrong_position_is_refused_but_the_rest_of_the_message_counts(
     syncer.join("a")
     want(syncer, "a", 1)
     before = syncer.core.snapshot().leases
-    syncer.voices["a", syncer.process_of["a", 1]].say(words.Report("a", 1, 7, 700, 1.0))
-    syncer(words.DataPosition("a", 1, tokens, lease, position, False))
+    syncer.stepped("a", 7, 700, positions=(Position(lease, tokens, position, False),))
     assert codes(syncer.out, fx.Refuse) == ["malformed"]
     assert syncer.core.state.leases == before
     assert syncer.core.state.roster.members["a"].step == 7
@@ -967,9 +988,9 @@ def test_work_per_report_does_not_grow_with_the_number_of_learners() -> None:
     names = [f"learner-{number}" for number in range(200)]
     for name in names:
         syncer.join(name)
-        report(syncer, name, 1, 10)
+        syncer.stepped(name, 1, 10)
     entries = len(syncer.core.state.roster.heap)
     for step in range(2, 8):
         for name in names:
-            assert report(syncer, name, step, step * 10) == []
+            assert syncer.stepped(name, step, step * 10) == []
     assert len(syncer.core.state.roster.heap) == entries

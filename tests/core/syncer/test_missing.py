@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-import words
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from pair import LAYOUT, HandSyncer, codes, said
+from pair import HandSyncer, codes, refusals_in
 
 LEASE_S = 120.0
 
@@ -50,7 +49,7 @@ def test_learner_is_missing_if_it_fails_but_not_if_it_finishes() -> None:
     syncer.leave("b")
     assert missing(syncer) == []
     why = "the loop ended with OutOfMemoryError"
-    syncer(words.Leave("c", syncer.life["c"], why, is_done=False))
+    syncer.say("c", leaving=why, is_done=False)
     assert syncer.core.state.missing["c"].why == why
 
 
@@ -115,12 +114,11 @@ def test_returning_site_replaces_no_other() -> None:
 def test_second_learner_with_a_name_in_use_is_rejected() -> None:
     syncer = run_of("a")
     syncer.join("worker", "on left")
-    hello = words.Hello("worker", "on right", LAYOUT)
-    (first,) = said(syncer(hello), words.Rejected)
+    (first,) = refusals_in(syncer.hello("worker", "on right"))
     assert not first.final, "the learner with this name may be dead"
     wait_with(syncer, 3, "a", "worker")
-    (second,) = said(syncer(hello), words.Rejected)
-    assert second.final and "--name" in second.sentence
+    (second,) = refusals_in(syncer.hello("worker", "on right"))
+    assert second.final and "--name" in second.why
     assert syncer.core.state.roster.members["worker"].process == "on left"
 
 
@@ -133,16 +131,16 @@ def test_killed_learner_gets_its_name_back_at_once() -> None:
 
 def test_dead_process_loses_its_name_if_its_connection_looks_alive() -> None:
     syncer = run_of("a", "b")
-    hello = words.Hello("b", "the last one", LAYOUT)
-    assert said(syncer(hello), words.Rejected)
+    assert refusals_in(syncer.hello("b", "the last one"))
     wait_with(syncer, 8, "a")
-    assert said(syncer(hello), words.Welcome)
+    syncer.hello("b", "the last one")
+    assert not syncer.heard["b", "the last one"].refused
 
 
 def test_status_explains_how_to_continue_after_all_learners_left() -> None:
     syncer = run_of("a", "b")
     for name in ("a", "b"):
-        syncer(words.Leave(name, syncer.life[name], "its loop is over", is_done=True))
+        syncer.say(name, leaving="its loop is over", is_done=True)
     assert "restart the sites, or end the run" in syncer.core.status()["waiting"]
 
 
@@ -152,7 +150,7 @@ def test_run_is_deserted_once_all_sites_have_left_on_purpose(data: str, is_done:
     syncer = HandSyncer("a", "b", run={"data": data})
     syncer.leave("a")
     assert not syncer.core.state.is_deserted
-    syncer(words.Leave("b", syncer.life["b"], "its reason", is_done=is_done))
+    syncer.say("b", leaving="its reason", is_done=is_done)
     assert syncer.core.state.is_deserted == is_done
     syncer.crash()
     assert syncer.core.state.is_deserted == is_done

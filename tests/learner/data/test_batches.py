@@ -8,34 +8,27 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import atoll
-import words
 from atoll.core.learner.lease_reader import LeaseReader
-from atoll.core.settings import ProtocolSettings
+from atoll.core.messages import Granted
 from atoll.learner import DataError, Learner
 from atoll.learner.data import batches
 from atoll.learner.data.batches import Batches, DataGroup, Loop
 from atoll.learner.driver import Channel
-from atoll.learner.join import SiteOptions
 from atoll.learner.run_terms import DataTerms
-from atoll.tensors import Layout
-from atoll.tensors.describe import tensors_of
-from learner.scripted_syncer import ScriptedSyncer, greet
+from learner.data.lending import LIMIT_S, SETTINGS, Lender, join, tiny, wait
 from learner.test_end_to_end import World
 
-SETTINGS = ProtocolSettings(
-    M=1, P=2, H=4, tau=1, receipt="keep", beat_s=0.1, silence_s=1.0, retry_s=0.05
-)
-LIMIT_S = 20.0
+__all__ = ["join"]  # a fixture
 ITEMS = 60
 
 
@@ -58,84 +51,27 @@ class Noise(Numbers):
 
 
 @dataclass
-class LendingSyncer(ScriptedSyncer):
+class LendingSyncer(Lender):
     """Grants leases like a real syncer: up to `ahead` that haven't started."""
 
     data: dict[str, int] = field(default_factory=lambda: {"dataset_items": ITEMS})
     lease_items: int = 12
-    lends: bool = True
-    granted: dict[int, words.Granted] = field(default_factory=dict)
-    positions: list[words.DataPosition] = field(default_factory=list)
-    void: set[int] = field(default_factory=set)
 
     def settings(self) -> dict[str, Any]:
         return {**super().settings(), "data": self.data}
 
-    def answer(self, _: ScriptedSyncer, message: object) -> None:
-        greet(self, message)
-        if isinstance(message, words.DataPosition):
-            self.positions.append(message)
-        if isinstance(message, words.WantData) and self.lends:
-            begun = {each.lease for each in self.positions} | self.void
-            waiting = [lease for lease in self.granted.values() if lease.lease not in begun]
-            for lease in waiting:
-                self.say(lease)
-            for _ in range(message.ahead - len(waiting)):
-                self.say(self.next())
+    def num_to_grant(self, num_wanted: int, num_waiting: int) -> int:
+        return num_wanted - num_waiting
 
-    def next(self) -> words.Granted:
-        number = len(self.granted) + 1
+    def new_lease(self, number: int) -> Granted:
         turn, first = divmod((number - 1) * self.lease_items, ITEMS)
-        stop = first + self.lease_items
-        self.granted[number] = words.Granted(number, turn, first, stop, -1, str(first))
-        return self.granted[number]
-
-    @property
-    def told(self) -> list[tuple[int, str, bool]]:
-        """All positions in order, without repeats."""
-        found: list[tuple[int, str, bool]] = []
-        for each in list(self.positions):
-            entry = (each.lease, each.position, each.finished)
-            if entry not in found:
-                found.append(entry)
-        return found
-
-
-def tiny(seed: int = 0) -> nn.Module:
-    torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 4))
+        return Granted(number, turn, first, first + self.lease_items, -1, str(first))
 
 
 @pytest.fixture
 def syncer() -> Iterator[LendingSyncer]:
-    made = LendingSyncer(SETTINGS)
-    made.on_message = made.answer
-    model = tiny(1)
-    layout, tensors = Layout.from_module(model, SETTINGS.P), tensors_of(model)
-    made.begin_with(layout, tensors)
-    yield made
-    made.close()
-
-
-@pytest.fixture
-def join(syncer: LendingSyncer) -> Iterator[Callable[[], Learner]]:
-    made: list[Learner] = []
-
-    def joined() -> Learner:
-        options = SiteOptions(join_s=LIMIT_S)
-        made.append(atoll.join(tiny(), invite=syncer.invite, name="ann", options=options))
-        return made[-1]
-
-    yield joined
-    for learner in made:
-        learner.close(0.0)
-
-
-def wait(until: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + LIMIT_S
-    while not until():
-        assert time.monotonic() < deadline_s, "what was waited for never came"
-        time.sleep(0.005)
+    with closing(LendingSyncer(SETTINGS)) as made:
+        yield made
 
 
 def pull(learner: Learner, syncer: LendingSyncer, reader: Iterator[Any], num: int) -> list[int]:
@@ -336,7 +272,7 @@ def test_batches_end_with_the_run(syncer: LendingSyncer, join: Callable[[], Lear
         num_batches += 1
         learner.step(tokens=8)
         if num_batches == 5:
-            syncer.say(words.Ended(1, "the budget is reached"))
+            syncer.end()
         if num_batches >= 5:
             time.sleep(0.01)
     assert num_batches >= 5
@@ -346,18 +282,22 @@ def test_new_life_drops_its_old_leases(syncer: LendingSyncer, join: Callable[[],
     learner = join()
     reader = learner.batches(Numbers(), 4)
     pull(learner, syncer, reader, 1)
-    process = learner._processes.driver.options.process
     old = syncer.void = set(syncer.granted)
-    syncer.say(words.Welcome(1, "ann", 2, True, process))
+    syncer.say(incarnation=2)
     wait(lambda: learner.incarnation == 2)
     # What the first life said may still be on its way, and is told from this by its life.
+
+    def told() -> set[int]:
+        new = [standing for standing in syncer.heard[:] if standing.incarnation == 2]
+        return {at.lease for standing in new for at in standing.positions}
+
     deadline_s = time.monotonic() + LIMIT_S
-    while not (told := {each.lease for each in syncer.positions if each.incarnation == 2}):
+    while not told():
         assert time.monotonic() < deadline_s
         next(reader)
         learner.step(tokens=8)
         time.sleep(0.01)
-    assert not told & old
+    assert not told() & old
 
 
 # ---------------------------------------------------------------- what is refused
@@ -460,7 +400,7 @@ def test_remaining_learner_takes_over_the_leases_of_the_other(
 ) -> None:
     lent: list[tuple[int, int, int]] = []
 
-    def take(self: LeaseReader, granted: words.Granted) -> None:
+    def take(self: LeaseReader, granted: Granted) -> None:
         lent.append((self.incarnation, granted.turn, granted.stop))
         keep(self, granted)
 

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from atoll.learner import DataError, Learner
-from learner.data.test_streams import StreamingSyncer, join, syncer, wait
+from learner.data.lending import join, wait
+from learner.data.test_streams import StreamingSyncer, syncer
 
 __all__ = ["join", "syncer"]  # fixtures
 
@@ -63,9 +64,9 @@ def test_stream_continues_with_the_next_row_in_other_processes(
         rows, position = read(learner, how, num_rows)
         trained += rows
         end = (position, num_rows == ROWS)  # it may report the last position before the end
-        wait(lambda end=end: [(e.position, e.finished) for e in syncer.told[-1:]] == [end])  # type: ignore[misc]
+        wait(lambda end=end: [told[1:] for told in syncer.told[-1:]] == [end])  # type: ignore[misc]
         learner.close(0.0)
-        syncer.start, syncer.granted, syncer.told = position, {}, []
+        syncer.start, syncer.granted, syncer.positions = position, {}, []
     assert trained == expected
 
 

@@ -5,27 +5,18 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from contextlib import closing
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
-import torch
-from torch import nn
 
-import atoll
-import words
-from atoll.core.settings import ProtocolSettings
+from atoll.core.messages import Granted
 from atoll.learner import DataError, Learner
 from atoll.learner.data import streams as streams_module
-from atoll.learner.join import SiteOptions
-from atoll.tensors import Layout
-from atoll.tensors.describe import tensors_of
-from learner.scripted_syncer import ScriptedSyncer, greet
+from learner.data.lending import LIMIT_S, SETTINGS, Lender, join, wait
 
-SETTINGS = ProtocolSettings(
-    M=1, P=2, H=4, tau=1, receipt="keep", beat_s=0.1, silence_s=1.0, retry_s=0.05
-)
-LIMIT_S = 20.0
+__all__ = ["join"]  # a fixture
 
 
 class Lines:
@@ -49,73 +40,26 @@ class Lines:
 
 
 @dataclass
-class StreamingSyncer(ScriptedSyncer):
+class StreamingSyncer(Lender):
     """Grants each stream once, one after another."""
 
     streams: int = 2
     start: str = ""
-    lends: bool = True
-    granted: dict[int, words.Granted] = field(default_factory=dict)
-    told: list[words.DataPosition] = field(default_factory=list)
-    void: set[int] = field(default_factory=set)
 
     def settings(self) -> dict[str, Any]:
         return {**super().settings(), "data": {"num_streams": self.streams}}
 
-    def answer(self, _: ScriptedSyncer, message: object) -> None:
-        greet(self, message)
-        if isinstance(message, words.DataPosition) and message not in self.told:
-            self.told.append(message)
-        if isinstance(message, words.WantData) and self.lends:
-            begun = {each.lease for each in self.told} | self.void
-            if all(lease in begun for lease in self.granted) and len(self.granted) < self.streams:
-                number = len(self.granted) + 1
-                lease = words.Granted(number, 0, 0, 0, number - 1, self.start)
-                self.granted[number] = lease
-            for number, lease in self.granted.items():
-                if number not in begun:
-                    self.say(lease)
+    def num_to_grant(self, num_wanted: int, num_waiting: int) -> int:
+        return 0 if num_waiting or len(self.granted) == self.streams else 1
 
-    @property
-    def positions(self) -> list[tuple[int, str, bool]]:
-        return [(each.lease, each.position, each.finished) for each in self.told]
-
-
-def tiny() -> nn.Module:
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 4))
+    def new_lease(self, number: int) -> Granted:
+        return Granted(number, 0, 0, 0, stream=number - 1, position=self.start)
 
 
 @pytest.fixture
 def syncer() -> Iterator[StreamingSyncer]:
-    made = StreamingSyncer(SETTINGS)
-    made.on_message = made.answer
-    model = tiny()
-    layout, tensors = Layout.from_module(model, SETTINGS.P), tensors_of(model)
-    made.begin_with(layout, tensors)
-    yield made
-    made.close()
-
-
-@pytest.fixture
-def join(syncer: StreamingSyncer) -> Iterator[Callable[[], Learner]]:
-    made: list[Learner] = []
-
-    def joined() -> Learner:
-        options = SiteOptions(join_s=LIMIT_S)
-        made.append(atoll.join(tiny(), invite=syncer.invite, name="ann", options=options))
-        return made[-1]
-
-    yield joined
-    for learner in made:
-        learner.close(0.0)
-
-
-def wait(until: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + LIMIT_S
-    while not until():
-        assert time.monotonic() < deadline_s, "what was waited for never came"
-        time.sleep(0.005)
+    with closing(StreamingSyncer(SETTINGS)) as made:
+        yield made
 
 
 def at(place: int) -> str:
@@ -131,10 +75,10 @@ def test_positions_come_from_the_stream_and_follow_steps(
     reader = shard.read(Lines(9))
     assert [next(reader), next(reader)] == [0, 1]
     time.sleep(0.2)
-    assert syncer.positions == []
+    assert syncer.told == []
     learner.step(tokens=8)
-    wait(lambda: syncer.positions == [(1, at(2), False)])
-    assert syncer.told[0].tokens == 8
+    wait(lambda: syncer.told == [(1, at(2), False)])
+    assert syncer.positions[0].tokens == 8
 
 
 def test_reading_continues_at_the_position_of_the_lease(
@@ -161,8 +105,8 @@ def test_next_stream_is_only_leased_at_the_end_of_the_last(
         (s, i, False) for s in (0, 1) for i in range(4)
     ]
     assert {index for index, _, is_repeat in seen if is_repeat} <= {0}
-    wait(lambda: (1, at(4), True) in syncer.positions)
-    assert {each.lease for each in syncer.told} == {1, 2}, "repeats tell nothing"
+    wait(lambda: (1, at(4), True) in syncer.told)
+    assert {each.lease for each in syncer.positions} == {1, 2}, "repeats tell nothing"
 
 
 def test_last_stream_is_repeated_if_none_is_free(
@@ -200,7 +144,7 @@ def test_stream_that_ends_before_a_step_does_not_count_as_empty(
                 learner.step(tokens=8)
         if num_items >= 4:
             break
-    wait(lambda: (1, start, True) in syncer.positions)
+    wait(lambda: (1, start, True) in syncer.told)
 
 
 def test_unfinished_stream_comes_again(
@@ -225,7 +169,7 @@ def test_loop_can_acknowledge_its_own_positions(
     learner.step(tokens=8)
     shard.finish()
     learner.step(tokens=8)
-    wait(lambda: syncer.positions[-1:] == [(1, "file 3, line 7", True)])
+    wait(lambda: syncer.told[-1:] == [(1, "file 3, line 7", True)])
     with pytest.raises(DataError, match="too long"):
         shard.acknowledge("x" * 5000)
 
@@ -237,8 +181,7 @@ def test_new_life_gets_a_new_lease(syncer: StreamingSyncer, join: Callable[[], L
     reader = shard.read(Lines(1000))
     next(reader)
     syncer.void = {1}
-    process = learner._processes.driver.options.process
-    syncer.say(words.Welcome(1, "ann", 2, True, process))
+    syncer.say(incarnation=2)
     wait(lambda: learner.incarnation == 2)
     assert list(reader) == [], "what this life has no lease for is left"
     deadline_s = time.monotonic() + LIMIT_S

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-import words
 from atoll.observe.page import saved
 from atoll.runs.run_folder import free_port
 from observe.page.made_up import history_of
@@ -91,7 +90,7 @@ def test_page_follows_a_run_through_a_restart(tmp_path: Path, page: Any) -> None
         process.ready()
         until(lambda: "restarted" in text(page, "#events"), "the syncer's return")
         anna.greet()
-        anna.expect(words.Welcome)
+        anna.await_welcome()
         until(lambda: text(page, "#learners tr").count("away") == 0, "anna's return")
         anna.close()
     assert complaints(page) == []

@@ -1,0 +1,23 @@
+"""The next message of a scripted learner or syncer. Both messages hold a whole state."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from atoll.core.messages import News, Standing
+
+STANDING_ONCE = {"ahead": 0, "positions": (), "leaving": "", "is_done": True}
+NEWS_ONCE = {"fragments": (), "fates": (), "leases": (), "refused": "", "final": False}
+"""The fields that a scripted side doesn't repeat, with their values when it has nothing to say."""
+
+
+def next_standing(last: Standing, heard: News | None, **changes: Any) -> Standing:
+    """The standing after `last`, which acknowledges the news that were `heard` last."""
+    known = {"epoch": heard.epoch, "heard": heard.number} if heard else {"epoch": 0, "heard": 0}
+    return replace(last, **{**STANDING_ONCE, **known, "number": last.number + 1, **changes})
+
+
+def next_news(last: News, **changes: Any) -> News:
+    """The news after `last`."""
+    return replace(last, **{**NEWS_ONCE, "number": last.number + 1, **changes})
