@@ -115,7 +115,9 @@ def test_file_gets_the_time_left_at_the_start_and_at_each_tenth(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     display = RunDisplay()
-    for share, left_s in [(0.0, None), (0.01, 40.0), (0.05, 38.0), (0.24, 32.0), (0.25, 31.0)]:
+    # At first the run is still over, as under `atoll up --continue`.
+    shares = [(1.0, None), (0.0, None), (0.01, 40.0), (0.05, 38.0), (0.24, 32.0), (0.25, 31.0)]
+    for share, left_s in shares:
         health = {"state": "healthy", "why": "b is slow", "progress": share, "left_s": left_s}
         health |= {"tokens_per_s": 1.0, "participation": 1.0}
         display.show(Progress(status=STATUS | {"health": health}))

@@ -158,7 +158,10 @@ def test_files_of_the_user_survive_even_in_the_runs_folder() -> None:
     assert sorted(path.name for path in Path("runs/reef").iterdir()) == ["logs", "model"]
     assert [path.name for path in Path("runs/reef/logs").iterdir()] == ["board"]
     assert "here joined run" in Path("reef-output/here.log").read_text()
-    assert "reef" in Path("reef-output/page.html").read_text()
+    page = Path("reef-output/page.html").read_text()
+    outputs = json.loads(page.partition('id="outputs">')[2].partition("</script>")[0])
+    assert outputs["here"]["command"] == "python train.py"
+    assert "processes: 1" in outputs["here"]["last_lines"]
 
 
 def test_only_one_command_changes_a_run_at_a_time() -> None:

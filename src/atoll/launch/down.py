@@ -21,12 +21,14 @@ from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
 from atoll.launch.earlier_model import RECEIPT, leave_note
 from atoll.launch.engines.calls import EngineError
+from atoll.launch.experiment import saved_experiment
 from atoll.launch.found_run import FoundRun
 from atoll.launch.outputs import LOG_LINES, Node, OutputFolder, nodes_of, numbered, remove_part
 from atoll.launch.parts import about, at_once
+from atoll.launch.site_news import SEARCHED_LINES, own_last_lines
 from atoll.launch.up import ANSWER_S, POLL_S
 from atoll.links import LinkError
-from atoll.observe.page import saved
+from atoll.observe.page import SiteOutput, saved
 from atoll.protocol import AccessError
 from atoll.protocol.invite import Invite
 from atoll.protocol.passes import Role
@@ -107,6 +109,7 @@ class Teardown:
         self._stopped: set[tuple[str, str]] = set()
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """The folders of each part, by its name and place."""
+        self._printed: dict[str, SiteOutput] = {}
 
     def check_out(self, out: Path) -> None:
         """Raise SettingsError if the model couldn't be saved there."""
@@ -242,6 +245,7 @@ class Teardown:
         with self._noting_problems():
             self._save_passing_logs(output)
             self._save_run_file(output)
+            self._printed = self._site_outputs()
         self._stop_all()
         with self._noting_problems():
             self._fetch_model(output, wanted)
@@ -264,6 +268,18 @@ class Teardown:
         if folder.invite.exists() and folder.run_file.exists():
             output.save(folder.run_file.name, folder.run_file.read_text(encoding="utf-8"))
 
+    def _site_outputs(self) -> dict[str, SiteOutput]:
+        """For the run's page, which can do without a site that doesn't answer."""
+        experiment = saved_experiment(self.run.folder)
+        commands = experiment.commands if experiment else {}
+        outputs = {}
+        for name, (on, _) in self.run.parts().items():
+            if name != SYNCER:
+                with suppress(EngineError):
+                    log = self.run.places[on].logs(name, SEARCHED_LINES)
+                    outputs[name] = SiteOutput(commands.get(name, ""), own_last_lines(log))
+        return outputs
+
     def _fetch_model(self, output: OutputFolder, wanted: WantedExport) -> None:
         from atoll.launch.model_search import found_model  # deferred: torch takes seconds
         from atoll.runs.export import write_verified
@@ -284,7 +300,7 @@ class Teardown:
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             if found.past.status:
-                output.save("page.html", saved(found.past))
+                output.save("page.html", saved(found.past, self._printed))
         if run.folder.places.exists() and not self.problems:
             run.folder.was_fetched.touch()
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from atoll.observe.page import saved
+from atoll.observe.page import SiteOutput, saved
 from atoll.runs.run_folder import free_port
 from observe.page.made_up import history_of
 from syncer.client import Client, Merger, begun, settings_of, until
@@ -108,13 +108,22 @@ def test_page_without_its_password_says_how_to_open_it(tmp_path: Path, page: Any
 @pytest.mark.parametrize("num_islands", [3, 64])
 def test_a_saved_run_opens_without_a_syncer(tmp_path: Path, page: Any, num_islands: int) -> None:
     file = tmp_path / "run.html"
-    file.write_text(saved(history_of(tmp_path, num_islands, 400)), encoding="utf-8")
+    outputs = {"island-0": SiteOutput("python train.py", HOSTILE)}
+    file.write_text(saved(history_of(tmp_path, num_islands, 400), outputs), encoding="utf-8")
     page.get(file.as_uri())
     assert text(page, "#state").lower() == "healthy"
     point = "const m = document.getElementById('moment'); m.value = arguments[0];"
     page.execute_script(f"{point} m.dispatchEvent(new Event('input'))", "500")
-    until(lambda: "tokens, loss" in text(page, "#then"), "what was at that moment")
+    until(lambda: "inputs, loss" in text(page, "#then"), "what was at that moment")
     assert ("island-2" if num_islands == 3 else "median") in text(page, "#loss .u-legend")
     assert ("island-2" in text(page, "#heldOut .u-legend")) == (num_islands == 3)
     assert text(page, "#loss .u-legend").startswith("steps")
+    assert "python train.py" in text(page, "#printed") and HOSTILE in text(page, "#printed")
+    assert "grad_norm" in text(page, "#training")
+    smooth = "const s = document.getElementById('smoothing'); s.value = arguments[0];"
+    legends = set()
+    for value in ("0", "100"):
+        page.execute_script(f"{smooth} s.dispatchEvent(new Event('input'))", value)
+        legends.add(text(page, "#then") + text(page, "#loss .u-legend"))
+    assert len(legends) == 2
     assert complaints(page) == []

@@ -10,6 +10,7 @@ import base64
 import functools
 import hashlib
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib import resources
 
@@ -29,6 +30,14 @@ class Document:
     policy: str
 
 
+@dataclass(frozen=True, slots=True)
+class SiteOutput:
+    """What a site has run, and printed last. It may be private, so no syncer serves it."""
+
+    command: str
+    last_lines: str
+
+
 @functools.cache
 def document() -> Document:
     """The page as a syncer serves it."""
@@ -43,15 +52,19 @@ def document() -> Document:
     return Document(html, f"{policy}; frame-ancestors 'none'")
 
 
-def saved(past: Past) -> str:
+def saved(past: Past, outputs: Mapping[str, SiteOutput] | None = None) -> str:
     """The page with a run's data embedded, as a file that needs no syncer and no network."""
     page = document()
     policy = page.policy.partition("; frame-ancestors")[0]  # not allowed in <meta>
-    # A string in the data must not close the <script> element.
-    data = msgspec.json.encode(past).decode().replace("<", "\\u003c")
     head = f'<meta http-equiv="Content-Security-Policy" content="{policy}">'
-    inside = f'<script type="application/json" id="saved">{data}</script>'
+    inside = _embedded("saved", past) + _embedded("outputs", outputs or {})
     return page.html.replace("<head>", f"<head>{head}", 1).replace("<body>", f"<body>{inside}", 1)
+
+
+def _embedded(id: str, value: object) -> str:
+    # A string in the data must not close the <script> element.
+    data = msgspec.json.encode(value).decode().replace("<", "\\u003c")
+    return f'<script type="application/json" id="{id}">{data}</script>'
 
 
 def _text(name: str) -> str:

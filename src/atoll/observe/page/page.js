@@ -31,6 +31,7 @@ const [
 ] = Array(18).keys();
 
 const saved = $("saved") && JSON.parse($("saved").textContent);
+const outputs = saved ? JSON.parse($("outputs").textContent) : {};
 const token = location.hash.slice(1);
 let past = saved || NOTHING;
 let heard_ms = performance.now();
@@ -171,10 +172,10 @@ function drawHead() {
     return;
   }
   const { health } = status;
-  const islands = Object.values(status.learners || {});
-  const there = islands.filter((each) => each.state !== "away");
+  const sites = Object.values(status.learners || {});
+  const there = sites.filter((site) => site.state !== "away");
   const details = [];
-  if (!isOver && islands.length) {
+  if (!isOver && sites.length) {
     details.push(`${there.length} of ${status.expected} sites connected`);
     if (health.tokens_per_s) details.push(`${short(health.tokens_per_s)} ${inputs()}/s`);
     if (health.last_merge_s !== null) details.push(`last merge ${ago(health.last_merge_s)}`);
@@ -264,6 +265,17 @@ function drawTables() {
   if (status.tally) fill("totals", totals(status));
 }
 
+// Only a page that `atoll down` has saved has these: the syncer never sees what a site prints.
+function drawOutputs() {
+  for (const name of Object.keys(outputs).sort(byName)) {
+    const [figure, caption] = [html("figure", "", ""), html("figcaption", "", name)];
+    caption.append(html("code", "", outputs[name].command));
+    figure.append(caption, html("pre", "", outputs[name].last_lines));
+    $("sites").append(figure);
+    $("printed").hidden = false;
+  }
+}
+
 function totals({ tally, ...status }) {
   const last = past.figures.at(-1);
   const [unit, merged, budget] = status.budget_steps
@@ -302,14 +314,25 @@ function rowAt(at) {
   return past.figures[low - 1];
 }
 
+// Every sample repeats the last held-out loss. Keep it only where it was new, so that it is drawn as a point.
+function whereNew(values) {
+  let last = null;
+  return values.map((value) => {
+    if (value === null || value === last) return null;
+    last = value;
+    return value;
+  });
+}
+
 // Columns for the charts. Rates are averages over a window, which is longer if the charts show more time.
-// The loss is smoothed over a tenth of the window, because it jumps between steps. Missing samples
+// The loss and the user's own metrics are smoothed, because they jump between steps. Missing samples
 // leave a gap in the lines.
 function columns() {
   const from = past.at - (Number($("span").value) || Infinity);
   const rows = past.figures.filter((row) => row[AT] >= from);
   const shown_s = rows.length ? rows.at(-1)[AT] - rows[0][AT] : 0;
   const window_s = Math.min(60, Math.max(10, shown_s / 20));
+  const smooth_s = (($("smoothing").value / 100) ** 2 * shown_s) / 10;
   // With too many sites for a curve each, the syncer sends none.
   const names = Object.keys(rows.at(-1)?.[SITES] ?? {}).length
     ? Object.keys(Object.assign({}, ...rows.map((row) => row[SITES])))
@@ -334,10 +357,7 @@ function columns() {
     sent: [],
     // Other figures that the training loops report, by name.
     own: Object.fromEntries(
-      Object.keys(Object.assign({}, ...rows.map((row) => row[SHOWN]))).map((name) => [
-        name,
-        rows.map((row) => row[SHOWN][name] ?? null),
-      ]),
+      Object.keys(Object.assign({}, ...rows.map((row) => row[SHOWN]))).map((name) => [name, []]),
     ),
   };
   let first = 0;
@@ -355,7 +375,7 @@ function columns() {
       return value && Math.min(1, value);
     };
     table.at.push(row[AT]);
-    const weight = 1 - Math.exp((-10 * step_s) / window_s);
+    const weight = smooth_s ? 1 - Math.exp(-step_s / smooth_s) : 1;
     const smoothed = (curve, value) => {
       const before = isGap ? null : (curve.at(-1) ?? value);
       curve.push(before === null || value === null ? null : before + weight * (value - before));
@@ -364,6 +384,7 @@ function columns() {
     smoothed(table.lowest, row[LOWEST]);
     smoothed(table.highest, row[HIGHEST]);
     for (const { name, loss } of table.sites) smoothed(loss, row[SITES][name]?.[0] ?? null);
+    for (const [name, curve] of Object.entries(table.own)) smoothed(curve, row[SHOWN][name] ?? null);
     table.heldOut.push(isGap ? null : row[HELD_OUT]);
     table.goodput.push(share(MERGED_S, ASKED_S));
     table.participation.push(share(IN_ROUNDS, LIVE));
@@ -372,7 +393,7 @@ function columns() {
     table.sent.push(rate(SENT, AT));
   });
   table.evaluations = [...table.sites, { name: "atoll.follow", heldOut: table.heldOut }]
-    .map((each, number) => ({ ...each, number }))
+    .map(({ name, heldOut }, number) => ({ name, number, heldOut: whereNew(heldOut) }))
     .filter(({ heldOut }) => heldOut.some((value) => value !== null));
   return table;
 }
@@ -403,7 +424,22 @@ function makeCharts() {
     bands: [{ series: [3, 2], fill: `color-mix(in srgb, ${colour("joining")} 18%, transparent)` }],
   };
   const ofSite = (name, number, more) => line(name, "joining", digits, { stroke: colourOfSite(number), ...more });
+  const joinedPoints = {
+    spanGaps: true,
+    points: { show: true, size: 6 },
+    // Between two points, the legend shows the earlier one.
+    value: (chart, _, curve, index) =>
+      digits(chart.data[curve].findLast((value, at) => at <= index && value !== null)),
+  };
   $("evaluations").hidden = !shown.evaluations.length;
+  // The grid must have all its cells before the charts take their widths from them.
+  $("own").replaceChildren();
+  for (const name of Object.keys(shown.own)) {
+    const [figure, place] = [html("figure", "", ""), html("div", "", "")];
+    place.id = ownId(name);
+    figure.append(html("figcaption", "", name), place);
+    $("own").append(figure);
+  }
   const whole = { range: [0, 1] };
   const fromZero = { range: (_, __, top) => [0, (top || 1) * 1.08] };
   charts = {
@@ -422,7 +458,7 @@ function makeCharts() {
         ),
     heldOut: chart(
       "heldOut",
-      shown.evaluations.map(({ name, number }) => ofSite(name, number, { paths: uPlot.paths.stepped({ align: 1 }) })),
+      shown.evaluations.map(({ name, number }) => ofSite(name, number, joinedPoints)),
       {},
       String,
     ),
@@ -444,15 +480,9 @@ function makeCharts() {
       bytes,
     ),
   };
-  $("own").replaceChildren();
-  for (const name of Object.keys(shown.own)) {
-    const [figure, place] = [html("figure", "", ""), html("div", "", "")];
-    place.id = ownId(name);
-    figure.append(html("figcaption", "", name), place);
-    $("own").append(figure);
-    const exact = (value) => value?.toPrecision(3) ?? "–";
-    charts[place.id] = chart(place.id, [line("median", "joining", exact)], {}, String);
-  }
+  const exact = (value) => value?.toPrecision(3) ?? "–";
+  for (const id of Object.keys(shown.own).map(ownId))
+    charts[id] = chart(id, [line("median", "joining", exact)], {}, String);
 }
 
 function chart(id, series, y, value, more = {}, paint = () => {}) {
@@ -475,7 +505,7 @@ function chart(id, series, y, value, more = {}, paint = () => {}) {
   };
   const options = {
     width: $(id).clientWidth,
-    height: $("curves").contains($(id)) ? 280 : 210,
+    height: ["loss", "heldOut"].includes(id) ? 280 : 210,
     padding: [null, 26, null, null], // room for the last axis label
     cursor: { sync: { key: "run" }, drag: { x: false, y: false }, points: { size: 6 } },
     scales: { x: { time: !counted() }, y },
@@ -627,6 +657,7 @@ matchMedia("(prefers-color-scheme: dark)").addEventListener("change", redraw);
 document.addEventListener("visibilitychange", draw);
 $("over").addEventListener("change", draw);
 $("span").addEventListener("change", draw);
+$("smoothing").addEventListener("input", draw);
 $("figures").addEventListener("toggle", draw);
 $("moment").addEventListener("input", ({ target }) => {
   if (target.value === target.max)
@@ -638,6 +669,7 @@ new ResizeObserver(() => {
     each.setSize({ width: $(id).clientWidth, height: each.height });
 }).observe($("curves"));
 
+drawOutputs();
 draw();
 if (!saved) {
   setInterval(drawHead, 1000);
