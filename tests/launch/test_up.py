@@ -32,6 +32,7 @@ from engines.user import TRAIN
 from examples.test_examples import wait_until
 from launch.sites import Run, pid_of, run
 from leftovers import processes_of
+from syncer.client import serving, settings_of
 
 __all__ = ["run"]  # a fixture
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -121,6 +122,16 @@ def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
     assert "4 tensors in bad are damaged" in capsys.readouterr().err
     assert RUN.exists() and not processes_of(RUN.absolute())
     assert command("down", "reef") == 0
+
+
+def test_port_of_another_runs_syncer_is_named(
+    tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with serving(tmp_path_factory.mktemp("other"), settings_of(), new=True) as other:
+        port = other.address.port
+        Path("reef.toml").write_text(f"{FILE}[service]\nport = {port}\n{SITE.format('ann')}")
+        assert command("up", "reef.toml") == 2
+    assert f"another run's syncer answers at its port, {port}" in capsys.readouterr().err
 
 
 def test_script_that_fails_is_shown_and_leaves_nothing(capsys: pytest.CaptureFixture[str]) -> None:

@@ -45,5 +45,5 @@ def test_two_runs_in_a_place_need_different_names(tmp_path: Path) -> None:
 
 
 def test_begin_raises_the_error_of_the_command(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="learners"):
+    with pytest.raises(SettingsError, match="0 sites"):
         atoll.begin(tmp_path / "reef", learners=0)
