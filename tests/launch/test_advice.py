@@ -12,6 +12,7 @@ from atoll.integrations.auto.last_lines import CUT_OFF, NOT_MERGED
 from atoll.launch.advice import under_up
 from atoll.learner.run_terms import CHECK_SYNCER
 from atoll.node.site_job import OVER_ALREADY
+from atoll.syncer.revocations import ANOTHER
 
 
 @pytest.mark.parametrize(
@@ -23,6 +24,7 @@ from atoll.node.site_job import OVER_ALREADY
         OVER_ALREADY,
         CUT_OFF,
         NOT_MERGED,
+        ANOTHER,
     ],
 )
 def test_no_command_for_runs_by_hand_is_named(text: str) -> None:

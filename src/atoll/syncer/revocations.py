@@ -18,6 +18,8 @@ from atoll.store.log.writer import take_over
 from atoll.syncer import Refusal
 from atoll.syncer.standby import POLL_S, SILENCE_S, WAIT, OwnerWatch
 
+ANOTHER = "ask for a new one: `atoll invite RUN NAME` on the machine that created the run"
+
 
 class Revocations(dict[str, int]):
     """When each name's passes were revoked, in ms. Written by the control thread."""
@@ -35,16 +37,13 @@ class Revocations(dict[str, int]):
         """Raise Refusal if a pass is no longer valid, or isn't for `learner` (if given)."""
         if 0 < pass_.ends < time.time():
             ended = time.strftime("%d %b %Y %H:%M %Z", time.localtime(pass_.ends))
-            raise Refusal(403, "expired", f"this invite expired on {ended}; {_ANOTHER}")
+            raise Refusal(403, "expired", f"this invite expired on {ended}; {ANOTHER}")
         if learner and not pass_.admits(learner):
-            text = f"this invite is for {pass_.name}, not for {learner[:64]!r}; {_ANOTHER}"
+            text = f"this invite is for {pass_.name}, not for {learner[:64]!r}; {ANOTHER}"
             raise Refusal(403, "name", text)
         for name in {pass_.name, learner}:
             if pass_.issued_ms <= self.get(name, -1):
-                raise Refusal(403, "revoked", f"the invite for {name} was revoked; {_ANOTHER}")
-
-
-_ANOTHER = "ask for a new one: `atoll invite RUN NAME` on the machine that created the run"
+                raise Refusal(403, "revoked", f"the invite for {name} was revoked; {ANOTHER}")
 
 
 def revocations_in(recovered: Recovered | None) -> Revocations:
