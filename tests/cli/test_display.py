@@ -122,8 +122,8 @@ def test_file_gets_the_time_left_at_the_start_and_at_each_tenth(
         health |= {"tokens_per_s": 1.0, "participation": 1.0}
         display.show(Progress(status=STATUS | {"health": health}))
     assert capsys.readouterr().err.splitlines() == [
-        "0% of the run is done, 40 s left: b is slow",
-        "20% of the run is done, 32 s left: b is slow",
+        "1% of the run is done, 40 s left: b is slow",
+        "24% of the run is done, 32 s left: b is slow",
     ]
 
 

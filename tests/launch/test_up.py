@@ -114,6 +114,11 @@ def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
     logs = json.loads(capsys.readouterr().out)
     assert "cat joined run" in logs["text"] and {*logs["parts"]} == {"syncer", "ann", "cat"}
 
+    assert command("remove", "reef", "cat", "--revoke") == 0
+    wait_until(lambda: "cat" not in status()["learners"])
+    again = up("ann", "cat")
+    assert again["learners"]["cat"]["process"] != later["learners"]["cat"]["process"]
+
     save = export.save_file
     with monkeypatch.context() as bad_disk:
         wrong = lambda tensors, *rest: save({k: v + 1 for k, v in tensors.items()}, *rest)  # noqa: E731

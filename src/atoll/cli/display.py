@@ -69,7 +69,7 @@ class RunDisplay:
         if tenths == self._tenths or (tenths == 0 and left_s is None):
             return
         self._tenths = tenths
-        line = f"{tenths / 10:.0%} of the run is done"
+        line = f"{int(100 * progress.share)}% of the run is done"
         line = ", ".join([line, *_time_and_loss(progress)])
         why = progress.health.get("why")
         if why:

@@ -67,10 +67,10 @@ def invite(
     its role:
 
     `--role trusted` is for your own sites, and for partners with data of their own. Their work
-    counts in full, so they could also ruin the model. A run needs at least one trusted learner.
+    counts in full, so they could also ruin the model. A run needs at least one trusted site.
 
     `--role guest` is for somebody who lends compute and trains on the same data as you. A guest's
-    work is only merged as far as it agrees with that of the trusted learners, and all guests
+    work is only merged as far as it agrees with that of the trusted sites, and all guests
     together get at most a fifth of each merge (`guest_share` in the run file).
     """
     if name == ANYBODY and role is RoleName.GUEST:

@@ -22,8 +22,8 @@ def move(
 ) -> None:
     """Move a run into a bucket or a shared folder.
 
-    Learners then only need access to that location, not to the syncer. Moving stops the syncer:
-    restart it with its usual command, and copy the new invite to the learners. The old files
+    Sites then only need access to that location, not to the syncer. Moving stops the syncer:
+    restart it with its usual command, and copy the new invite to the sites. The old files
     aren't deleted, but the run can't continue from them.
     """
     folder = RunFolder(run)

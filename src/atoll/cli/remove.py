@@ -70,7 +70,8 @@ def _revoke(run: Path, names: list[str], as_json: bool) -> None:
     invite, folder = invite_at(run), RunFolder(run)
     is_own = folder.secret.exists()
     for name in names:
-        file = folder.invite_made_for(name)
+        is_site_of_up = folder.own_invite(name).exists()
+        file = folder.own_invite(name) if is_site_of_up else folder.invite_made_for(name)
         issued_ms = read_invite(file).pass_.issued_ms if is_own and file.exists() else 0
         try:
             ask_to_revoke(invite, name, issued_ms)
@@ -78,8 +79,9 @@ def _revoke(run: Path, names: list[str], as_json: bool) -> None:
             if not (is_own and revoke_in_log(folder.blobs(), name, issued_ms)):
                 raise
         note = ""
-        if folder.own_invite(name).exists():  # `atoll up` has given this site its own invite
-            note = ". Leave it out when you repeat `atoll up`, which then cleans up its machine"
+        if is_site_of_up:
+            file.unlink()  # so that `atoll up` can write a new one
+            note = ". If you repeat `atoll up` with this site, it is invited again"
         elif is_own and file != folder.invite and file.exists():
             file.unlink()  # so that `atoll invite` can write a new one
             note = f"; deleted {file}. Other invites aren't affected"

@@ -20,7 +20,7 @@ def rollback(
 ) -> None:
     """Return to an earlier snapshot of the model.
 
-    Use this if the model is damaged. The syncer and learners can keep running: they all continue
+    Use this if the model is damaged. The syncer and sites can keep running: they all continue
     from the snapshot. Work merged since then no longer counts towards the budget.
     """
     from atoll.store.log.rollback import roll_back  # deferred: importing torch takes seconds

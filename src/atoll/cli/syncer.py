@@ -46,7 +46,7 @@ def syncer(
 ) -> None:
     """Start a run's syncer.
 
-    First prepare the run with `atoll init`. Learners need `run.invite` from the run's folder. To
+    First prepare the run with `atoll init`. Sites need `run.invite` from the run's folder. To
     resume a run, start the syncer again with the same command.
 
     With --standby, this syncer waits until the active one stops or falls silent, and then takes

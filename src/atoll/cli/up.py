@@ -59,6 +59,7 @@ def up(
         int,
         typer.Option(
             min=0,
+            show_default=False,
             help="Optimizer steps of all sites together. Default: as in the trainer's config.",
         ),
     ] = 0,

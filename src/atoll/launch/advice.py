@@ -14,9 +14,7 @@ UNDER_UP = {
     r"start a new run with `atoll init FOLDER`": "start a new run with --new",
     r"--steps on the command line that creates it, or budget_steps in its run file": "add --steps",
     r"restart the (sites|syncer)": "{repeat}",
-    r"ask for a new one: `atoll invite RUN NAME`[^.]*": (
-        "{repeat} without that site. If you add it again afterwards, it gets a new invite"
-    ),
+    r"ask for a new one: `atoll invite RUN NAME`[^.]*": "if it should come back, {repeat}",
     r"`atoll export`( or `atoll down`)?": "`atoll down`",
     r"check that `atoll syncer` is running there \(.*?\), and that": "check that",
     r" \(is `atoll syncer` running\?\)": "",

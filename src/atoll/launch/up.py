@@ -316,7 +316,8 @@ class Launch:
         at_once(self._probe, sites)
         at_once(self._restart, sites)
         if not due:
-            self.say("run", "is already up, as the file describes it")
+            self._poll(1)  # a site may just have been removed
+            self.say("run", "is already up: nothing had to be started")
 
     def _send_earlier_model(self) -> Iterator[Progress]:
         """No site may start before this is done, or the run would begin with that site's model."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import random
+import time
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from itertools import count
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from atoll.observe.page.history import History, Past
 from atoll.store.folder import FolderBlobs
@@ -16,11 +18,18 @@ from atoll.store.folder import FolderBlobs
 STEP_TOKENS = 4096
 
 
+def ticking(step_s: int = 1) -> AbstractContextManager[Mock]:
+    """A clock for the history that advances whenever it is read. Other threads keep the real one."""
+    clock = Mock(wraps=time)
+    clock.monotonic.side_effect = count(0, step_s)
+    return patch("atoll.observe.page.history.time", clock)
+
+
 def history_of(directory: Path, num_islands: int, seconds: int) -> Past:
     """The history of such a run, as the page gets it."""
     history = History(FolderBlobs(directory))
     history.held_out = 3.4
-    with patch("atoll.observe.page.history.time.monotonic", side_effect=count()):
+    with ticking():
         for status in statuses(num_islands, seconds):
             history.add(status)
     return history.past

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from itertools import count, pairwise
+from itertools import pairwise
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
 from atoll.observe.page.history import MAX_FIGURES, RECENT_FIGURES, History, Sample, load_history
 from atoll.store.folder import FolderBlobs
 from atoll.store.log import documents
-from observe.page.made_up import STEP_TOKENS, history_of, statuses
+from observe.page.made_up import STEP_TOKENS, history_of, statuses, ticking
 
 
 def test_lost_learner_is_away_then_joins_then_is_merged_again(tmp_path: Path) -> None:
@@ -25,7 +24,7 @@ def test_lost_learner_is_away_then_joins_then_is_merged_again(tmp_path: Path) ->
     ]
     events = [each for each in past.events if each.learner == "island-1"]
     assert [each.kind for each in events] == ["joined", "lost", "healed"]
-    assert events[2].text == "merged again after 25 s (restarted; 23 s of training lost)"
+    assert events[2].text == "merged again after 25 s (restarted, which cost it 23 s)"
     assert [each.kind for each in past.events if each.learner == "island-2"] == ["joined"]
 
 
@@ -39,7 +38,7 @@ def test_cost_of_a_loss_is_the_time_without_steps(tmp_path: Path, steps: int, co
     busy, away = island | {"state": "busy"}, island | {"state": "away"}
     seconds = [island] * 5 + [busy] * 8 + [away] * 12 + [island | back]
     history = History(FolderBlobs(tmp_path))
-    with patch("atoll.observe.page.history.time.monotonic", side_effect=count()):
+    with ticking():
         for each in seconds:
             history.add(last | {"learners": {"island-0": each}})
     told = history.past.events[-1].text
@@ -50,7 +49,7 @@ def test_cost_of_a_loss_is_the_time_without_steps(tmp_path: Path, steps: int, co
 def test_goodput_weights_learners_by_time_not_speed(tmp_path: Path, merged: str) -> None:
     *_, last = statuses(2, 60)
     history, speeds = History(FolderBlobs(tmp_path)), {"island-0": 1000, "island-1": 10}
-    with patch("atoll.observe.page.history.time.monotonic", side_effect=count()):
+    with ticking():
         for second in range(101):
             learners = {
                 name: each
@@ -76,7 +75,7 @@ def test_best_loss_leaves_out_what_a_rollback_undid(tmp_path: Path) -> None:
 def test_old_figures_of_a_long_run_are_thinned_out(tmp_path: Path) -> None:
     history = History(FolderBlobs(tmp_path))
     (status,) = statuses(1, 1)
-    with patch("atoll.observe.page.history.time.monotonic", side_effect=count()):
+    with ticking():
         for _ in range(6000):
             history.add(status)
     times = [each.at for each in history.past.figures]
@@ -91,10 +90,8 @@ def test_jump_of_the_wall_clock_does_not_count_as_time(tmp_path: Path) -> None:
     history = History(FolderBlobs(tmp_path))
     jumps = [*range(20), *range(3620, 3640), *range(40, 60)]
     num_kept = 0
-    with (
-        patch("atoll.observe.page.history.time.time", side_effect=jumps),
-        patch("atoll.observe.page.history.time.monotonic", side_effect=count()),
-    ):
+    with ticking() as clock:
+        clock.time.side_effect = jumps
         for status in statuses(1, 60):
             history.add(status)
             if history.needs_saving:
@@ -132,13 +129,13 @@ def test_learner_lost_without_a_syncer_is_reported_when_it_is_back(tmp_path: Pat
         "island-1": learners["island-1"] | trained | {"incarnation": 3},
     }
     history = History(FolderBlobs(tmp_path))
-    with patch("atoll.observe.page.history.time.monotonic", side_effect=count(0, 60)):
+    with ticking(60):
         history.add(last)
         history.add(last | {"epoch": 2, "learners": away})
         history.add(last | {"epoch": 2, "learners": back})
     healed = [each for each in history.past.events if each.kind == "healed"]
     assert [each.learner for each in healed] == ["island-1"], "the other one was there all the time"
-    assert healed[0].text.startswith("merged again after 120 s (restarted; ")
+    assert healed[0].text.startswith("merged again after 120 s (restarted, ")
     doing = [each.doing for each in history.past.changes if each.learner == "island-0"]
     assert doing == ["training", "gone", "away", "training"], "nothing is known of the time between"
 

@@ -437,7 +437,7 @@ def _healed(lost: Lost, learner: LearnerStatus, now: float) -> str:
     if lost.tokens == 0:
         how = "it hadn't taken a step before"
     elif is_new_life:
-        how = f"restarted; {cost_s} s of training lost" if cost_s > 0 else "restarted"
+        how = f"restarted, which cost it {cost_s} s" if cost_s > 0 else "restarted"
     else:
         how = f"it took no steps for {cost_s} s" if cost_s > 0 else "it kept training"
     return f"merged again after {now - lost.at:.0f} s ({how})"
