@@ -19,7 +19,7 @@ STEP_TOKENS = 4096
 
 
 def ticking(step_s: int = 1) -> AbstractContextManager[Mock]:
-    """A clock for the history that advances whenever it is read. Other threads keep the real one."""
+    """Advance the history's clock whenever it is read. Other threads keep the real clock."""
     clock = Mock(wraps=time)
     clock.monotonic.side_effect = count(0, step_s)
     return patch("atoll.observe.page.history.time", clock)
