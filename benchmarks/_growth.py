@@ -25,6 +25,9 @@ from typing import Any
 
 from atoll.demo.chaos.campaign import Campaign
 from atoll.demo.chaos.orders import pid_of
+from atoll.store import StoreError
+from atoll.store.interface import Blobs
+from atoll.store.log.snapshots import SNAPSHOTS, Kept, read_snapshot, snapshot_name
 
 EVERY_S = 5.0
 SETTLED_S = 20.0
@@ -105,8 +108,10 @@ class Growth:
             if used and start is not None:
                 self.lives.setdefault((pid, start), Life(role, name)).looks.append((now_s, used))
         self.processes.append((now_s, float(len(children_of(os.getpid())))))
-        files = campaign.session.folder.state.rglob("*")
-        num_files = len([1 for path in files if path.is_file()])
+        folder = campaign.session.folder
+        num_files = len([1 for path in folder.state.rglob("*") if path.is_file()])
+        if num_files:  # at first there is no run yet
+            num_files -= len(files_for_rollbacks(folder.blobs()))
         self.state_files.append((now_s, float(num_files)))
 
     @property
@@ -260,6 +265,26 @@ def start_of(pid: int) -> int | None:
         return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     except OSError:
         return None
+
+
+def files_for_rollbacks(blobs: Blobs) -> set[str]:
+    """The model's files in the snapshots that stay for rollbacks. These are no leak: one is added
+    after each tenth of the run, however long that is.
+    """
+    kept: tuple[Kept, ...] = ()
+    for name in reversed(blobs.names(SNAPSHOTS)):
+        with suppress(StoreError):  # a fault may have damaged it
+            newest = read_snapshot(blobs, name)
+            if newest is not None:
+                kept = newest.kept
+                break
+    files: set[str] = set()
+    for permanent in (snapshot for snapshot in kept if snapshot.mark):
+        with suppress(StoreError):
+            snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
+            for chain in snapshot.chains.values() if snapshot else ():
+                files.update(file for stored in chain.needed for file in stored.files)
+    return files
 
 
 def open_files(home: Path) -> list[str]:
