@@ -432,14 +432,6 @@ function makeCharts() {
       digits(chart.data[curve].findLast((value, at) => at <= index && value !== null)),
   };
   $("evaluations").hidden = !shown.evaluations.length;
-  // The grid must have all its cells before the charts take their widths from them.
-  $("own").replaceChildren();
-  for (const name of Object.keys(shown.own)) {
-    const [figure, place] = [html("figure", "", ""), html("div", "", "")];
-    place.id = ownId(name);
-    figure.append(html("figcaption", "", name), place);
-    $("own").append(figure);
-  }
   const whole = { range: [0, 1] };
   const fromZero = { range: (_, __, top) => [0, (top || 1) * 1.08] };
   charts = {
@@ -480,9 +472,15 @@ function makeCharts() {
       bytes,
     ),
   };
-  const exact = (value) => value?.toPrecision(3) ?? "–";
-  for (const id of Object.keys(shown.own).map(ownId))
-    charts[id] = chart(id, [line("median", "joining", exact)], {}, String);
+  $("own").replaceChildren();
+  for (const name of Object.keys(shown.own)) {
+    const [figure, place] = [html("figure", "", ""), html("div", "", "")];
+    place.id = ownId(name);
+    figure.append(html("figcaption", "", name), place);
+    $("own").append(figure);
+    const exact = (value) => value?.toPrecision(3) ?? "–";
+    charts[place.id] = chart(place.id, [line("median", "joining", exact)], {}, String, { height: 130 });
+  }
 }
 
 function chart(id, series, y, value, more = {}, paint = () => {}) {
@@ -505,7 +503,7 @@ function chart(id, series, y, value, more = {}, paint = () => {}) {
   };
   const options = {
     width: $(id).clientWidth,
-    height: ["loss", "heldOut"].includes(id) ? 280 : 210,
+    height: $("curves").contains($(id)) ? 280 : 210,
     padding: [null, 26, null, null], // room for the last axis label
     cursor: { sync: { key: "run" }, drag: { x: false, y: false }, points: { size: 6 } },
     scales: { x: { time: !counted() }, y },
