@@ -26,7 +26,7 @@ def run_file_text(
     if tokens and steps:
         raise SettingsError("--tokens and --steps: use only one of them")
     if learners < 1:
-        raise SettingsError(f"a run can't have {learners} sites: it needs at least one")
+        raise SettingsError(f"a run can't have {learners} sites: it needs 1 or more")
     # Refuse a bad name or recipe before anything is written.
     parse({"recipe": recipe, "run": {"run": run}, "protocol": {"M": learners}})
     return TEXT.format(
