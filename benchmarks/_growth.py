@@ -27,7 +27,7 @@ from atoll.demo.chaos.campaign import Campaign
 from atoll.demo.chaos.orders import pid_of
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
-from atoll.store.log.snapshots import SNAPSHOTS, Kept, read_snapshot, snapshot_name
+from atoll.store.log.snapshots import SNAPSHOTS, Snapshot, read_snapshot
 
 EVERY_S = 5.0
 SETTLED_S = 20.0
@@ -271,20 +271,27 @@ def files_for_rollbacks(blobs: Blobs) -> set[str]:
     """The model's files in the snapshots that stay for rollbacks. These are no leak: one is added
     after each tenth of the run, however long that is.
     """
-    kept: tuple[Kept, ...] = ()
-    for name in reversed(blobs.names(SNAPSHOTS)):
-        with suppress(StoreError):  # a fault may have damaged it
-            newest = read_snapshot(blobs, name)
-            if newest is not None:
-                kept = newest.kept
-                break
+    snapshots = readable_snapshots(blobs)
+    if not snapshots:
+        return set()
+    permanent = {kept.entry for kept in snapshots[-1].kept if kept.mark}
     files: set[str] = set()
-    for permanent in (snapshot for snapshot in kept if snapshot.mark):
-        with suppress(StoreError):
-            snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
-            for chain in snapshot.chains.values() if snapshot else ():
+    for snapshot in snapshots:
+        if snapshot.entry in permanent:
+            for chain in snapshot.chains.values():
                 files.update(file for stored in chain.needed for file in stored.files)
     return files
+
+
+def readable_snapshots(blobs: Blobs) -> list[Snapshot]:
+    """The run's snapshots, oldest first, without those that a fault has damaged."""
+    snapshots = []
+    for name in blobs.names(SNAPSHOTS):
+        with suppress(StoreError):
+            snapshot = read_snapshot(blobs, name)
+            if snapshot is not None:  # it may have been deleted just now
+                snapshots.append(snapshot)
+    return snapshots
 
 
 def open_files(home: Path) -> list[str]:

@@ -12,6 +12,10 @@ from typing import Any
 
 import pytest
 
+from atoll.store.folder import FolderBlobs
+from atoll.store.log.chain import ALL, INCREMENT, Chain, Stored, version_name
+from atoll.store.log.snapshots import Kept, Snapshot, snapshot_name, write_snapshot
+
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 HOUR_S = 3600.0
 
@@ -100,6 +104,24 @@ def test_log_that_is_trimmed_after_each_snapshot_is_no_leak(growth: Any) -> None
     assert growth.is_kept(run.report())
     run.state_files = [(at_s, num + at_s // 5) for at_s, num in run.state_files]
     assert not growth.is_kept(run.report()), "a file is left behind every five seconds"
+
+
+def test_only_the_files_of_permanent_snapshots_are_left_out(growth: Any, tmp_path: Path) -> None:
+    def stored(version: int, kind: str) -> Stored:
+        return Stored(version_name(0, version, 1, version, kind), "", ("",), 0, 0, 0.0)
+
+    blobs = FolderBlobs(tmp_path)
+    assert growth.files_for_rollbacks(blobs) == set()
+    chains = {
+        10: Chain(stored(1, ALL), (stored(1, INCREMENT), stored(2, INCREMENT))),
+        20: Chain(stored(3, ALL), (stored(4, INCREMENT),)),
+    }
+    kept = (Kept(10, 0, 0, mark="10%"), Kept(20, 0, 0, mark=""))
+    for entry, chain in chains.items():
+        write_snapshot(blobs, Snapshot(entry, "", 1, (), {}, None, {}, {0: chain}, b"", kept))
+    blobs.create(snapshot_name(30), b"torn")
+    needed = {*stored(1, ALL).files, *stored(2, INCREMENT).files}
+    assert growth.files_for_rollbacks(blobs) == needed
 
 
 def test_short_run_is_not_judged(growth: Any) -> None:

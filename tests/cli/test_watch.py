@@ -81,7 +81,7 @@ def test_watch_shows_state_learners_and_traffic():
     text = shown(Poll(STATUS))
     for words in (
         f"run 'reef' stopped for 90 s, 24%, last merge 95 s ago\n{WAITING}",
-        "1 of 2 sites live, 12 merges (with 75% of live sites on average)",
+        "1 of 2 sites live, 12 merges (with 75% of live sites)",
         "250 k tokens, 96% merged, 1,234/s; 2.5 MB up, 1.0 MB down; 1,234 items repeated",
         "4 of 4",
     ):

@@ -118,6 +118,9 @@ def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
     wait_until(lambda: "cat" not in status()["learners"])
     again = up("ann", "cat")
     assert again["learners"]["cat"]["process"] != later["learners"]["cat"]["process"]
+    assert again["learners"]["ann"]["process"] == later["learners"]["ann"]["process"]
+    in_model = again["learners"]["cat"]["in_model"]
+    wait_until(lambda: status()["learners"]["cat"]["in_model"] > in_model)
 
     save = export.save_file
     with monkeypatch.context() as bad_disk:

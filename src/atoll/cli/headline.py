@@ -97,10 +97,10 @@ def figures(status: Status) -> list[str]:
             merged = f"{short_count(status['merged_steps'])} steps in {merges} merges"
         return [f"{merged}, {share_merged(status)} of those trained", *data_seen(status)]
     expected = max(status["registered"], status.get("expected", 0))
-    busy = f", {status['busy']} evaluating or saving" if status.get("busy") else ""
+    busy = f", {status['busy']} not training" if status.get("busy") else ""
     who = f"{status['live']} of {expected} sites live{busy}, {merges} merges"
     if merges:
-        who += f" (with {health['participation']:.0%} of live sites on average)"
+        who += f" (with {health['participation']:.0%} of live sites)"
     what = f"{_work(status)}; {mega(counts['bytes_in'])} up, {mega(counts['bytes_out'])} down"
     if status.get("cost"):
         what += f", cost {status['cost']:.2f}"

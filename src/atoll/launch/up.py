@@ -57,6 +57,7 @@ from atoll.runs.run_folder import (
 from atoll.runs.sites import HERE, SYNCER, SitesFile
 from atoll.runs.watcher import (
     RefusedHereError,
+    UnknownInviteError,
     UnreachableError,
     Watcher,
     ask_to_retire,
@@ -484,10 +485,12 @@ class Launch:
         while True:
             try:
                 poll = watcher.poll()
-            except RefusedHereError as error:  # our own syncer would accept the run's secret
+            except UnknownInviteError as error:  # our own syncer would accept the run's secret
+                # The invites contain the port, so only a new run can choose another.
+                other_fix = ", or set another port in [service]" if self._is_new else ""
                 raise EngineError(
                     f"syncer ({engine.on}): another run's syncer answers at its port, "
-                    f"{syncer.port}: end that run, or set another port in [service]"
+                    f"{syncer.port}: end that run{other_fix}"
                 ) from error
             if poll.answers:
                 break

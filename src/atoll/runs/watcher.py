@@ -62,6 +62,10 @@ class RefusedHereError(ValueError):
     retryable = False
 
 
+class UnknownInviteError(RefusedHereError):
+    """The syncer hasn't issued this invite. It may be the syncer of another run."""
+
+
 class UnreachableError(ValueError):
     """A command needs the syncer, but the syncer isn't responding."""
 
@@ -287,7 +291,7 @@ def _ask(invite: Invite, method: str, path: str, limit_s: float = STATUS_S) -> t
             return document, ""
         except RefusedError as error:
             if error.status == 401:
-                raise RefusedHereError(
+                raise UnknownInviteError(
                     f"the syncer at {endpoint} doesn't accept this invite to run "
                     f"{invite.run!r}: copy the invite again"
                 ) from error

@@ -51,7 +51,7 @@ class Noise(Numbers):
 
 
 @dataclass
-class LendingSyncer(Lender):
+class BatchLender(Lender):
     """Grants leases like a real syncer: up to `ahead` that haven't started."""
 
     data: dict[str, int] = field(default_factory=lambda: {"dataset_items": ITEMS})
@@ -69,12 +69,12 @@ class LendingSyncer(Lender):
 
 
 @pytest.fixture
-def syncer() -> Iterator[LendingSyncer]:
-    with closing(LendingSyncer(SETTINGS)) as made:
+def syncer() -> Iterator[BatchLender]:
+    with closing(BatchLender(SETTINGS)) as made:
         yield made
 
 
-def pull(learner: Learner, syncer: LendingSyncer, reader: Iterator[Any], num: int) -> list[int]:
+def pull(learner: Learner, syncer: BatchLender, reader: Iterator[Any], num: int) -> list[int]:
     """Train `num` batches, and wait for the syncer after each. Returns the items."""
     items: list[int] = []
     for _ in range(num):
@@ -93,7 +93,7 @@ def pull(learner: Learner, syncer: LendingSyncer, reader: Iterator[Any], num: in
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.filterwarnings("ignore:.*multi-threaded, use of fork:DeprecationWarning")
 def test_leases_cover_the_data_once_per_pass(
-    syncer: LendingSyncer, join: Callable[[], Learner], num_workers: int
+    syncer: BatchLender, join: Callable[[], Learner], num_workers: int
 ) -> None:
     learner = join()
     reader = learner.batches(Numbers(), 4, num_workers=num_workers)
@@ -106,7 +106,7 @@ def test_leases_cover_the_data_once_per_pass(
 
 
 def test_all_learners_use_the_same_order(
-    syncer: LendingSyncer, join: Callable[[], Learner]
+    syncer: BatchLender, join: Callable[[], Learner]
 ) -> None:
     first = pull(learner := join(), syncer, learner.batches(Numbers(), 4), 3)
     learner.close(0.0)
@@ -116,7 +116,7 @@ def test_all_learners_use_the_same_order(
     assert first == again
 
 
-def test_a_batch_may_span_leases(syncer: LendingSyncer, join: Callable[[], Learner]) -> None:
+def test_a_batch_may_span_leases(syncer: BatchLender, join: Callable[[], Learner]) -> None:
     learner = join()
     items = pull(learner, syncer, learner.batches(Numbers(), 10), 6)
     assert sorted(items) == list(range(ITEMS)) and learner.repeated_items == 0
@@ -124,7 +124,7 @@ def test_a_batch_may_span_leases(syncer: LendingSyncer, join: Callable[[], Learn
 
 
 def test_batch_larger_than_a_lease_is_filled_with_repeats(
-    syncer: LendingSyncer, join: Callable[[], Learner]
+    syncer: BatchLender, join: Callable[[], Learner]
 ) -> None:
     syncer.lease_items = 3
     learner = join()
@@ -141,7 +141,7 @@ def test_batch_larger_than_a_lease_is_filled_with_repeats(
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.filterwarnings("ignore:.*multi-threaded, use of fork:DeprecationWarning")
 def test_positions_follow_steps_not_prefetching(
-    syncer: LendingSyncer, join: Callable[[], Learner], num_workers: int
+    syncer: BatchLender, join: Callable[[], Learner], num_workers: int
 ) -> None:
     learner = join()
     reader = learner.batches(Numbers(), 2, num_workers=num_workers)
@@ -157,7 +157,7 @@ def test_positions_follow_steps_not_prefetching(
 
 
 def test_a_skipped_step_acknowledges_nothing(
-    syncer: LendingSyncer, join: Callable[[], Learner]
+    syncer: BatchLender, join: Callable[[], Learner]
 ) -> None:
     learner = join()
     reader = learner.batches(Numbers(), 2)
@@ -171,7 +171,7 @@ def test_a_skipped_step_acknowledges_nothing(
 
 
 def test_data_is_acknowledged_when_the_tokens_of_its_step_are_known(
-    syncer: LendingSyncer, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
+    syncer: BatchLender, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a token count is on its way from the GPU, a cut may not contain the step yet."""
     learner = join()
@@ -191,7 +191,7 @@ def test_data_is_acknowledged_when_the_tokens_of_its_step_are_known(
 
 
 def test_prefetched_but_unused_items_come_again(
-    syncer: LendingSyncer, join: Callable[[], Learner]
+    syncer: BatchLender, join: Callable[[], Learner]
 ) -> None:
     learner = join()
     first = pull(learner, syncer, learner.batches(Numbers(), 4), 2)
@@ -203,7 +203,7 @@ def test_prefetched_but_unused_items_come_again(
 
 
 def test_training_continues_without_new_leases(
-    syncer: LendingSyncer, join: Callable[[], Learner], caplog: pytest.LogCaptureFixture
+    syncer: BatchLender, join: Callable[[], Learner], caplog: pytest.LogCaptureFixture
 ) -> None:
     learner = join()
     reader = learner.batches(Numbers(), 4)
@@ -236,7 +236,7 @@ def test_training_continues_without_new_leases(
 
 
 def test_first_batch_waits_for_a_lease_up_to_a_limit(
-    syncer: LendingSyncer, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
+    syncer: BatchLender, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "FIRST_LEASE_S", 0.2)
     syncer.lends = False
@@ -248,7 +248,7 @@ def test_first_batch_waits_for_a_lease_up_to_a_limit(
 @pytest.mark.parametrize("dataset_items", [0, 61])
 def test_unleased_data_set_is_read_in_the_learners_own_order(
     dataset_items: int,
-    syncer: LendingSyncer,
+    syncer: BatchLender,
     join: Callable[[], Learner],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -265,7 +265,7 @@ def test_unleased_data_set_is_read_in_the_learners_own_order(
     assert f"shares {dataset_items} items, but this data set has 60" in caplog.text
 
 
-def test_batches_end_with_the_run(syncer: LendingSyncer, join: Callable[[], Learner]) -> None:
+def test_batches_end_with_the_run(syncer: BatchLender, join: Callable[[], Learner]) -> None:
     learner = join()
     num_batches = 0
     for _ in learner.batches(Numbers(), 4):
@@ -278,7 +278,7 @@ def test_batches_end_with_the_run(syncer: LendingSyncer, join: Callable[[], Lear
     assert num_batches >= 5
 
 
-def test_new_life_drops_its_old_leases(syncer: LendingSyncer, join: Callable[[], Learner]) -> None:
+def test_new_life_drops_its_old_leases(syncer: BatchLender, join: Callable[[], Learner]) -> None:
     learner = join()
     reader = learner.batches(Numbers(), 4)
     pull(learner, syncer, reader, 1)
@@ -304,7 +304,7 @@ def test_new_life_drops_its_old_leases(syncer: LendingSyncer, join: Callable[[],
 
 
 def test_unsuitable_data_or_options_are_refused(
-    syncer: LendingSyncer, join: Callable[[], Learner]
+    syncer: BatchLender, join: Callable[[], Learner]
 ) -> None:
     class Stream(IterableDataset[int]):
         def __iter__(self) -> Iterator[int]:
@@ -327,7 +327,7 @@ def test_unsuitable_data_or_options_are_refused(
         learner.batches(Numbers(), 4)
 
 
-def test_data_loader_keeps_its_options(syncer: LendingSyncer, join: Callable[[], Learner]) -> None:
+def test_data_loader_keeps_its_options(syncer: BatchLender, join: Callable[[], Learner]) -> None:
     def collate(items: list[int]) -> torch.Tensor:
         return torch.tensor(items) + 1000
 
@@ -338,7 +338,7 @@ def test_data_loader_keeps_its_options(syncer: LendingSyncer, join: Callable[[],
 
 
 def test_batches_do_not_change_the_global_random_state(
-    syncer: LendingSyncer, join: Callable[[], Learner]
+    syncer: BatchLender, join: Callable[[], Learner]
 ) -> None:
     learner = join()
     torch.manual_seed(5)
@@ -380,7 +380,7 @@ def connected_ports() -> list[int]:
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")
 @pytest.mark.filterwarnings("ignore:.*multi-threaded, use of fork:DeprecationWarning")
 def test_forked_workers_have_no_sockets_of_the_learner(
-    syncer: LendingSyncer, join: Callable[[], Learner]
+    syncer: BatchLender, join: Callable[[], Learner]
 ) -> None:
     learner = join()
     assert syncer.port in connected_ports(), "the learner itself is connected"

@@ -40,7 +40,7 @@ class Lines:
 
 
 @dataclass
-class StreamingSyncer(Lender):
+class StreamLender(Lender):
     """Grants each stream once, one after another."""
 
     streams: int = 2
@@ -57,8 +57,8 @@ class StreamingSyncer(Lender):
 
 
 @pytest.fixture
-def syncer() -> Iterator[StreamingSyncer]:
-    with closing(StreamingSyncer(SETTINGS)) as made:
+def syncer() -> Iterator[StreamLender]:
+    with closing(StreamLender(SETTINGS)) as made:
         yield made
 
 
@@ -67,7 +67,7 @@ def at(place: int) -> str:
 
 
 def test_positions_come_from_the_stream_and_follow_steps(
-    syncer: StreamingSyncer, join: Callable[[], Learner]
+    syncer: StreamLender, join: Callable[[], Learner]
 ) -> None:
     learner = join()
     shard = next(learner.streams(2))
@@ -82,14 +82,14 @@ def test_positions_come_from_the_stream_and_follow_steps(
 
 
 def test_reading_continues_at_the_position_of_the_lease(
-    syncer: StreamingSyncer, join: Callable[[], Learner]
+    syncer: StreamLender, join: Callable[[], Learner]
 ) -> None:
     syncer.start = at(5)
     assert next(next(join().streams(2)).read(Lines(9))) == 5
 
 
 def test_next_stream_is_only_leased_at_the_end_of_the_last(
-    syncer: StreamingSyncer, join: Callable[[], Learner]
+    syncer: StreamLender, join: Callable[[], Learner]
 ) -> None:
     learner, seen = join(), []
     for shard in learner.streams(2):
@@ -110,7 +110,7 @@ def test_next_stream_is_only_leased_at_the_end_of_the_last(
 
 
 def test_last_stream_is_repeated_if_none_is_free(
-    syncer: StreamingSyncer, join: Callable[[], Learner]
+    syncer: StreamLender, join: Callable[[], Learner]
 ) -> None:
     syncer.streams = 1
     learner, repeats = join(), 0
@@ -129,7 +129,7 @@ def test_last_stream_is_repeated_if_none_is_free(
     ids=["left at its last item", "shorter than a step"],
 )
 def test_stream_that_ends_before_a_step_does_not_count_as_empty(
-    syncer: StreamingSyncer,
+    syncer: StreamLender,
     join: Callable[[], Learner],
     start: str,
     length: int,
@@ -148,7 +148,7 @@ def test_stream_that_ends_before_a_step_does_not_count_as_empty(
 
 
 def test_unfinished_stream_comes_again(
-    syncer: StreamingSyncer, join: Callable[[], Learner]
+    syncer: StreamLender, join: Callable[[], Learner]
 ) -> None:
     learner = join()
     streams = learner.streams(2)
@@ -161,7 +161,7 @@ def test_unfinished_stream_comes_again(
 
 
 def test_loop_can_acknowledge_its_own_positions(
-    syncer: StreamingSyncer, join: Callable[[], Learner]
+    syncer: StreamLender, join: Callable[[], Learner]
 ) -> None:
     learner = join()
     shard = next(learner.streams(2))
@@ -174,7 +174,7 @@ def test_loop_can_acknowledge_its_own_positions(
         shard.acknowledge("x" * 5000)
 
 
-def test_new_life_gets_a_new_lease(syncer: StreamingSyncer, join: Callable[[], Learner]) -> None:
+def test_new_life_gets_a_new_lease(syncer: StreamLender, join: Callable[[], Learner]) -> None:
     learner = join()
     streams = learner.streams(2)
     shard = next(streams)
@@ -194,7 +194,7 @@ def test_new_life_gets_a_new_lease(syncer: StreamingSyncer, join: Callable[[], L
 
 
 def test_invalid_streams_are_refused(
-    syncer: StreamingSyncer, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
+    syncer: StreamLender, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams_module, "FIRST_LEASE_S", 0.2)
     learner = join()
@@ -208,7 +208,7 @@ def test_invalid_streams_are_refused(
 
 
 def test_more_learners_than_streams_cause_a_warning(
-    syncer: StreamingSyncer, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
+    syncer: StreamLender, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams_module, "FIRST_LEASE_S", 0.2)
     syncer.lends = False
@@ -217,7 +217,7 @@ def test_more_learners_than_streams_cause_a_warning(
 
 
 def test_empty_stream_causes_a_warning(
-    syncer: StreamingSyncer, join: Callable[[], Learner]
+    syncer: StreamLender, join: Callable[[], Learner]
 ) -> None:
     def read_empty(learner: Learner) -> None:
         for shard in learner.streams(2):

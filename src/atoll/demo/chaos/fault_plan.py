@@ -7,11 +7,11 @@
     [[fault]]                           a fault at a fixed time
     at_s = 20                           counted from the start of the plan, after a warm-up
     kind = "kill"
-    who = "site-1"                    omit it for kinds that hit the syncer
+    who = "site-1"                      omit it for kinds that hit the syncer
 
     [storm]                             random faults, with or without fixed ones
     faults_per_hour = 125
-    spares = ["site-0"]               never killed, but other faults may hit them
+    spares = ["site-0"]                 never killed, but other faults may hit them
     [storm.mix]                         how often each kind occurs. Omit it for the default mix
     kill = 3
     cut = 1

@@ -332,6 +332,7 @@ function columns() {
   const rows = past.figures.filter((row) => row[AT] >= from);
   const shown_s = rows.length ? rows.at(-1)[AT] - rows[0][AT] : 0;
   const window_s = Math.min(60, Math.max(10, shown_s / 20));
+  // The slider's end averages over a tenth of the chart. It is squared for finer steps at the low end.
   const smooth_s = (($("smoothing").value / 100) ** 2 * shown_s) / 10;
   // With too many sites for a curve each, the syncer sends none.
   const names = Object.keys(rows.at(-1)?.[SITES] ?? {}).length
