@@ -22,7 +22,7 @@ from _syncer import busy_cores_s
 
 from atoll.cli.up import show_run
 from atoll.demo.chaos.campaign import Campaign
-from atoll.demo.chaos.fault_plan import FaultPlan, StormSettings, faults_of, read_plan
+from atoll.demo.chaos.fault_file import FaultFile, StormSettings, faults_of, read_fault_file
 from atoll.demo.file import DemoFile, read_demo_file
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -78,17 +78,17 @@ class Storms:
         self.good: dict[str, bool] = {}
         self.growth: dict[str, dict[str, Any]] = {}
 
-    def run(self, name: str, plan: FaultPlan, run: DemoFile, without: float | None = None) -> Costs:
+    def run(self, name: str, file: FaultFile, run: DemoFile, without: float | None = None) -> Costs:
         """Run one campaign. The one with the name `WITHOUT` has no faults."""
-        return self._keep(name, campaign_of(self._folder_of(name), plan, run, without))
+        return self._keep(name, campaign_of(self._folder_of(name), file, run, without))
 
-    def run_at_once(self, storms: Mapping[str, FaultPlan], run: DemoFile) -> dict[str, Costs]:
+    def run_at_once(self, storms: Mapping[str, FaultFile], run: DemoFile) -> dict[str, Costs]:
         """Run several campaigns at the same time, each with its own log."""
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(len(storms), mp_context=context) as pool:
             futures = {
-                name: pool.submit(_logged_campaign, self._folder_of(name), plan, run)
-                for name, plan in storms.items()
+                name: pool.submit(_logged_campaign, self._folder_of(name), file, run)
+                for name, file in storms.items()
             }
             return {name: self._keep(name, each.result()) for name, each in futures.items()}
 
@@ -116,16 +116,16 @@ class Storms:
             shutil.rmtree(self.folder, ignore_errors=True)
 
 
-def campaign_of(folder: Path, plan: FaultPlan, run: DemoFile, without: float | None = None) -> Ran:
+def campaign_of(folder: Path, file: FaultFile, run: DemoFile, without: float | None = None) -> Ran:
     """Run a campaign, and measure it."""
-    faults = [] if folder.name == WITHOUT else faults_of(plan, run.names)
+    faults = [] if folder.name == WITHOUT else faults_of(file, run.names)
     busy, growth = Busy(), Growth()
 
     def look(campaign: Campaign) -> None:
         busy.look(campaign)
         growth.look(campaign)
 
-    campaign = Campaign(folder, run, faults, plan.minutes, look)
+    campaign = Campaign(folder, run, faults, file.minutes, look)
     show_run(campaign.run(), as_json=False)
     costs, found = costs_of(campaign, campaign.report())
     if importlib.util.find_spec("matplotlib") is not None:
@@ -133,26 +133,26 @@ def campaign_of(folder: Path, plan: FaultPlan, run: DemoFile, without: float | N
     return Ran(costs, busy.share(machine()["cores"]), growth.report())
 
 
-def _logged_campaign(folder: Path, plan: FaultPlan, run: DemoFile) -> Ran:
+def _logged_campaign(folder: Path, file: FaultFile, run: DemoFile) -> Ran:
     log = folder.with_suffix(".log")
     log.parent.mkdir(parents=True, exist_ok=True)
     print(f"{folder.name}: running, see {log}", flush=True)
-    with log.open("w") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    return campaign_of(folder, plan, run)
+    with log.open("w") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+    return campaign_of(folder, file, run)
 
 
-def plan_of(name: str, minutes: float) -> tuple[FaultPlan, DemoFile]:
-    """Read a plan from `configs/storms`, with its run file, and change its length."""
-    plan = replace(read_plan(STORMS / name), minutes=minutes)
-    return plan, read_demo_file(STORMS / plan.run)
+def read_storm(name: str, minutes: float) -> tuple[FaultFile, DemoFile]:
+    """Read a fault file from `configs/storms`, with its run file, and change its length."""
+    file = replace(read_fault_file(STORMS / name), minutes=minutes)
+    return file, read_demo_file(STORMS / file.run)
 
 
-def only(plan: FaultPlan, mix: dict[str, float]) -> FaultPlan:
+def only(file: FaultFile, mix: dict[str, float]) -> FaultFile:
     """The same storm with other kinds of faults."""
-    storm = plan.storm or StormSettings()
-    return replace(plan, storm=replace(storm, mix=mix))
+    storm = file.storm or StormSettings()
+    return replace(file, storm=replace(storm, mix=mix))
 
 
 def write(name: str, report: dict[str, Any]) -> None:

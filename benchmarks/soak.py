@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 
 from _growth import is_kept, show
-from _storm import Storms, options, plan_of, write
+from _storm import Storms, options, read_storm, write
 
 NAME = "soak"
 KILLS_SYNCER = ("kill_syncer", "torn_log", "torn_snapshot")
@@ -21,10 +21,10 @@ KILLS_SYNCER = ("kill_syncer", "torn_log", "torn_snapshot")
 
 def main() -> int:
     arguments = options(__doc__ or "", 60.0)
-    plan, run = plan_of("soak.toml", arguments.minutes)
+    file, run = read_storm("soak.toml", arguments.minutes)
     storms = Storms(arguments)
     try:
-        soak = storms.run(NAME, plan, run)
+        soak = storms.run(NAME, file, run)
         if not arguments.no_picture:
             storms.picture(NAME, "soak.png")
     finally:

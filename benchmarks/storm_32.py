@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import sys
 
-from _storm import WITHOUT, Storms, options, plan_of, write
+from _storm import WITHOUT, Storms, options, read_storm, write
 
 GOODPUT, PARTICIPATION = 0.98, 0.95
 
 
 def main() -> int:
     arguments = options(__doc__ or "", 30.0)
-    plan, run = plan_of("storm-32.toml", arguments.minutes)
+    file, run = read_storm("storm-32.toml", arguments.minutes)
     storms = Storms(arguments)
     try:
-        without = storms.run(WITHOUT, plan, run)
-        storm = storms.run("storm", plan, run, without.goodput)
+        without = storms.run(WITHOUT, file, run)
+        storm = storms.run("storm", file, run, without.goodput)
         if not arguments.no_picture:
             storms.picture("storm", "storm-32.png")
     finally:

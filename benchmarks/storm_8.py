@@ -21,7 +21,7 @@ import sys
 
 from _growth import is_kept
 from _growth import show as show_growth
-from _storm import WITHOUT, Storms, only, options, plan_of, write
+from _storm import WITHOUT, Storms, only, options, read_storm, write
 
 from atoll.demo.chaos.kinds import KINDS
 
@@ -30,15 +30,15 @@ WITHIN = 0.01
 
 def main() -> int:
     arguments = options(__doc__ or "", 60.0)
-    plan, run = plan_of("storm-8.toml", arguments.minutes)
+    file, run = read_storm("storm-8.toml", arguments.minutes)
     others = {name: kind.share for name, kind in KINDS.items() if name != "kill"}
     storms = Storms(arguments)
     try:
         reports = storms.run_at_once(
             {
-                WITHOUT: plan,
-                "kills": only(plan, {"kill": 1.0}),
-                "other_faults": only(plan, others),
+                WITHOUT: file,
+                "kills": only(file, {"kill": 1.0}),
+                "other_faults": only(file, others),
             },
             run,
         )

@@ -35,7 +35,7 @@ from typing import Any
 from atoll.core.effects import Merge
 from atoll.core.events import Boundary, Merged
 from atoll.demo.chaos.campaign import Campaign
-from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.faults import Struck
 from atoll.demo.file import read_demo_file
 from atoll.observe.tape.read import Tapes, read_tapes
@@ -184,7 +184,7 @@ def of_atoll(folder: Path, num_kills: int) -> list[Kill]:
     """Kill a learner of `atoll up` as often, at the same intervals."""
     run = read_demo_file(RUN_FILE)
     faults = [
-        PlannedFault(SETTLE_S + n * (SETTLE_S + BETWEEN_S), "kill", "site-1")
+        TimedFault(SETTLE_S + n * (SETTLE_S + BETWEEN_S), "kill", "site-1")
         for n in range(num_kills)
     ]
     minutes = (faults[-1].at_s + SETTLE_S + BETWEEN_S) / 60

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.faults import Struck, Targets
 from atoll.demo.chaos.injector import Injector
 from atoll.demo.chaos.network import Links
@@ -40,12 +40,12 @@ sys.stdin.read()
 
 
 @pytest.fixture
-def injector_of(tmp_path: Path) -> Iterator[Callable[[list[PlannedFault]], Injector]]:
+def injector_of(tmp_path: Path) -> Iterator[Callable[[list[TimedFault]], Injector]]:
     """An injector for faults on `SLEEPER`."""
     targets = Targets(Links(1, 0), {"site-0": 0}, tmp_path, tmp_path)
     made: list[Injector] = []
 
-    def make(faults: list[PlannedFault]) -> Injector:
+    def make(faults: list[TimedFault]) -> Injector:
         made.append(Injector(faults, targets, lambda *_: None, FastClock()))
         return made[-1]
 
@@ -62,9 +62,9 @@ def wait_until(is_so: Callable[[], bool]) -> None:
 
 
 def test_fault_waits_for_its_target_without_a_limit(
-    tmp_path: Path, injector_of: Callable[[list[PlannedFault]], Injector]
+    tmp_path: Path, injector_of: Callable[[list[TimedFault]], Injector]
 ) -> None:
-    injector = injector_of([PlannedFault(0.0, "kill", "site-0")])
+    injector = injector_of([TimedFault(0.0, "kill", "site-0")])
     injector.begin()
     assert isinstance(injector.clock, FastClock)
     clock = injector.clock
@@ -79,9 +79,9 @@ def test_fault_waits_for_its_target_without_a_limit(
 
 
 def test_fault_that_still_waits_at_the_end_is_skipped(
-    injector_of: Callable[[list[PlannedFault]], Injector],
+    injector_of: Callable[[list[TimedFault]], Injector],
 ) -> None:
-    kill = PlannedFault(0.0, "kill", "site-0")
+    kill = TimedFault(0.0, "kill", "site-0")
     injector = injector_of([kill])
     injector.begin()
     injector.stop()
@@ -97,11 +97,11 @@ def status(merges: int, incarnation: int, step: int, *merged: str) -> dict[str, 
 
 
 def test_killed_learner_is_back_when_its_new_work_is_merged(
-    injector_of: Callable[[list[PlannedFault]], Injector],
+    injector_of: Callable[[list[TimedFault]], Injector],
 ) -> None:
     injector = injector_of([])
-    kill = Struck(PlannedFault(0.0, "kill", "site-0"), 1.0, incarnation=3, lifted_s=1.0)
-    syncer = Struck(PlannedFault(0.0, "kill_syncer"), 1.0, lifted_s=1.0)
+    kill = Struck(TimedFault(0.0, "kill", "site-0"), 1.0, incarnation=3, lifted_s=1.0)
+    syncer = Struck(TimedFault(0.0, "kill_syncer"), 1.0, lifted_s=1.0)
     injector.struck += [kill, syncer]
     looks = [
         {},

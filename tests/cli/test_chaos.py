@@ -50,7 +50,7 @@ preset = "tiny"
 learners = 2
 min_step_s = 0.3
 """
-PLAN = """
+FAULTS = """
 run = "small.toml"
 minutes = 0.3
 
@@ -77,10 +77,10 @@ for_s = 2
 
 
 @pytest.fixture
-def plan(tmp_path: Path) -> Path:
+def file(tmp_path: Path) -> Path:
     (tmp_path / "small.toml").write_text(RUN)
-    path = tmp_path / "plan.toml"
-    path.write_text(PLAN)
+    path = tmp_path / "faults.toml"
+    path.write_text(FAULTS)
     return path
 
 
@@ -95,9 +95,9 @@ def chaos(*arguments: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.heavy
-def test_a_small_storm_heals_and_its_report_says_so(plan: Path, tmp_path: Path) -> None:
+def test_a_small_storm_heals_and_its_report_says_so(file: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    process = chaos(str(plan), "--dir", str(folder), "--json")
+    process = chaos(str(file), "--dir", str(folder), "--json")
     out, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode == 0, err
     report = json.loads(out.strip().splitlines()[-1])
@@ -113,10 +113,10 @@ def test_a_small_storm_heals_and_its_report_says_so(plan: Path, tmp_path: Path) 
 
 @pytest.mark.heavy
 @pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="needs /proc")
-def test_ctrl_c_in_a_storm_leaves_nothing_behind(plan: Path, tmp_path: Path) -> None:
-    plan.write_text(PLAN.replace('kind = "kill"\nwho', 'kind = "freeze"\nfor_s = 10\nwho'))
+def test_ctrl_c_in_a_storm_leaves_nothing_behind(file: Path, tmp_path: Path) -> None:
+    file.write_text(FAULTS.replace('kind = "kill"\nwho', 'kind = "freeze"\nfor_s = 10\nwho'))
     folder = tmp_path / "run"
-    process = chaos(str(plan), "--dir", str(folder))
+    process = chaos(str(file), "--dir", str(folder))
     assert process.stderr is not None
     assert any("fault: freeze" in line for line in process.stderr), "it ended before"
     process.send_signal(signal.SIGINT)
@@ -130,21 +130,21 @@ def error_of(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return capsys.readouterr().err
 
 
-def test_steps_without_a_pace_are_refused(plan: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (plan.parent / "small.toml").write_text(RUN.replace("min_step_s = 0.3", ""))
-    folder = str(plan.parent / "run")
-    assert "min_step_s is 0" in error_of(capsys, str(plan), "--dir", folder)
+def test_steps_without_a_pace_are_refused(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (file.parent / "small.toml").write_text(RUN.replace("min_step_s = 0.3", ""))
+    folder = str(file.parent / "run")
+    assert "min_step_s is 0" in error_of(capsys, str(file), "--dir", folder)
 
 
-def test_an_unknown_fault_names_the_nearest(plan: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    plan.write_text(PLAN.replace('"kill"', '"kil"'))
-    assert "did you mean 'kill'" in error_of(capsys, str(plan))
+def test_an_unknown_fault_names_the_nearest(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file.write_text(FAULTS.replace('"kill"', '"kil"'))
+    assert "did you mean 'kill'" in error_of(capsys, str(file))
 
 
-def test_nothing_is_overwritten(plan: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert "--dir" in error_of(capsys, str(plan), "--dir", str(plan.parent))
+def test_nothing_is_overwritten(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert "--dir" in error_of(capsys, str(file), "--dir", str(file.parent))
 
 
-def test_unknown_learner_is_named(plan: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    plan.write_text(PLAN.replace("site-1", "site-7"))
-    assert "site-7" in error_of(capsys, str(plan), "--dir", str(plan.parent / "run"))
+def test_unknown_learner_is_named(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file.write_text(FAULTS.replace("site-1", "site-7"))
+    assert "site-7" in error_of(capsys, str(file), "--dir", str(file.parent / "run"))

@@ -24,7 +24,7 @@ from torch import nn
 
 import atoll
 from atoll.cli import build_app
-from atoll.demo.chaos.fault_plan import parse_plan
+from atoll.demo.chaos.fault_file import parse_fault_file
 from atoll.demo.file import parse_demo
 from atoll.learner import Learner
 from atoll.runs.run_file import parse
@@ -153,7 +153,7 @@ def flaw_of_script(words: list[str]) -> str:
 def test_settings_in_the_docs_are_valid(block: Block) -> None:
     plain = tomllib.loads(block.text)
     if "storm" in plain:
-        parse_plan(plain)
+        parse_fault_file(plain)
     elif "train" in plain:
         parse_demo(plain)
     elif "site" in plain:

@@ -16,7 +16,7 @@ from atoll.launch.engines import label_of, share_gpus
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.work import pack_work
 from atoll.node.part import Part
-from atoll.runs.plan import predict
+from atoll.runs.prediction import predict
 from atoll.runs.sites import SiteTable, read_setup, sites_in
 from cli.served import command
 

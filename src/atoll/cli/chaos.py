@@ -11,24 +11,24 @@ import typer
 from atoll.cli.demo import finish
 from atoll.cli.output import JsonLines
 from atoll.cli.up import show_run
-from atoll.demo.chaos.fault_plan import StormSettings, faults_of, read_plan
+from atoll.demo.chaos.fault_file import StormSettings, faults_of, read_fault_file
 from atoll.demo.file import read_demo_file
 from atoll.runs.run_folder import RUNS
 
 
 def chaos(
-    plan: Annotated[Path, typer.Argument(help="A fault plan, or a demo file for random faults.")],
+    file: Annotated[Path, typer.Argument(help="A fault file, or a demo file for random faults.")],
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Run folder. Default: .atoll/runs/NAME-chaos.")
     ] = None,
     faults_per_hour: Annotated[
-        float | None, typer.Option(help="Random faults per hour. Default: as in the plan, or 125.")
+        float | None, typer.Option(help="Random faults per hour. Default: as in the file, or 125.")
     ] = None,
     minutes: Annotated[
-        float | None, typer.Option(help="Duration. Default: as in the plan, or 10.")
+        float | None, typer.Option(help="Duration. Default: as in the file, or 10.")
     ] = None,
     seed: Annotated[
-        int | None, typer.Option(help="Seed for random faults. Default: as in the plan, or 0.")
+        int | None, typer.Option(help="Seed for random faults. Default: as in the file, or 0.")
     ] = None,
     as_json: JsonLines = False,
 ) -> None:
@@ -40,8 +40,8 @@ def chaos(
     """
     from atoll.demo.chaos.campaign import Campaign  # deferred: importing torch takes seconds
 
-    chosen = read_plan(plan)
-    run = read_demo_file(plan.parent / chosen.run)
+    chosen = read_fault_file(file)
+    run = read_demo_file(file.parent / chosen.run)
     if faults_per_hour is not None:
         storm = replace(chosen.storm or StormSettings(), faults_per_hour=faults_per_hour)
         chosen = replace(chosen, storm=storm)

@@ -14,7 +14,7 @@ from atoll.core.ids import USUAL
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.causes import shown_links, too_few_rounds
 from atoll.core.syncer.pacing import WITH_BITS, reason
-from atoll.runs.plan import HOUR_S, MEGABIT_BYTES, Plan, predict, setup_from
+from atoll.runs.prediction import HOUR_S, MEGABIT_BYTES, Prediction, predict, setup_from
 from atoll.runs.run_folder import file_of_run
 from atoll.runs.sites import read_setup
 from atoll.tensors.sizes import DISK_SHARE
@@ -56,7 +56,9 @@ def plan(
     tokens: Annotated[
         str, typer.Option(help="Tokens to train on, such as 1T. Default: 20 per parameter.")
     ] = "",
-    budget: Annotated[float, typer.Option(help="Money to spend, instead of --tokens.")] = 0.0,
+    max_cost: Annotated[
+        float, typer.Option("--max-cost", "--budget", help="Money to spend, instead of --tokens.")
+    ] = 0.0,
     as_json: AsJson = False,
 ) -> None:
     """Predict what a run will do on your links, and what it will cost."""
@@ -90,7 +92,7 @@ def plan(
             "syncer": {"egress_per_gb": egress},
             "bucket": None if bucket is None else {"egress_per_gb": bucket},
             "tokens": count_of(tokens, "--tokens") if tokens else 0,
-            "budget_money": budget,
+            "max_cost": max_cost,
         }
         found = predict(setup_from(request))
     if as_json:
@@ -133,85 +135,85 @@ FIGURES = (
     "restart_s",
     "times_data_parallel",
 )
-"""The fields of `Plan` that `--json` prints."""
+"""The fields of `Prediction` that `--json` prints."""
 
 
-def document(plan: Plan) -> dict[str, Any]:
+def document(predicted: Prediction) -> dict[str, Any]:
     """What `--json` prints."""
     return {
         "command": "plan",
-        "period": plan.H,
-        "first_period": plan.first_H,
-        "fragments": plan.P,
-        "uplinks": {site.name: plan.uplink_of(site) for site in plan.setup.sites},
-        "downlink": plan.downlink,
-        "too_slow": {name: needs for name, (_, needs) in plan.pace.too_slow.items()},
-        "few_rounds": {name: needs for name, (_, needs) in plan.pace.few_rounds.items()},
-        **{name: getattr(plan, name) for name in FIGURES},
+        "period": predicted.H,
+        "first_period": predicted.first_H,
+        "fragments": predicted.P,
+        "uplinks": {site.name: predicted.uplink_of(site) for site in predicted.setup.sites},
+        "downlink": predicted.downlink,
+        "too_slow": {name: needs for name, (_, needs) in predicted.pace.too_slow.items()},
+        "few_rounds": {name: needs for name, (_, needs) in predicted.pace.few_rounds.items()},
+        **{name: getattr(predicted, name) for name in FIGURES},
     }
 
 
-def _show(plan: Plan) -> None:
+def _show(predicted: Prediction) -> None:
     """Print what to expect."""
-    setup = plan.setup
-    if plan.trouble:
-        print(f"This run won't work: {plan.trouble}.\n")
-    if plan.pace.too_slow:
-        sites = ", ".join(shown_links(plan.pace.too_slow).values())
+    setup = predicted.setup
+    if predicted.trouble:
+        print(f"This run won't work: {predicted.trouble}.\n")
+    if predicted.pace.too_slow:
+        sites = ", ".join(shown_links(predicted.pace.too_slow).values())
         print(f"Too slow to wait for, so left out below: {sites}.\n")
-    if plan.pace.few_rounds:
-        print(f"Warning: {too_few_rounds(plan.pace)}.\n")
-    fullest = max(setup.sites, key=plan.fullness)
-    usual, at_first = plan.fullness(fullest), plan.at_first.fullness(fullest)
-    worst = min(setup.sites, key=plan.goodput_of)
-    slowest = max(setup.sites, key=plan.join_s)
-    memory, num_gpus = plan.learner_bytes, plan.smallest_site.num_processes
-    on_disk = plan.state_on_disk_bytes
-    tokens = HOUR_S * plan.hours * plan.tokens_s
-    is_assumed = not (setup.tokens or setup.steps or setup.budget_money)
+    if predicted.pace.few_rounds:
+        print(f"Warning: {too_few_rounds(predicted.pace)}.\n")
+    fullest = max(setup.sites, key=predicted.fullness)
+    usual, at_first = predicted.fullness(fullest), predicted.at_first.fullness(fullest)
+    worst = min(setup.sites, key=predicted.goodput_of)
+    slowest = max(setup.sites, key=predicted.join_s)
+    memory, num_gpus = predicted.learner_bytes, predicted.smallest_site.num_processes
+    on_disk = predicted.state_on_disk_bytes
+    tokens = HOUR_S * predicted.hours * predicted.tokens_s
+    is_assumed = not (setup.tokens or setup.steps or setup.max_cost)
     assumed = " (assumed: set `tokens` or `steps`)" if is_assumed else ""
-    length = f"{tokens:.3g} tokens{assumed} at {plan.tokens_s:,.0f} per second"
-    uploads = f"{_size(plan.waiting_bytes)} of it for uploads"
+    length = f"{tokens:.3g} tokens{assumed} at {predicted.tokens_s:,.0f} per second"
+    uploads = f"{_size(predicted.waiting_bytes)} of it for uploads"
     if on_disk:
         uploads += f"; {_size(on_disk)} of state go to its disk"
-    merging = f"a merge takes {plan.merge_s:.2g} s on its {setup.syncer.cores} cores"
-    if plan.num_mergers > 1:
-        merging += f", in {plan.num_mergers} processes"
-    rollbacks = f"and {_size(plan.rollback_bytes)} for rollbacks"
+    merging = f"a merge takes {predicted.merge_s:.2g} s on its {setup.syncer.cores} cores"
+    if predicted.num_mergers > 1:
+        merging += f", in {predicted.num_mergers} processes"
+    rollbacks = f"and {_size(predicted.rollback_bytes)} for rollbacks"
     if setup.bucket is None:
-        rollbacks += f" if there is room; {plan.disk_bytes_s / 1e6:,.1f} MB/s"
+        rollbacks += f" if there is room; {predicted.disk_bytes_s / 1e6:,.1f} MB/s"
     processes = f"over its {num_gpus} processes, " if num_gpus > 1 else ""
     rows = {
-        "a round": (f"{plan.H:,} steps", _why_that_long(plan)),
+        "a round": (f"{predicted.H:,} steps", _why_that_long(predicted)),
         "time": (
-            short_duration(HOUR_S * plan.hours),
+            short_duration(HOUR_S * predicted.hours),
             f"{setup.steps:,} steps in all" if setup.steps else length,
         ),
         "cost": (
-            f"{sum(plan.cost.values()):,.0f}",
-            ", ".join(f"{name} {price:,.0f}" for name, price in plan.cost.items() if price),
+            f"{sum(predicted.cost.values()):,.0f}",
+            ", ".join(f"{name} {price:,.0f}" for name, price in predicted.cost.items() if price),
         ),
         "goodput": (
-            f"{plan.goodput:.1%}",
-            f"of the sites' time; lowest at {worst.name}: {plan.goodput_of(worst):.1%}",
+            f"{predicted.goodput:.1%}",
+            f"of the sites' time; lowest at {worst.name}: {predicted.goodput_of(worst):.1%}",
         ),
         "traffic per site": (
-            _rates(plan.up_bytes_s, plan.down_bytes_s),
+            _rates(predicted.up_bytes_s, predicted.down_bytes_s),
             f"up / down; uses {usual:.0%} of {fullest.name}'s link, and {at_first:.0%} at first",
         ),
         "syncer traffic": (
-            _rates(*plan.syncer_bytes_s),
+            _rates(*predicted.syncer_bytes_s),
             "up / down, for all sites",
         ),
         "merge rule": (
-            plan.rule,
+            predicted.rule,
             "for a pretrained model"
             if setup.pretrained
             else "for a new model of this size; for fine-tuning, set `pretrained`",
         ),
-        "syncer's memory": (_size(plan.memory_bytes), uploads),
-        "syncer's cores": (str(plan.cores), merging),
-        "bucket" if setup.bucket else "syncer's disk": (_size(plan.disk_bytes), rollbacks),
+        "syncer's memory": (_size(predicted.memory_bytes), uploads),
+        "syncer's cores": (str(predicted.cores), merging),
+        "bucket" if setup.bucket else "syncer's disk": (_size(predicted.disk_bytes), rollbacks),
         "site's host memory": (
             _size(memory["host"]),
             f"{processes}on top of training; {_size(memory['pinned'])} pinned",
@@ -222,23 +224,26 @@ def _show(plan: Plan) -> None:
         ),
         "site's GPU memory": (_size(memory["device"]), "on each GPU, for sharded fp32 weights"),
         "site's cores": (
-            f"{plan.learner_cores:.1f}",
-            f"at first; each process codes for {plan.learner_s:.1f} s per round",
+            f"{predicted.learner_cores:.1f}",
+            f"at first; each process codes for {predicted.learner_s:.1f} s per round",
         ),
         "start": (
-            short_duration(plan.start_s),
+            short_duration(predicted.start_s),
             "until merging begins; the sites train meanwhile"
             if setup.pretrained
             else "until every site has the initial weights",
         ),
         "joining later": (
-            short_duration(plan.join_s(slowest)),
+            short_duration(predicted.join_s(slowest)),
             f"at {slowest.name}, for the whole model in fp32; less after a quick restart",
         ),
-        "restart of the syncer": (short_duration(plan.restart_s), "delay for merges; sites go on"),
+        "restart of the syncer": (
+            short_duration(predicted.restart_s),
+            "delay for merges; sites go on",
+        ),
         "data-parallel": (
-            f"{plan.times_data_parallel:.1f} times slower",
-            f"with the same links a step would take {short_duration(plan.data_parallel_step_s)}",
+            f"{predicted.times_data_parallel:.1f} times slower",
+            f"with the same links a step would take {short_duration(predicted.data_parallel_step_s)}",
         ),
     }
     table = Table(title="What to expect", title_justify="left", show_header=False, box=None)
@@ -247,11 +252,11 @@ def _show(plan: Plan) -> None:
     page().print(table)
 
 
-def _why_that_long(plan: Plan) -> str:
-    took = short_duration(plan.round_s)
-    if plan.pace.steps < plan.H and plan.pace.coding == USUAL:
-        return f"{took}, which is the usual; {plan.first_H} steps at first"
-    return f"{took}{WITH_BITS[plan.pace.coding]}, because {reason(plan.pace)}"
+def _why_that_long(predicted: Prediction) -> str:
+    took = short_duration(predicted.round_s)
+    if predicted.pace.steps < predicted.H and predicted.pace.coding == USUAL:
+        return f"{took}, which is the usual; {predicted.first_H} steps at first"
+    return f"{took}{WITH_BITS[predicted.pace.coding]}, because {reason(predicted.pace)}"
 
 
 def _rates(up_bytes_s: float, down_bytes_s: float) -> str:

@@ -163,7 +163,7 @@ class Launch:
 
     def render(self) -> str:
         """What would be started. This contacts nothing."""
-        _, parts = self._plan()
+        _, parts = self._settings_and_parts()
         return "\n".join(
             f"# ======== {part.name} on {part.table.on}\n{self.places[part.table.on].render(part)}"
             for part in parts
@@ -198,7 +198,7 @@ class Launch:
 
     # ------------------------------------------------------------ starting
 
-    def _plan(self) -> tuple[SyncerSettings, list[Part]]:
+    def _settings_and_parts(self) -> tuple[SyncerSettings, list[Part]]:
         """The run's settings and its parts, as far as the file decides them."""
         file, folder = self.file, self.folder
         if self._is_new:
@@ -275,7 +275,7 @@ class Launch:
         return self.progress
 
     def _start(self) -> Iterator[Progress]:
-        run, parts = self._plan()
+        run, parts = self._settings_and_parts()
         secrets = making.secrets_of(self.file)
         digest = self.experiment.digest if self.experiment else ""
         for part in parts:

@@ -17,7 +17,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from atoll.core.settings import SettingsError
-from atoll.runs import plan
+from atoll.runs import prediction
 from atoll.runs.run_file import SYNCER_TABLES, parse, read_run_file, read_toml
 from atoll.syncer.settings import SyncerSettings, from_table
 
@@ -44,7 +44,7 @@ class LaunchTable:
     """Names of environment variables to pass on from this machine."""
     at: str = ""
     """A bucket or a shared folder that holds the run. Default: the syncer's disk."""
-    max_alone_s: plan.Amount = 1800.0
+    max_alone_s: prediction.Amount = 1800.0
     """A site ends when the syncer has been silent for this long; 0: never."""
 
 
@@ -55,9 +55,9 @@ class SiteTable:
     name: str = SYNCER
     on: str = ""
     """The place, such as "ssh://me@box". The syncer's default is that of a site."""
-    count: plan.Count = 1
+    count: prediction.Count = 1
     """How many such sites there are. The second one is called NAME-2."""
-    nodes: plan.Count = 1
+    nodes: prediction.Count = 1
     gpus: int | str = 0
     """GPUs per node: 8, or "A100:8"."""
     command: str = ""
@@ -70,7 +70,7 @@ class SiteTable:
     """Whether the machine may be taken away, with its disk."""
     autoscales: bool = False
     """Whether the cluster adds nodes on demand, so that it needn't have room now."""
-    price_per_hour: plan.Amount = 0.0
+    price_per_hour: prediction.Amount = 0.0
     """For all of its nodes together."""
     options: dict[str, Any] = field(default_factory=dict)
     """Passed to the engine."""
@@ -122,7 +122,7 @@ class SitesFile:
 
 def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
     """Check a file's tables. `name` is for a run that has none. Raises SettingsError."""
-    left_out = {*TABLES, *_keys(plan.Setup)}
+    left_out = {*TABLES, *_keys(prediction.Setup)}
     settings = {key: value for key, value in plain.items() if key not in left_out}
     tables = plain.get("site", [])
     if not isinstance(tables, list):
@@ -134,7 +134,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
             raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
     settings["run"] = {"run": name, **settings.get("run", {})}
     launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
-    syncer = _table(plain.get(SYNCER, {}), plan.SyncerPlace, SYNCER, launch)
+    syncer = _table(plain.get(SYNCER, {}), prediction.SyncerPlace, SYNCER, launch)
     for key in ("name", "count", "nodes", "command"):
         if key in plain.get(SYNCER, {}):
             raise SettingsError(f"[syncer] {key} is only for sites: remove it")
@@ -149,7 +149,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
             if key in table:
                 name = table["name"]
                 raise SettingsError(f"site {name}: {key} belongs in [syncer]: move it there")
-        site = _table(table, plan.Site, f"site {table['name']}", launch)
+        site = _table(table, prediction.Site, f"site {table['name']}", launch)
         if not site.command:
             raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
         for own_name in names_of(site.name, site.count):
@@ -178,10 +178,12 @@ def read_settings(path: Path, name: str) -> SyncerSettings:
     return read_sites(path, name).run_file() if "site" in read_toml(path) else read_run_file(path)
 
 
-def read_setup(path: Path) -> plan.Setup:
+def read_setup(path: Path) -> prediction.Setup:
     """Read a file for `atoll plan`: `params`, the [[site]] tables, [syncer], and a budget."""
     try:
-        return plan.setup_from(_for_plan(tomllib.loads(path.read_text(encoding="utf-8"))))
+        return prediction.setup_from(
+            _for_prediction(tomllib.loads(path.read_text(encoding="utf-8")))
+        )
     except SettingsError as error:
         raise SettingsError(f"{path}: {error}") from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
@@ -190,7 +192,7 @@ def read_setup(path: Path) -> plan.Setup:
         ) from error
 
 
-def _for_plan(plain: Mapping[str, Any]) -> dict[str, Any]:
+def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
     """A file's tables without what only `atoll up` reads."""
     tables = plain.get("site")
     if not isinstance(tables, list):
@@ -203,20 +205,20 @@ def _for_plan(plain: Mapping[str, Any]) -> dict[str, Any]:
         return {key: value for key, value in table.items() if key in _keys(kind)}
 
     sites = [
-        only(table, plan.Site) | {"name": name}
+        only(table, prediction.Site) | {"name": name}
         for table in tables
         for name in names_of(table["name"], table.get("count", 1))
     ]
     if "params" not in plain or not all("step_s" in site for site in sites):
         raise SettingsError(
-            "a plan needs the model's size and the sites' speed: add params = 1e9 at the top, and "
+            "`atoll plan` needs the model's size and the sites' speed: add params = 1e9 at the top, and "
             "step_s = 2 and up_mbit_s = 100 to each [[site]], with your own figures"
         )
     run, length = file.settings["run"], {}
-    if not {"budget_money", "tokens", "steps"} & plain.keys():
+    if not {"max_cost", "tokens", "steps"} & plain.keys():
         length = {"tokens": run.get("budget_tokens", 0), "steps": run.get("budget_steps", 0)}
-    syncer = only(plain.get(SYNCER, {}), plan.SyncerPlace)
-    return {**length, **only(plain, plan.Setup), SYNCER: syncer, "site": sites}
+    syncer = only(plain.get(SYNCER, {}), prediction.SyncerPlace)
+    return {**length, **only(plain, prediction.Setup), SYNCER: syncer, "site": sites}
 
 
 def names_of(name: str, count: int) -> list[str]:
@@ -224,8 +226,8 @@ def names_of(name: str, count: int) -> list[str]:
     return [name, *(f"{name}-{number}" for number in range(2, count + 1))]
 
 
-def _table(table: Mapping[str, Any], planned: type, where: str, launch: LaunchTable) -> SiteTable:
-    ignored = _keys(planned) - _keys(SiteTable)
+def _table(table: Mapping[str, Any], predicted: type, where: str, launch: LaunchTable) -> SiteTable:
+    ignored = _keys(predicted) - _keys(SiteTable)
     common = {"command": launch.command, "setup": launch.setup, "image": launch.image}
     own = {key: value for key, value in table.items() if key not in ignored}
     found = from_table(SiteTable, common | own, where)

@@ -105,9 +105,7 @@ def test_leases_cover_the_data_once_per_pass(
     assert [each for each in syncer.told if each[2]][:2] == [(1, "12", True), (2, "24", True)]
 
 
-def test_all_learners_use_the_same_order(
-    syncer: BatchLender, join: Callable[[], Learner]
-) -> None:
+def test_all_learners_use_the_same_order(syncer: BatchLender, join: Callable[[], Learner]) -> None:
     first = pull(learner := join(), syncer, learner.batches(Numbers(), 4), 3)
     learner.close(0.0)
     syncer.granted.clear()

@@ -147,9 +147,7 @@ def test_stream_that_ends_before_a_step_does_not_count_as_empty(
     wait(lambda: (1, start, True) in syncer.told)
 
 
-def test_unfinished_stream_comes_again(
-    syncer: StreamLender, join: Callable[[], Learner]
-) -> None:
+def test_unfinished_stream_comes_again(syncer: StreamLender, join: Callable[[], Learner]) -> None:
     learner = join()
     streams = learner.streams(2)
     reader = next(streams).read(Lines(9))
@@ -216,9 +214,7 @@ def test_more_learners_than_streams_cause_a_warning(
         next(join().streams(2))
 
 
-def test_empty_stream_causes_a_warning(
-    syncer: StreamLender, join: Callable[[], Learner]
-) -> None:
+def test_empty_stream_causes_a_warning(syncer: StreamLender, join: Callable[[], Learner]) -> None:
     def read_empty(learner: Learner) -> None:
         for shard in learner.streams(2):
             list(shard.read(Lines(0)))

@@ -7,10 +7,10 @@ orders, and the loop carries them out at its next *boundary*, the moment between
 the example round from `syncer/core.py` as learner a sees it, with the functions involved:
 
     step 40  done: tell the syncer                             `_boundary`, `_report`
-    step 41  fragment 3 is called: order a copy                `_on_news`, `_plan_cuts`
-             the loop makes it, cut 17: upload it              `_cut_taken`, `_plan_uploads`
-    step 43  version 8 is out, and has cut 17: download it     `_announced`, `_plan_fetches`
-    step 44  it is here: order the install                     `fetched`, `_plan_installs`
+    step 41  fragment 3 is called: order a copy                `_on_news`, `_order_cuts`
+             the loop makes it, cut 17: upload it              `_cut_taken`, `_order_uploads`
+    step 43  version 8 is out, and has cut 17: download it     `_announced`, `_order_fetches`
+    step 44  it is here: order the install                     `fetched`, `_order_installs`
              the loop installs it, and keeps what steps        `_installed`
              42 to 44 changed in this fragment
 
@@ -116,7 +116,7 @@ class LearnerCore:
             if not self._out.refused:
                 if self._must_report:
                     self._report()
-                self._plan()
+                self._proceed()
         return self._out.effects
 
     def _is_from_replaced_syncer(self, news: msg.News) -> bool:
@@ -125,7 +125,7 @@ class LearnerCore:
         """
         return news.epoch < self.state.epoch and news.refused != OLD_COPY
 
-    def _plan(self) -> None:
+    def _proceed(self) -> None:
         """After every event: order what is possible now, and change the phase if it is time."""
         state = self.state
         if state.phase == LEAVING and not state.incarnation:
@@ -136,12 +136,12 @@ class LearnerCore:
             if state.ended_why:
                 self._end_with_run()
             return
-        self._start.plan()
+        self._start.proceed()
         if state.phase == JOINING and self._start.may_train():
             state.enter(TRAINING)
             self._out.add(fx.Joined(Reason("joined", f"life {state.incarnation} begins")))
-        self._fragments.plan()
-        self._plan_initial_upload()
+        self._fragments.proceed()
+        self._order_initial_upload()
         if state.non_finite_cuts >= MAX_NON_FINITE:
             text = (
                 "the parameters have been infinite, NaN or far too large since step "
@@ -160,7 +160,7 @@ class LearnerCore:
         elif state.ended_why:
             self._end_with_run()
 
-    def _plan_initial_upload(self) -> None:
+    def _order_initial_upload(self) -> None:
         state, P = self.state, self.settings.P
         is_free = not state.initialising and state.own != READING
         if state.initialise and is_free and state.now_s >= state.initialise_at_s:

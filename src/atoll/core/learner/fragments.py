@@ -1,13 +1,13 @@
 """A learner's part in the rounds: what it copies and installs, and what becomes of its work.
 
-    the syncer calls          `_called`     -> order a cut          `_plan_cuts`
-    the loop copied it        `_cut_taken`  -> upload it            `_plan_uploads`
-    a version is announced    `_announced`  -> download it          `_plan_fetches`
-    it is here                `fetched`     -> order the install    `_plan_installs`, `_receipt`
+    the syncer calls          `_called`     -> order a cut          `_order_cuts`
+    the loop copied it        `_cut_taken`  -> upload it            `_order_uploads`
+    a version is announced    `_announced`  -> download it          `_order_fetches`
+    it is here                `fetched`     -> order the install    `_order_installs`, `_receipt`
     the loop installed it     `_installed`  -> count the tokens     `ledger.py`
 
 The training loop never waits for any of this. It picks up *orders* at its next boundary, the moment
-between two steps, and reports the ones it carried out in a `Boundary` event. `plan` runs after
+between two steps, and reports the ones it carried out in a `Boundary` event. `proceed` runs after
 every event and orders whatever is possible by then.
 
 **What an install does to the learner's work.** An example with 100 tokens per step: the syncer
@@ -33,7 +33,7 @@ There are three special cases:
 
 1. *Under "drop", an install can destroy work that the syncer has asked for.* In the last row, say
    that the next call comes before version 1 is installed. Then the cut comes first, and the install
-   waits for the next boundary (`_plan_installs`).
+   waits for the next boundary (`_order_installs`).
 2. *Several versions can appear during one slow step.* Say that the install of version 4 is ordered,
    the step takes a minute, and by then the syncer is at version 9. The syncer would refuse a cut
    based on version 4 as stale, and the same would happen after every step. But under "carry" an
@@ -91,12 +91,12 @@ class LearnerFragments:
     def _now(self) -> float:
         return self.state.now_s
 
-    def plan(self) -> None:
+    def proceed(self) -> None:
         """Order everything that is now possible. Runs after every event."""
-        self._plan_fetches()
-        self._plan_installs()
-        self._plan_cuts()
-        self._plan_uploads()
+        self._order_fetches()
+        self._order_installs()
+        self._order_cuts()
+        self._order_uploads()
 
     # ------------------------------------------------------------ what the syncer says
 
@@ -154,7 +154,7 @@ class LearnerFragments:
 
     # ------------------------------------------------------------ versions are fetched
 
-    def _plan_fetches(self) -> None:
+    def _order_fetches(self) -> None:
         """Download newer versions, but large ones one at a time. A download restarts when the next
         version is out, so on a slow link parallel downloads would never finish. The fragments take
         turns. Otherwise the first fragments would be out of date again before the last ones had
@@ -225,7 +225,7 @@ class LearnerFragments:
 
     # ------------------------------------------------------------ and installed
 
-    def _plan_installs(self) -> None:
+    def _order_installs(self) -> None:
         """Order installs, but only a few per boundary, because each one delays the loop. The
         fragments furthest behind go first, or a slow learner would never get to the last ones.
         """
@@ -321,7 +321,7 @@ class LearnerFragments:
 
     # ------------------------------------------------------------ calls are answered by cuts
 
-    def _plan_cuts(self) -> None:
+    def _order_cuts(self) -> None:
         """Answer calls as fast as uploads allow, the fragment with the most unsent work first.
 
         A learner on a slow link can't answer every call. If it answered in order, some fragments
@@ -423,7 +423,7 @@ class LearnerFragments:
                     sent.append(cut)
         return tuple(sending), tuple(sent)
 
-    def _plan_uploads(self) -> None:
+    def _order_uploads(self) -> None:
         if not self.state.linked:
             return
         for transfer in self.state.transfers:

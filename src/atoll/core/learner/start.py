@@ -40,7 +40,7 @@ class LearnerStart:
         self.state = state
         self._out = out
 
-    def plan(self) -> None:
+    def proceed(self) -> None:
         """Read the own weights if they may be useful, and forget them if they aren't the run's."""
         state = self.state
         if state.own == UNREAD and self._is_early():

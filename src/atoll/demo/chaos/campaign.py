@@ -1,6 +1,6 @@
 """A run with injected faults, from start to finish.
 
-The faults begin once all learners are training, and stop when the plan ends. Then the processes
+The faults begin once all learners are training, and stop after `minutes`. Then the processes
 that were hit last get time to recover, and the run is stopped. Whatever happens, all processes are
 stopped and all faults are lifted.
 """
@@ -17,7 +17,7 @@ import msgspec
 
 from atoll.core.settings import SettingsError
 from atoll.demo import report
-from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.faults import Targets
 from atoll.demo.chaos.injector import Injector, versions_in
 from atoll.demo.chaos.kinds import KINDS
@@ -38,7 +38,7 @@ from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port, refuse_taken
 TOGETHER_S = 600.0
 """The time allowed for all learners to start training."""
 HEAL_S = 120.0
-"""The time allowed for recovery after the plan ends."""
+"""The time allowed for recovery after the storm."""
 WARM_ROUNDS = 2.0
 """How long to wait before the first fault, in units of H steps (one merge of every fragment)."""
 SETTLE_ROUNDS = 1.5
@@ -48,7 +48,7 @@ START_S = 120.0
 
 
 def run_for(file: DemoFile, minutes: float) -> DemoFile:
-    """The same run, but with a port, and enough budget for the whole plan."""
+    """The same run, but with a port, and enough budget for the whole storm."""
     train, local = file.train, file.local
     if local.min_step_s <= 0:
         raise SettingsError(
@@ -68,12 +68,12 @@ class Campaign:
 
     root: Path
     file: DemoFile
-    faults: list[PlannedFault]
+    faults: list[TimedFault]
     minutes: float
     on_progress: Callable[[Campaign], None] = lambda _: None
     """Called several times a second. Benchmarks use it to take their own measurements."""
     begun_s: float = -1.0
-    """When the plan began, `WARM_ROUNDS` after all learners were training."""
+    """When the storm began, `WARM_ROUNDS` after all learners were training."""
     ended_s: float = -1.0
     session: Session = field(init=False)
     links: Links = field(init=False)
@@ -123,12 +123,12 @@ class Campaign:
 
     @property
     def storm_s(self) -> float:
-        """Seconds since the plan began (-1: not yet)."""
+        """Seconds since the storm began (-1: not yet)."""
         return self.now_s - self.begun_s if self.begun_s >= 0 else -1.0
 
     @property
     def is_over(self) -> bool:
-        """Whether the plan is over, and all processes have recovered or run out of time."""
+        """Whether the storm is over, and all processes have recovered or run out of time."""
         late_s = self.storm_s - 60 * self.minutes
         if self.begun_s < 0 or late_s < 0:
             return False

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.kinds import KINDS, SYNCER
 from atoll.demo.chaos.network import WHOLE, Links
 from atoll.demo.chaos.orders import DISK_FULL, clock_order, lie_order, pid_of
@@ -44,7 +44,7 @@ NEVER_S = -1.0
 class Struck:
     """An injected fault. Times are in seconds since the run's processes were started."""
 
-    fault: PlannedFault
+    fault: TimedFault
     done_s: float
     incarnation: int = 0
     """The learner's incarnation when it was hit."""
@@ -86,7 +86,7 @@ class Targets:
     """The folder for files that tell a process to simulate a fault (`demo/chaos/orders.py`)."""
     _frozen: dict[str, int] = field(default_factory=dict)
 
-    def begin(self, fault: PlannedFault) -> str | None:
+    def begin(self, fault: TimedFault) -> str | None:
         """Inject a fault. Returns a note to show (often empty), or None if the target is down."""
         pid = pid_of(self.orders, fault.who)
         if not pid:
@@ -116,7 +116,7 @@ class Targets:
                 return tear_snapshot(self.run_dir)
         return ""
 
-    def lift(self, fault: PlannedFault) -> None:
+    def lift(self, fault: TimedFault) -> None:
         """End a fault."""
         if fault.kind in SHAPES:
             self.links.shape([self.link_of[fault.who]])

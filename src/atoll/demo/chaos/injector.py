@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from atoll.demo.chaos.fault_plan import PlannedFault
+from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.faults import Struck, Targets
 from atoll.demo.chaos.kinds import SYNCER
 from atoll.demo.report import KILL
@@ -34,14 +34,14 @@ def versions_in(status: Status) -> list[int]:
 class Injector:
     """Call `begin` once all learners are training, `note` with each new status, then `stop`."""
 
-    faults: list[PlannedFault]
+    faults: list[TimedFault]
     targets: Targets
     say: Callable[[str, str], None]
     """Reports who was hit, and what happened."""
     clock: Callable[[], float]
     struck: list[Struck] = field(default_factory=list)
     """All faults injected so far."""
-    left_out: list[PlannedFault] = field(default_factory=list)
+    left_out: list[TimedFault] = field(default_factory=list)
     """Faults that were still waiting when the run was stopped."""
     error: BaseException | None = None
     begun_s: float = 0.0
@@ -125,7 +125,7 @@ class Injector:
     def _crashed(self, error: Exception) -> None:
         self.error = error  # `Campaign` raises it in the main thread
 
-    def _inject_if_ready(self, fault: PlannedFault, late_s: float) -> bool:
+    def _inject_if_ready(self, fault: TimedFault, late_s: float) -> bool:
         """Inject a fault if its target is ready. Returns whether it was injected."""
         earlier = [struck for struck in self.struck if struck.who == fault.who]
         last = earlier[-1] if earlier else None

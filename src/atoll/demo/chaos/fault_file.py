@@ -1,11 +1,11 @@
-"""A fault plan: which faults happen and when, either listed in a TOML file or drawn at random.
+"""A fault file: which faults happen and when, either listed one by one or drawn at random.
 
-    run = "../../configs/laptop.toml"   the run file, relative to the plan
-    minutes = 10                        how long the plan lasts
+    run = "../../configs/laptop.toml"   the run file, relative to this one
+    minutes = 10                        how long faults go on
     seed = 0                            decides the times, kinds and targets of a storm
 
     [[fault]]                           a fault at a fixed time
-    at_s = 20                           counted from the start of the plan, after a warm-up
+    at_s = 20                           counted from the end of a warm-up
     kind = "kill"
     who = "site-1"                      omit it for kinds that hit the syncer
 
@@ -34,8 +34,8 @@ from atoll.syncer.settings import from_table
 
 
 @dataclass(frozen=True, slots=True)
-class PlannedFault:
-    """A planned fault. `at_s` counts from the start of the plan. `for_s` is 0 if it's instant."""
+class TimedFault:
+    """A fault with its time. `at_s` counts from the warm-up's end. `for_s` is 0 if it's instant."""
 
     at_s: float
     kind: str
@@ -95,14 +95,14 @@ class StormSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class FaultPlan:
+class FaultFile:
     """Faults at fixed times, a storm, or both, all within `minutes`."""
 
     run: str
     minutes: float = 10.0
     seed: int = 0
     storm: StormSettings | None = None
-    fault: tuple[PlannedFault, ...] = ()
+    fault: tuple[TimedFault, ...] = ()
 
     def __post_init__(self) -> None:
         if not 0 < self.minutes < float("inf"):
@@ -110,41 +110,41 @@ class FaultPlan:
         late = [fault for fault in self.fault if fault.at_s + fault.for_s > 60 * self.minutes]
         if late:
             raise SettingsError(
-                f"fault '{late[0].kind}' at {late[0].at_s:g} s would outlast the plan: increase "
+                f"fault '{late[0].kind}' at {late[0].at_s:g} s would end too late: increase "
                 f"minutes (currently {self.minutes:g}), or schedule the fault earlier"
             )
         if self.storm is None and not self.fault:
-            raise SettingsError("the plan contains no faults: add a [storm] or a [[fault]]")
+            raise SettingsError("the file contains no faults: add a [storm] or a [[fault]]")
 
 
-def read_plan(path: Path) -> FaultPlan:
-    """Read a plan. Given a run file instead, return a plan with the default storm on that run."""
+def read_fault_file(path: Path) -> FaultFile:
+    """Read a fault file. A run file instead stands for the default storm on that run."""
     plain = read_toml(path)
     if isinstance(plain.get("run"), Mapping):
-        return FaultPlan(path.name, storm=StormSettings())
+        return FaultFile(path.name, storm=StormSettings())
     try:
-        return parse_plan(plain)
+        return parse_fault_file(plain)
     except SettingsError as error:
         raise SettingsError(f"{path}: {error}") from error
 
 
-def parse_plan(plain: Mapping[str, Any]) -> FaultPlan:
-    """Build a plan from the contents of its file."""
+def parse_fault_file(plain: Mapping[str, Any]) -> FaultFile:
+    """Check the tables of a fault file."""
     if "run" not in plain:
         raise SettingsError('run is missing: name the run file, as in run = "laptop.toml"')
-    return from_table(FaultPlan, plain)
+    return from_table(FaultFile, plain)
 
 
 # ---------------------------------------------------------------- the faults of a storm
 
 
-def faults_of(plan: FaultPlan, learners: Sequence[str]) -> list[PlannedFault]:
-    """All faults in a plan, in chronological order."""
-    for fault in plan.fault:
+def faults_of(file: FaultFile, learners: Sequence[str]) -> list[TimedFault]:
+    """All faults of a file, in chronological order."""
+    for fault in file.fault:
         if fault.who != SYNCER:
             _check_learner(f"fault '{fault.kind}'", fault.who, learners)
-    drawn = [] if plan.storm is None else _draw_storm(plan.storm, plan, learners)
-    return sorted([*plan.fault, *drawn], key=lambda fault: (fault.at_s, fault.kind, fault.who))
+    drawn = [] if file.storm is None else _draw_storm(file.storm, file, learners)
+    return sorted([*file.fault, *drawn], key=lambda fault: (fault.at_s, fault.kind, fault.who))
 
 
 def _check_learner(where: str, name: str, learners: Sequence[str]) -> None:
@@ -154,10 +154,8 @@ def _check_learner(where: str, name: str, learners: Sequence[str]) -> None:
         )
 
 
-def _draw_storm(
-    storm: StormSettings, plan: FaultPlan, learners: Sequence[str]
-) -> list[PlannedFault]:
-    """Draw a storm's random faults. All of them end before the plan does."""
+def _draw_storm(storm: StormSettings, file: FaultFile, learners: Sequence[str]) -> list[TimedFault]:
+    """Draw a storm's random faults. All of them end within the file's `minutes`."""
     for name in storm.spares:
         _check_learner("storm.spares", name, learners)
     if storm.shares.get("kill") and set(learners) <= set(storm.spares):
@@ -165,8 +163,8 @@ def _draw_storm(
             "storm.spares lists every site, so none can be killed: remove one, or set kill = 0 "
             "in [storm.mix]"
         )
-    dice, length_s = random.Random(plan.seed), 60 * plan.minutes
-    num_faults = max(1, round(storm.faults_per_hour * plan.minutes / 60))
+    dice, length_s = random.Random(file.seed), 60 * file.minutes
+    num_faults = max(1, round(storm.faults_per_hour * file.minutes / 60))
     times = sorted(dice.uniform(0, length_s) for _ in range(num_faults))
     shares = storm.shares
     free_s = dict.fromkeys([SYNCER, *learners], 0.0)  # when each process may be hit again
@@ -180,7 +178,7 @@ def _draw_storm(
         who = _target(kind, targets, at_s, dice)
         at_s = min(max(at_s, free_s[who]), length_s - for_s)
         free_s[who] = at_s + for_s + storm.rest_s
-        faults.append(PlannedFault(round(at_s, 1), kind.name, who, for_s))
+        faults.append(TimedFault(round(at_s, 1), kind.name, who, for_s))
     return faults
 
 

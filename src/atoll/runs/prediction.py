@@ -6,7 +6,7 @@ load on each link, how much the syncer has to merge and write, and what the traf
 example, 12 billion parameters take 6.4 GB. In 24 steps of 3 s, that is 710 Mbit/s.
 
 `predict` gets the length of a round from the function that a real run uses (`core/pace.py`). Where
-the run passes in what it has measured, the plan passes in what the user has described. What each
+the run passes in what it has measured, `predict` passes in what the user has described. What each
 part costs was measured, and is in `costs.py`.
 """
 
@@ -108,7 +108,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The run to plan. Without `tokens`, `steps` or `budget_money`: 20 tokens per parameter."""
+    """The run to predict. Without `tokens`, `steps` or `max_cost`: 20 tokens per parameter."""
 
     params: Count
     sites: tuple[Site, ...]
@@ -117,7 +117,7 @@ class Setup:
     tokens: Annotated[int, Meta(ge=0)] = 0
     steps: Annotated[int, Meta(ge=0)] = 0
     """Of all sites together, like a run file's `budget_steps`."""
-    budget_money: Amount = 0.0
+    max_cost: Amount = 0.0
     pretrained: bool = False
     """Whether all sites load the same pretrained model. Otherwise the model is new."""
     dtype: Literal["bf16", "fp32"] = "bf16"
@@ -129,11 +129,11 @@ class Setup:
         names = [site.name for site in self.sites]
         if len({*names}) < len(names):
             raise SettingsError(f"two sites have the same name ({', '.join(names)}): rename one")
-        lengths = [name for name in ("tokens", "steps", "budget_money") if getattr(self, name)]
+        lengths = [name for name in ("tokens", "steps", "max_cost") if getattr(self, name)]
         if len(lengths) > 1:
             raise SettingsError(f"{' and '.join(lengths[:2])} are both set: use only one of them")
-        if self.budget_money and not any(site.price_per_hour for site in self.sites):
-            raise SettingsError("budget_money needs prices: set price_per_hour for each site")
+        if self.max_cost and not any(site.price_per_hour for site in self.sites):
+            raise SettingsError("max_cost needs prices: set price_per_hour for each site")
 
 
 def setup_from(plain: Mapping[str, Any]) -> Setup:
@@ -166,7 +166,7 @@ LETTER_S, BUCKET_POLL_S = 1.0, 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class Prediction:
     """A run's rounds, and everything that follows from them. `H` and `first_H` are the steps that
     rounds will really take, later and at first.
     """
@@ -187,7 +187,7 @@ class Plan:
         return FINE_TUNING.rule if self.setup.pretrained else rule_for_new(self.setup.params)
 
     @property
-    def at_first(self) -> Plan:
+    def at_first(self) -> Prediction:
         """The same run during its first rounds, when it is busiest."""
         return replace(self, H=self.first_H)
 
@@ -502,11 +502,11 @@ class Plan:
     @property
     def hours(self) -> float:
         """How long the run takes."""
-        if self.setup.budget_money:
+        if self.setup.max_cost:
             hour = self.hourly()
-            most = self.setup.budget_money / sum(hour.values())
+            most = self.setup.max_cost / sum(hour.values())
             traffic = self._traffic_factor(most) * hour.pop("egress")
-            return self.setup.budget_money / (sum(hour.values()) + traffic)
+            return self.setup.max_cost / (sum(hour.values()) + traffic)
         if self.setup.steps:
             steps_s = sum(self.goodput_of(site) / site.step_s for site in self.setup.sites)
             return self.setup.steps / steps_s / HOUR_S
@@ -599,11 +599,11 @@ def _link_s(num_bytes: float, mbit_s: float) -> float:
     return num_bytes / (mbit_s * MEGABIT_BYTES) if mbit_s else 0.0
 
 
-def predict(setup: Setup) -> Plan:
+def predict(setup: Setup) -> Prediction:
     """What a run with default settings will do on these links."""
     settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
     protocol = settings.protocol.for_model(setup.params)
-    shortest = Plan(
+    shortest = Prediction(
         setup,
         P=protocol.P,
         H=protocol.H,

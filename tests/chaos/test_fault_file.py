@@ -1,4 +1,4 @@
-"""Plans of faults, their mistakes, and random storms."""
+"""Fault files, their mistakes, and random storms."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ import pytest
 
 from atoll.core.settings import SettingsError
 from atoll.demo.chaos.campaign import HEAL_S, WARM_ROUNDS, run_for
-from atoll.demo.chaos.fault_plan import (
-    FaultPlan,
-    PlannedFault,
+from atoll.demo.chaos.fault_file import (
+    FaultFile,
     StormSettings,
+    TimedFault,
     faults_of,
-    parse_plan,
-    read_plan,
+    parse_fault_file,
+    read_fault_file,
 )
 from atoll.demo.chaos.kinds import KINDS, SYNCER
 from atoll.demo.file import read_demo_file
 
 STORMS = Path(__file__).resolve().parents[2] / "configs" / "storms"
-PLANS = sorted(STORMS.glob("*.toml"))
+FILES = sorted(STORMS.glob("*.toml"))
 LEARNERS = [f"site-{number}" for number in range(8)]
 
 
-@pytest.mark.parametrize("path", PLANS, ids=lambda path: path.name)
-def test_all_plans_of_the_project_are_valid(path: Path) -> None:
-    plan = read_plan(path)
-    run = read_demo_file(path.parent / plan.run)
+@pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
+def test_all_fault_files_of_the_project_are_valid(path: Path) -> None:
+    file = read_fault_file(path)
+    run = read_demo_file(path.parent / file.run)
     names = run.names
-    faults = faults_of(plan, names)
+    faults = faults_of(file, names)
     assert faults and {fault.who for fault in faults} <= {SYNCER, *names}
     assert run.local.min_step_s > 0, "steps are paced, or the figures mean nothing"
 
@@ -43,12 +43,14 @@ def test_budget_lasts_until_the_last_fault_can_heal() -> None:
     assert steps / run.local.learners * 3.0 >= warm_s + 600.0 + HEAL_S
 
 
-def test_every_kind_of_fault_is_in_a_plan() -> None:
-    assert {fault.kind for path in PLANS for fault in read_plan(path).fault} == set(KINDS)
+def test_every_kind_of_fault_is_in_a_fault_file() -> None:
+    assert {fault.kind for path in FILES for fault in read_fault_file(path).fault} == set(KINDS)
 
 
-def test_run_file_as_plan_means_the_default_storm() -> None:
-    assert read_plan(STORMS / "micro-3.toml") == FaultPlan("micro-3.toml", storm=StormSettings())
+def test_run_file_as_fault_file_means_the_default_storm() -> None:
+    assert read_fault_file(STORMS / "micro-3.toml") == FaultFile(
+        "micro-3.toml", storm=StormSettings()
+    )
 
 
 @pytest.mark.parametrize(
@@ -77,14 +79,14 @@ def test_run_file_as_plan_means_the_default_storm() -> None:
         ({"run": "a", "minutes": "long", "storm": {}}, "minutes"),
     ],
 )
-def test_a_mistake_in_a_plan_names_its_fix(plain: dict[str, object], fix: str) -> None:
+def test_a_mistake_in_a_fault_file_names_its_fix(plain: dict[str, object], fix: str) -> None:
     with pytest.raises(SettingsError, match=fix):
-        parse_plan(plain)
+        parse_fault_file(plain)
 
 
-def storm(seed: int, **settings: object) -> list[PlannedFault]:
-    plan = FaultPlan("x", minutes=30, seed=seed, storm=StormSettings(**settings))  # type: ignore[arg-type]
-    return faults_of(plan, LEARNERS)
+def storm(seed: int, **settings: object) -> list[TimedFault]:
+    file = FaultFile("x", minutes=30, seed=seed, storm=StormSettings(**settings))  # type: ignore[arg-type]
+    return faults_of(file, LEARNERS)
 
 
 def test_seed_determines_the_storm() -> None:

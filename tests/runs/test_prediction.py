@@ -12,9 +12,9 @@ from atoll.core.settings import SettingsError
 from atoll.observe.tape.record import KEPT_BYTES
 from atoll.protocol.constants import KEPT_INCREMENTS
 from atoll.runs import costs
-from atoll.runs.plan import (
+from atoll.runs.prediction import (
     Bucket,
-    Plan,
+    Prediction,
     Setup,
     Site,
     SyncerPlace,
@@ -37,11 +37,16 @@ def regions(rate_mbit_s: float, num: int = 4, **changes: object) -> Setup:
 
 
 def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
-    plan = predict(regions(2000.0))
+    predicted = predict(regions(2000.0))
     ring_s = 2 * 3 / 4 * 2 * 12e9 * 8 / 2e9 + 6 * 0.04
-    assert plan.data_parallel_step_s == pytest.approx(3 + ring_s - 2)
-    assert plan.times_data_parallel > 20
-    assert (plan.P, plan.H, plan.uplink, plan.rule) == (24, 24, "int4", "mean") and not plan.trouble
+    assert predicted.data_parallel_step_s == pytest.approx(3 + ring_s - 2)
+    assert predicted.times_data_parallel > 20
+    assert (predicted.P, predicted.H, predicted.uplink, predicted.rule) == (
+        24,
+        24,
+        "int4",
+        "mean",
+    ) and not predicted.trouble
 
 
 def test_first_rounds_are_as_short_as_the_links_allow() -> None:
@@ -58,22 +63,28 @@ def test_plan_predicts_what_a_simulated_run_does(params: float, speeds: list[flo
     names = run.world.learners
     sites = [Site(n, STEP_S, 100, mbit_s, mbit_s) for n, mbit_s in zip(names, speeds, strict=True)]
     tokens = 2000 * 100 * len(sites)
-    plan = predict(Setup(int(params), tuple(sites), tokens=tokens, pretrained=True))
+    predicted = predict(Setup(int(params), tuple(sites), tokens=tokens, pretrained=True))
     pace = run.syncer.state.pace
-    assert pytest.approx(max(run.world.settings.H, pace.steps), abs=1) == plan.H
-    assert plan.pace.too_slow.keys() == pace.too_slow.keys()
+    assert pytest.approx(max(run.world.settings.H, pace.steps), abs=1) == predicted.H
+    assert predicted.pace.too_slow.keys() == pace.too_slow.keys()
 
 
 def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
     near, far = Site("near", 2.0), Site("far", 2.0, up_mbit_s=20.0)
-    plan = predict(Setup(10**9, (near, far)))
-    assert (plan.uplink_of(near), plan.uplink_of(far), plan.downlink) == ("int4", "int2", "int4")
-    assert plan.H == 64 and plan.fullness(far) == pytest.approx(1 / 1.2, rel=0.01)
+    predicted = predict(Setup(10**9, (near, far)))
+    assert (predicted.uplink_of(near), predicted.uplink_of(far), predicted.downlink) == (
+        "int4",
+        "int2",
+        "int4",
+    )
+    assert predicted.H == 64 and predicted.fullness(far) == pytest.approx(1 / 1.2, rel=0.01)
 
 
 def test_short_first_rounds_cost_traffic() -> None:
     site = Site("a", 1.0, step_tokens=1, egress_per_gb=1.0)
-    steady = Plan(Setup(10**9, (site,), tokens=2400, pretrained=True), 8, 24, 24, "bf16", "bf16")
+    steady = Prediction(
+        Setup(10**9, (site,), tokens=2400, pretrained=True), 8, 24, 24, "bf16", "bf16"
+    )
     assert steady.cost["egress"] == pytest.approx(100 * 2)
     # The first 80 rounds grow from 6 steps to 24, and take 1,152 steps. 52 more rounds follow.
     assert replace(steady, first_H=6).cost["egress"] == pytest.approx(132 * 2)
@@ -111,28 +122,30 @@ def test_site_with_a_hopeless_link_is_left_out_with_the_speed_that_it_needs() ->
 def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:
     setup = regions(2000.0)
     slow = replace(setup.sites[1], step_s=6.0)
-    plan = Plan(replace(setup, sites=(setup.sites[0], slow)), 24, 24, 24, "int4", "int8")
-    assert plan.up_bytes_s == pytest.approx(encoded_bytes("int4", 12_000_000_000) / 72)
-    assert plan.down_bytes_s == pytest.approx(encoded_bytes("int8", 12_000_000_000) / 72)
+    predicted = Prediction(replace(setup, sites=(setup.sites[0], slow)), 24, 24, 24, "int4", "int8")
+    assert predicted.up_bytes_s == pytest.approx(encoded_bytes("int4", 12_000_000_000) / 72)
+    assert predicted.down_bytes_s == pytest.approx(encoded_bytes("int8", 12_000_000_000) / 72)
 
 
 def test_version_0_travels_in_its_dtype_and_a_late_learner_gets_fp32() -> None:
-    plan = Plan(regions(1000.0), 24, 24, 24, "int4", "int4")
-    site, bf16_s = plan.setup.sites[0], 24e9 * 8 / 1e9
-    assert plan.start_s == pytest.approx(2 * bf16_s)
-    assert replace(plan, setup=regions(1000.0, pretrained=True)).start_s == pytest.approx(
+    predicted = Prediction(regions(1000.0), 24, 24, 24, "int4", "int4")
+    site, bf16_s = predicted.setup.sites[0], 24e9 * 8 / 1e9
+    assert predicted.start_s == pytest.approx(2 * bf16_s)
+    assert replace(predicted, setup=regions(1000.0, pretrained=True)).start_s == pytest.approx(
         bf16_s / 4
     )
-    assert replace(plan, setup=regions(1000.0, dtype="fp32")).start_s == pytest.approx(4 * bf16_s)
-    assert plan.join_s(site) == pytest.approx(2 * bf16_s + 0.08)
-    in_bucket = replace(plan, setup=regions(1000.0, bucket=Bucket(latency_ms=0)))
+    assert replace(predicted, setup=regions(1000.0, dtype="fp32")).start_s == pytest.approx(
+        4 * bf16_s
+    )
+    assert predicted.join_s(site) == pytest.approx(2 * bf16_s + 0.08)
+    in_bucket = replace(predicted, setup=regions(1000.0, bucket=Bucket(latency_ms=0)))
     increments_s = 4 * encoded_bytes("int4", 12 * 10**9) * 8 / 1e9
-    assert in_bucket.join_s(site) == pytest.approx(plan.join_s(site) + increments_s)
+    assert in_bucket.join_s(site) == pytest.approx(predicted.join_s(site) + increments_s)
 
 
 def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
     large, small = (
-        Plan(regions(5000.0, syncer=SyncerPlace(memory_gb=each)), 24, 24, 24, "int4", "int4")
+        Prediction(regions(5000.0, syncer=SyncerPlace(memory_gb=each)), 24, 24, 24, "int4", "int4")
         for each in (72, 45)
     )
     assert (large.state_on_disk_bytes, small.state_on_disk_bytes) == pytest.approx((0, 9e9), abs=1)
@@ -147,40 +160,40 @@ def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
 def test_planned_disk_includes_all_snapshots(
     step_s: float, snapshot_rounds: float, copy_rounds: float
 ) -> None:
-    plan = Plan(Setup(1000, (Site("a", step_s),)), 8, 16, 16, "int4", "int4")
+    predicted = Prediction(Setup(1000, (Site("a", step_s),)), 8, 16, 16, "int4", "int4")
     increment = encoded_bytes("int4", 1000)
     written = (increment + 4000 / copy_rounds) / (16 * step_s)
-    assert plan.disk_bytes_s == pytest.approx(2 * written)
+    assert predicted.disk_bytes_s == pytest.approx(2 * written)
     num_increments = KEPT_INCREMENTS + copy_rounds + snapshot_rounds
-    assert plan.disk_bytes - KEPT_BYTES == pytest.approx(3 * 4000 + num_increments * increment)
-    assert plan.rollback_bytes == 10 * round(4000 + copy_rounds / 2 * increment)
+    assert predicted.disk_bytes - KEPT_BYTES == pytest.approx(3 * 4000 + num_increments * increment)
+    assert predicted.rollback_bytes == 10 * round(4000 + copy_rounds / 2 * increment)
 
 
 def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
     site = Site("a", 1.0, price_per_hour=10.0, egress_per_gb=0.1)
     place = SyncerPlace(price_per_hour=2.0, egress_per_gb=0.2)
     setup = Setup(10**9, (site, replace(site, name="b")), place)
-    hour = Plan(setup, 24, 24, 24, "bf16", "bf16").hourly()
+    hour = Prediction(setup, 24, 24, 24, "bf16", "bf16").hourly()
     per_learner_gb = 3600 / 24 * 2
     assert (hour["computing"], hour["syncer"]) == (20.0, 2.0)
     assert hour["egress"] == pytest.approx(2 * per_learner_gb * 0.3)
 
 
 def test_money_budget_limits_the_hours() -> None:
-    setup = Setup(10**8, (Site("a", 1.0, price_per_hour=10.0),), budget_money=240.0)
+    setup = Setup(10**8, (Site("a", 1.0, price_per_hour=10.0),), max_cost=240.0)
     assert predict(setup).hours == pytest.approx(24)
-    plan = predict(replace(setup, syncer=SyncerPlace(egress_per_gb=0.02)))
-    assert plan.hours < 24 and sum(plan.cost.values()) == pytest.approx(240, rel=0.001)
+    predicted = predict(replace(setup, syncer=SyncerPlace(egress_per_gb=0.02)))
+    assert predicted.hours < 24 and sum(predicted.cost.values()) == pytest.approx(240, rel=0.001)
 
 
 def test_interruption_costs_the_return_the_join_and_half_a_round() -> None:
     spot = Site("a", 15.0, interruptions_per_hour=1.0, return_s=900.0)
     setup = Setup(10**9, (spot, replace(spot, name="b")), pretrained=True)
-    plan = Plan(setup, 24, 24, 24, "bf16", "bf16")
-    gone_s = 900 + plan.join_s(spot) + 12 * 15
-    assert plan.goodput == pytest.approx(3600 / (3600 + gone_s))
-    new = replace(plan, setup=replace(setup, pretrained=False))
-    assert new.goodput == plan.goodput
+    predicted = Prediction(setup, 24, 24, 24, "bf16", "bf16")
+    gone_s = 900 + predicted.join_s(spot) + 12 * 15
+    assert predicted.goodput == pytest.approx(3600 / (3600 + gone_s))
+    new = replace(predicted, setup=replace(setup, pretrained=False))
+    assert new.goodput == predicted.goodput
 
 
 def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
@@ -188,13 +201,13 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
     params, P = measured["parameters"], measured["P"]
     place = SyncerPlace(cores=measured["machine"]["cores"])
     setup = regions(0.0, measured["M"], params=params, syncer=place, pretrained=True)
-    plan, cost = Plan(setup, P, P, P, "int4", "int4"), measured["rounds"][-1]["cost"]
-    assert (plan.rule, plan.num_mergers) == (measured["rule"], measured["mergers"])
+    predicted, cost = Prediction(setup, P, P, P, "int4", "int4"), measured["rounds"][-1]["cost"]
+    assert (predicted.rule, predicted.num_mergers) == (measured["rule"], measured["mergers"])
     # The benchmark's restart comes after two rounds.
     planned_s = {
-        **{part: plan.cpu_s[part] for part in ("decide", "receive", "merge", "serve")},
+        **{part: predicted.cpu_s[part] for part in ("decide", "receive", "merge", "serve")},
         "start": costs.START_S * params,
-        "restart": plan.cpu_s["merge"] + plan.rebuild_cpu_s(2),
+        "restart": predicted.cpu_s["merge"] + predicted.rebuild_cpu_s(2),
     }
     cost["start"] = measured["start"]["cost"]
     cost["restart"] = measured["restart"]["first_merge_cost"]
@@ -206,15 +219,15 @@ def test_plan_agrees_with_the_benchmark_of_twelve_billion_parameters() -> None:
 def test_plan_agrees_with_the_benchmark_of_snapshots() -> None:
     measured = json.loads((RESULTS / "default_costs-plain-install.json").read_text())
     cost = measured["snapshots"]["share"] * measured["syncer"]["105m"]["cost"]
-    plan = Plan(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
-    assert plan.snapshot_rounds == 25
-    assert plan.cpu_s["snapshots"] == pytest.approx(cost, rel=0.25)
+    predicted = Prediction(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
+    assert predicted.snapshot_rounds == 25
+    assert predicted.cpu_s["snapshots"] == pytest.approx(cost, rel=0.25)
 
 
 def test_plan_agrees_with_the_benchmark_of_a_late_learner() -> None:
     measured = json.loads((RESULTS / "default_costs-plain-install.json").read_text())["late"]
-    plan = Plan(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
-    assert plan.join_cpu_s(measured["rounds"]) == pytest.approx(measured["cost"], rel=0.25)
+    predicted = Prediction(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
+    assert predicted.join_cpu_s(measured["rounds"]) == pytest.approx(measured["cost"], rel=0.25)
 
 
 @pytest.mark.parametrize("case", ["fsdp", "ddp", "zero3"])
@@ -232,7 +245,9 @@ def test_plan_agrees_with_the_benchmark_of_a_real_site(case: str) -> None:
 
 def test_more_gpus_divide_a_sites_work() -> None:
     one, many = (
-        Plan(Setup(8 * 10**9, (Site("a", 3.0, gpus=gpus, nodes=nodes),)), 8, 24, 24, "int4", "int4")
+        Prediction(
+            Setup(8 * 10**9, (Site("a", 3.0, gpus=gpus, nodes=nodes),)), 8, 24, 24, "int4", "int4"
+        )
         for gpus, nodes in ((1, 1), ("H100:8", 2))
     )
     assert one.learner_s == pytest.approx(16 * many.learner_s) and one.tau > many.tau
@@ -256,8 +271,8 @@ def test_the_example_is_read() -> None:
         ({"site": [{"name": "a", "step_s": 0}]}, "> 0.0 - at `.*step_s`"),
         ({"site": [{"name": "a", "step_s": 1.0, "latency_ms": -1}]}, ">= 0.0"),
         ({"site": [{"name": "a", "step_s": 1}, {"name": "a", "step_s": 1}]}, "the same name"),
-        ({"tokens": 1e9, "budget_money": 5}, "use only one of them"),
-        ({"budget_money": 5}, "set price_per_hour"),
+        ({"tokens": 1e9, "max_cost": 5}, "use only one of them"),
+        ({"max_cost": 5}, "set price_per_hour"),
         ({"syncer": {"cores": 0}}, ">= 1"),
     ],
 )
