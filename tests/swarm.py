@@ -326,7 +326,7 @@ class Storm:
         self.world.clock.after(20.0, lambda: node.revive())
 
     def _garbage(self) -> None:
-        self._learner().corrupt_next = self.dice.choice(["non_finite", "checksum", "size"])
+        self._learner().next_defect = self.dice.choice(["non_finite", "checksum", "size"])
 
     def _kill_syncer(self) -> None:
         self.world.syncer.kill()
@@ -348,7 +348,7 @@ def _heal(world: World) -> None:
     for node in world.learners.values():
         node.mend_link()
         node.stalled_until_s = 0.0
-        node.corrupt_next = ""
+        node.next_defect = ""
         node.island = replace(
             node.island, link=replace(node.island.link, loss=0.0, duplicate=0.0, reorder=0.0)
         )

@@ -45,6 +45,9 @@ def start_task(work: Coroutine[Any, Any, T], *, on_crash: OnCrash) -> asyncio.Ta
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception):
             on_crash(error)
+        # asyncio itself passes these two on, to whoever runs the loop.
+        elif error is not None and not isinstance(error, KeyboardInterrupt | SystemExit):
+            on_crash(RuntimeError(f"a task ended with {error!r}"))  # a panic in a Rust library
 
     task = asyncio.create_task(work)
     task.add_done_callback(ended)
@@ -62,13 +65,13 @@ def log_crash(error: Exception) -> None:
 
 
 def exit_on_crash(error: Exception) -> None:
-    """An `on_crash` for work that the process needs. Exit code 1 has it started again."""
+    """An `on_crash` for work that the process needs. Its supervisor, if any, restarts it."""
     log.error("a thread that this process needs has crashed; exiting", exc_info=error)
     os._exit(1)
 
 
 def _show_name() -> None:
-    """Tell Linux the thread's name, for `top -H` and for the storms, which count threads."""
+    """Tell Linux the thread's name, for `top -H` and for `benchmarks/_growth.py`."""
     name = threading.current_thread().name.removeprefix("atoll-")
     with suppress(OSError):
         Path("/proc/thread-self/comm").write_text(name, encoding="utf-8")

@@ -78,7 +78,7 @@ def test_invariants_hold_while_whole_learners_die(system: str) -> None:
     world.run_for(600 * STEP_S)
     assert sum(each.failures.num_failures for each in world.chips.values()) > 10
     assert world.syncer.core.state.tally.merges > 10
-    lives = [node.life for node in world.nodes]
+    lives = [node.process_number for node in world.nodes]
     assert (max(lives) > 1) == (system == "decoupled"), "a synchronous system waits for its own"
 
 

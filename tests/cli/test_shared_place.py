@@ -90,7 +90,7 @@ def test_watch_does_not_blame_the_syncer_for_the_store_or_the_clock(
     running: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def line() -> str:
-        return first_line(watcher_at(running.root).poll(), "reef")
+        return first_line(watcher_at(running.root).poll(), "reef", running.root)
 
     def down(*_: object) -> None:
         raise BucketFailed("s3://runs", OSError("status code: 503 Service Unavailable"))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from atoll.cli.watch import is_over, summary, view
+from atoll.cli.watch import first_line, is_over, summary, view
 from atoll.observe.page.history import Past
 from atoll.observe.status import save_status
 from atoll.protocol.addresses import Address
@@ -73,8 +73,17 @@ def watch(*options: object) -> int:
 def shown(look: Poll) -> str:
     console = Console(width=120)
     with console.capture() as capture:
-        console.print(view(look, "reef"))
+        console.print(view(look, "reef", Path("reef")))
     return capture.get()
+
+
+@pytest.mark.parametrize(
+    ("run", "argument"), [(".atoll/runs/reef", "reef"), ("/srv/reef",) * 2, ("s3://runs/reef",) * 2]
+)
+def test_advice_names_the_run_so_that_it_is_found(run: str, argument: str):
+    health = {**STATUS["health"], "why": "atoll remove RUN b"}
+    line = first_line(Poll({**STATUS, "health": health}), "reef", Path(run))
+    assert line.endswith(f"atoll remove {argument} b")
 
 
 def test_watch_shows_state_learners_and_traffic():

@@ -264,7 +264,7 @@ def test_learners_ignore_an_old_syncer() -> None:
 @pytest.mark.parametrize("defect", ["non_finite", "checksum", "size"])
 def test_invalid_contribution_is_dropped_and_reported(defect: str) -> None:
     run = began(sail([1.0, 1.0]))
-    run["b"].corrupt_next = defect
+    run["b"].next_defect = defect
     run.go(60.0)
     assert run.syncer.state.tally.dropped == {defect: 1}
     assert run.dropped.count(("b", defect)) == 1

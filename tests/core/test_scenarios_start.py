@@ -104,4 +104,4 @@ def test_guest_does_not_inherit_the_task_of_a_helper_with_its_name() -> None:
     b.kill()
     b.island = replace(b.island, is_guest=True)
     b.start()
-    assert not run.go(20.0).world.learners["b"].core.state.initialise
+    assert not run.go(20.0).world.learners["b"].core.state.is_asked_for_initial

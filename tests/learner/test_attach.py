@@ -143,7 +143,7 @@ def test_end_of_the_run_leaves_the_with_block(
     num_steps = 0
     with learner:
         syncer.end()
-        learner._processes.driver.join(LIMIT_S)
+        learner._processes.driver.wait_until_ended(LIMIT_S)
         num_steps = loop(model, optimizer, 100)
     assert num_steps == 0 and learner.is_closed
     assert "the budget is trained" in learner.why_over
@@ -155,7 +155,7 @@ def test_traceback_of_a_revoked_learner_ends_at_the_users_line(
 ) -> None:
     model, optimizer, learner = attached(syncer)
     syncer.say(refused="revoked", why="ask for a new one", final=True)
-    learner._processes.driver.join(LIMIT_S)
+    learner._processes.driver.wait_until_ended(LIMIT_S)
     with pytest.raises(LearnerOverError, match="ask for a new one") as raised, learner:
         loop(model, optimizer, 1)
     last = traceback.extract_tb(raised.value.__traceback__)[-1]
@@ -167,7 +167,7 @@ def test_end_of_the_run_exits_a_process_without_a_with_block(
 ) -> None:
     model, optimizer, learner = attached(syncer)
     syncer.end()
-    learner._processes.driver.join(LIMIT_S)
+    learner._processes.driver.wait_until_ended(LIMIT_S)
     with pytest.raises(SystemExit) as ended:
         loop(model, optimizer, 100)
     assert ended.value.code is None, "which is exit code 0"
@@ -179,7 +179,7 @@ def test_end_of_the_run_can_be_caught_like_ctrl_c(
 ) -> None:
     model, optimizer, learner = attached(syncer)
     syncer.end()
-    learner._processes.driver.join(LIMIT_S)
+    learner._processes.driver.wait_until_ended(LIMIT_S)
     try:
         loop(model, optimizer, 100)
     except KeyboardInterrupt:  # as training scripts do that save then

@@ -537,7 +537,7 @@ def test_dead_driver_raises_at_the_next_step(
         raise RuntimeError("boom")
 
     monkeypatch.setattr(learner._processes.driver.core, "handle", handle)
-    learner._processes.driver.join(LIMIT_S)  # until its next beat
+    learner._processes.driver.wait_until_ended(LIMIT_S)  # until its next beat
     with pytest.raises(DriverDiedError, match="boom") as caught:
         learner.step(tokens=1)
     assert isinstance(caught.value.__cause__, RuntimeError)
@@ -554,7 +554,7 @@ def test_last_step_returns_false_and_leaves_the_final_model(
     chain.move_to(chain.published.values + 1, syncer.downlink)
     syncer.publish(1)
     syncer.end()
-    learner._processes.driver.join(LIMIT_S)
+    learner._processes.driver.wait_until_ended(LIMIT_S)
     train(model)
     assert learner.step(tokens=1) is False
     for fragment, flat in enumerate(flats(model)):
@@ -645,7 +645,7 @@ def test_replaced_learner_raises_an_error(
 ) -> None:
     syncer, _, learner = joined
     syncer.say(refused="replaced", why="by a newer one", final=True)
-    learner._processes.driver.join(LIMIT_S)
+    learner._processes.driver.wait_until_ended(LIMIT_S)
     with pytest.raises(LearnerOverError, match=r"newer process.*its own name"):
         learner.step(tokens=1)
 

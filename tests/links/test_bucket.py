@@ -201,6 +201,7 @@ def test_run_in_a_bucket_survives_killed_syncers(
     assert (tmp_path / "model" / "model.safetensors").exists()
     assert atoll("export", "s3://runs/reef", "--out", "s3://runs/models/reef").returncode == 0
     assert "model.safetensors" in store_at("s3://runs/models/reef").names("")
+    assert atoll("export", "s3://runs/reef", "--out", "s3://runs/models").returncode == 2, "taken"
     removed = atoll("down", tmp_path / "machine-0", "--discard")
     assert removed.returncode == 0 and "in/former-guest, where a file" in removed.stderr
     assert not (tmp_path / "machine-0").exists() and store_at("s3://runs/reef").names("") == []

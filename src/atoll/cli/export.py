@@ -21,7 +21,7 @@ from atoll.core.syncer.state import TRAINING
 from atoll.runs.run_folder import RunFolder, invite_at, refuse_taken
 from atoll.runs.watcher import fetch_status
 from atoll.store.log.reader import has_begun
-from atoll.store.places import address_of, copy_folder, is_bucket
+from atoll.store.places import address_of, copy_folder, is_bucket, store_at
 
 if TYPE_CHECKING:
     from atoll.runs.export import Exported
@@ -72,16 +72,18 @@ def export(
     if out is None:
         raise SettingsError("--out is missing: name a new folder, or use --list")
     bucket = address_of(out) if is_bucket(str(out)) else ""
-    if not bucket:
-        refuse_taken(out, "--out")
-        if not out.absolute().parent.is_dir():
-            raise SettingsError(f"{out.parent} doesn't exist: create it, or use another --out")
     if bucket:
-        with TemporaryDirectory() as temporary:
+        if store_at(bucket).names("", most=1):
+            raise SettingsError(f"{bucket} isn't empty: use another --out")
+        # Not in /tmp, which is often too small for a model.
+        with TemporaryDirectory(prefix=".atoll-", dir=".") as temporary:
             folder = Path(temporary) / "model"
             parameters, exported = _write(run, snapshot, folder, base, partial, fp32)
             copy_folder(folder, bucket)
     else:
+        refuse_taken(out, "--out")
+        if not out.absolute().parent.is_dir():
+            raise SettingsError(f"{out.parent} doesn't exist: create it, or use another --out")
         parameters, exported = _write(run, snapshot, out, base, partial, fp32)
     count, loader = parameters.layout.numel, exported.loader
     if as_json:
@@ -91,12 +93,13 @@ def export(
         print_json({**document, **figures, "loader": loader, "partial": exported.is_partial})
         return
     low, high = min(parameters.versions), max(parameters.versions)
-    merges = str(low) if low == high else f"{low} to {high}"
+    versions = str(low) if low == high else f"{low} to {high}"
     print(f"{bucket or out}: {count:,} trained parameters of run {parameters.run!r}, ", end="")
-    print(f"read from the {parameters.source}; each fragment was merged {merges} times")
+    print(f"read from the {parameters.source}; its fragments are at version {versions}")
     if loader:
         print(f"  load it with {loader}(...); see its README.md")
-        print(f"  to push it to the Hugging Face Hub: hf upload YOU/NAME {out}")
+        if not bucket:
+            print(f"  to push it to the Hugging Face Hub: hf upload YOU/NAME {out}")
     elif exported.is_partial:
         print("  this isn't the whole model: the frozen tensors are missing; see its README.md")
     else:
@@ -106,15 +109,15 @@ def export(
 def _write(
     run: Path, snapshot: int | None, out: Path, base: str, partial: bool, fp32: bool
 ) -> tuple[Parameters, Exported]:
-    """Write the model to `out`. If it isn't at hand, search the places of `atoll up`."""
+    """Write the model to `out`. If needed, look on the syncer's disk and in the sites' copies."""
     from atoll.launch.model_search import found_model
     from atoll.runs.export import export_run, write_model
     from atoll.runs.parameters import NotPublishedError
 
-    if snapshot is not None or not _is_out_of_reach(RunFolder(run)):
+    if snapshot is not None or not _needs_search(RunFolder(run)):
         return export_run(run, snapshot, out, base, partial, fp32)
     with (
-        launched_run(str(run), None, None) as found,
+        launched_run(str(run), sites=None, directory=None) as found,
         found_model(found, fp32, may_restart=False, say=bound(print, file=sys.stderr)) as model,
     ):
         if model.parameters is None:
@@ -122,8 +125,10 @@ def _write(
         return model.parameters, write_model(out, model.parameters, base, partial)
 
 
-def _is_out_of_reach(folder: RunFolder) -> bool:
-    """Whether this is a run of `atoll up` whose log isn't here, and can't just be asked for."""
+def _needs_search(folder: RunFolder) -> bool:
+    """Whether this is a run of `atoll up` whose log is elsewhere, and whose syncer is silent or
+    isn't training. After training, a syncer may exit in the middle of a download.
+    """
     if not folder.places.exists() or has_begun(folder.blobs()):
         return False
     return fetch_status(invite_at(folder.root)).get("phase") != TRAINING

@@ -124,6 +124,11 @@ def truncated(line: str) -> Text:
     return Text(line, no_wrap=True, overflow="ellipsis")
 
 
+def as_argument(run: Path) -> str:
+    """How to name a run in a command. Only a run of `atoll up` is found by its name alone."""
+    return run.name if run.parent == RUNS else address_of(run)
+
+
 def next_step(run: Path) -> str:
     """The command to suggest after a run has ended. `run` is the path that the user passed.
 

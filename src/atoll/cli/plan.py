@@ -243,7 +243,7 @@ def _show(predicted: Prediction) -> None:
         ),
         "data-parallel": (
             f"{predicted.times_data_parallel:.1f} times slower",
-            f"with the same links a step would take {short_duration(predicted.data_parallel_step_s)}",
+            f"with these links a step would take {short_duration(predicted.data_parallel_step_s)}",
         ),
     }
     table = Table(title="What to expect", title_justify="left", show_header=False, box=None)

@@ -63,7 +63,7 @@ def _retire(run: Path, sites: list[str], as_json: bool) -> None:
         print_json(summary(poll, watcher.invite.run))
     else:
         print(f"the run no longer waits for {', '.join(sites)}")
-        print(first_line(poll, watcher.invite.run))
+        print(first_line(poll, watcher.invite.run, run))
 
 
 def _revoke(run: Path, names: list[str], as_json: bool) -> None:

@@ -40,7 +40,7 @@ def _print_end(poll: Poll, name: str, path: Path, as_json: bool) -> None:
     if as_json:
         print_json(summary(poll, name))
     elif is_over(poll):
-        print(f"{first_line(poll, name)}\n{next_step(path)}")
+        print(f"{first_line(poll, name, path)}\n{next_step(path)}")
     else:
         print(f"run {name!r} is stopped\n{next_step(path)}")
 

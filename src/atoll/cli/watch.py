@@ -18,7 +18,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from atoll.cli.headline import COLOURS, figures, headline, next_step, truncated
+from atoll.cli.headline import COLOURS, as_argument, figures, headline, next_step, truncated
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
 from atoll.core.settings import SettingsError
@@ -40,7 +40,7 @@ def watch(
     run: Watched,
     once: Annotated[
         bool,
-        typer.Option("--once", help="Check once. Exits with code 1 if the syncer doesn't respond."),
+        typer.Option("--once", help="Check once. Exit code 1: no syncer, but the run isn't over."),
     ] = False,
     every_s: Annotated[float, typer.Option("--every", help="Seconds between updates.")] = 1.0,
     as_json: Annotated[
@@ -68,17 +68,17 @@ def watch(
             print_json(summary(poll, name))
     elif once:
         poll = next(polls)
-        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(view(poll, name))
+        Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(view(poll, name, run))
     elif Console().is_terminal:
         with Live(auto_refresh=False) as live:
             for poll in polls:
-                live.update(view(poll, name), refresh=True)
+                live.update(view(poll, name, run), refresh=True)
     else:  # a file or a pipe gets a line whenever the state changes
         before = None
         for poll in polls:
             state = (poll.answers, poll.status.get("health", {}).get("state"))
             if state != before:
-                print(first_line(poll, name), flush=True)
+                print(first_line(poll, name, run), flush=True)
                 before = state
     if not (poll.answers or is_over(poll)):  # only with --once
         raise typer.Exit(1)
@@ -92,8 +92,8 @@ def _polls(watcher: Watcher, run: Path, every_s: float) -> Iterator[Poll]:
         poll = watcher.poll()
         if is_over(poll) and not poll.answers:
             raised = _raised_budget(RunFolder(run))
-            if raised:
-                poll = Poll({}, raised)  # the saved status is out of date
+            if raised:  # the run will go on, so keep waiting for a syncer
+                poll = Poll(status={}, why=raised)
         yield poll
         if is_over(poll):
             return
@@ -140,7 +140,7 @@ def is_over(poll: Poll) -> bool:
     return poll.status.get("phase") == "ended"
 
 
-def summary(poll: Poll, run: str) -> dict[str, Any]:
+def summary(poll: Poll, name: str) -> dict[str, Any]:
     """The document that `--json` prints."""
     status = poll.status
     counts, tally = status.get("counts", {}), status.get("tally", {})
@@ -148,7 +148,7 @@ def summary(poll: Poll, run: str) -> dict[str, Any]:
     if not poll.answers and not is_over(poll):
         health = {**health, "state": "unknown", "why": poll.why}
     return {
-        "run": run,
+        "run": name,
         "answers": poll.answers,
         "silent_s": round(poll.silent_s, 1),
         "why_silent": poll.why,
@@ -172,38 +172,40 @@ def summary(poll: Poll, run: str) -> dict[str, Any]:
         "bytes_in": int(counts.get("bytes_in", 0)),
         "bytes_out": int(counts.get("bytes_out", 0)),
         "learners": {
-            name: _learner(learner) for name, learner in status.get("learners", {}).items()
+            site: _learner(learner) for site, learner in status.get("learners", {}).items()
         },
     }
 
 
 def _learner(learner: LearnerStatus) -> dict[str, Any]:
-    """A learner's status without `merged`, which also counts overwritten and lost work."""
+    """A learner's status for --json. Its `merged` also counts overwritten and lost tokens, so that
+    name would mislead. The tokens that are still unsettled take its place.
+    """
     plain = {key: value for key, value in learner.items() if key != "merged"}
     return plain | {"tokens_since_merge": learner["tokens"] - learner["merged"]}
 
 
-def first_line(poll: Poll, run: str) -> str:
-    """The headline, or an explanation if the syncer doesn't answer."""
+def first_line(poll: Poll, name: str, run: Path) -> str:
+    """The headline, or why the syncer doesn't answer. `run` is the path that the user passed."""
     if poll.answers or is_over(poll):
-        # The syncer's advice says RUN where a command needs the run's name.
-        return f"run '{run}' {headline(poll.status)}".replace(" RUN ", f" {run} ")
+        # The syncer's advice says RUN where a command needs the run.
+        return f"run '{name}' {headline(poll.status)}".replace(" RUN ", f" {as_argument(run)} ")
     if poll.is_store_at_fault:
-        return f"run '{run}' unknown: {poll.why}"
-    if not poll.silent_s:  # this is the first poll that went unanswered
+        return f"run '{name}' unknown: {poll.why}"
+    if not poll.silent_s:  # the first unanswered poll, or a raised budget
         return (
-            f"run '{run}' unknown: no syncer is responding ({poll.why}); start one if none is "
+            f"run '{name}' unknown: no syncer is responding ({poll.why}); start one if none is "
             "running"
         )
     fix = "the run may be over. If not, its sites are still training: restart the syncer"
     since = f"its syncer hasn't answered for {short_duration(poll.silent_s)}"
-    return f"run '{run}' unknown: {since} ({poll.why}); {fix}"
+    return f"run '{name}' unknown: {since} ({poll.why}); {fix}"
 
 
-def view(poll: Poll, run: str) -> Group:
+def view(poll: Poll, name: str, run: Path) -> Group:
     """What the terminal shows."""
     style = COLOURS.get(poll.status["health"]["state"], "bold") if poll.answers else "bold"
-    first, _, why = first_line(poll, run).partition(": ")
+    first, _, why = first_line(poll, name, run).partition(": ")
     parts: list[Text | Table] = [Text(first, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
@@ -217,7 +219,7 @@ def _learners(status: Status) -> Table:
     num_fragments = len(status["fragments"])
     table = Table(box=None, pad_edge=False)
     unit = "inputs" if status.get("budget_steps") else "tokens"  # they may be images, or rows
-    for heading in ("site", "state", "step", unit, "s/step", "loss", "merged in"):
+    for heading in ("site", "state", "step", unit, "s/step", "loss", "in fragments"):
         table.add_column(heading, justify="left" if heading in ("site", "state") else "right")
     for name, learner in status["learners"].items():
         state = Text(learner["state"], style=STATE_COLOURS.get(learner["state"], "red"))

@@ -9,7 +9,8 @@ is then as long as it would be on one machine with all the data. Three epochs, f
     c           deserts     150                450    different data adds up
 
 A length in steps doesn't add up: `max_steps = 500` at every site means 500 steps in all. If the
-sites disagree, the longest wins. Only trusted learners count, each with its latest plan.
+sites disagree, the longest wins. Streams can't be told apart, so they count as the same data. Only
+trusted learners count, each with its latest plan.
 """
 
 from __future__ import annotations
@@ -41,15 +42,16 @@ class SitePlan:
     epochs: float = 0.0
     """How many passes over its data that is, if the config gives the length that way."""
     rows: int = 0
+    """How many rows its data has."""
     data: str = ""
-    """A fingerprint of its `rows` of data."""
+    """A digest of that number and of a few rows. Empty for a stream."""
     learning_rate: float = 0.0
     clipping: float = 0.0
     """The limit on the norm of the gradients."""
     is_rl: bool = False
     """Whether it trains on the model's own samples, as in reinforcement learning."""
     step_rows: int = 0
-    """How many rows a step takes, if its loader can read them in the run's order (`leases.py`)."""
+    """Rows per step; 0 if the run can't choose which rows its loader reads (`syncer/leases.py`)."""
 
     def to_record(self) -> dict[str, str]:
         """The fields for the log."""
@@ -94,14 +96,17 @@ def length_of(plans: Iterable[SitePlan]) -> int:
 
 
 def difference(plans: Mapping[str, SitePlan]) -> str:
-    """How some of these plans differ, as in "the length is 3 epochs at a, but 2 epochs at b"."""
-    first_places: dict[str, dict[str, str]] = {}  # for each setting, where each value first appears
-    for place, plan in plans.items():
+    """How some of these plans differ, as in "the length is 3 epochs at a, but 2 epochs at b".
+
+    Each plan's key is the words that follow its values: "at a", or "now" and "before".
+    """
+    first_labels: dict[str, dict[str, str]] = {}  # for each setting, who first has each value
+    for label, plan in plans.items():
         for setting, value in plan.settings().items():
-            first_places.setdefault(setting, {}).setdefault(value, place)
+            first_labels.setdefault(setting, {}).setdefault(value, label)
     clauses = []
-    for setting, places in first_places.items():
-        if len(places) > 1:
-            one, other, *_ = (f"{value} {place}" for value, place in places.items())
+    for setting, labels in first_labels.items():
+        if len(labels) > 1:
+            one, other, *_ = (f"{value} {label}" for value, label in labels.items())
             clauses.append(f"{setting} is {one}, but {other}")
     return "; ".join(clauses)

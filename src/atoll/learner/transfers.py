@@ -137,19 +137,21 @@ class Transfers:
 
     # ------------------------------------------------------------ versions
 
-    def fetch(self, order: fx.Fetch, base: Version | None, is_first: bool) -> None:
-        """Download the newest version: the one asked for, or a later one. Before the first
-        download, training hasn't started, and the model may hold version 0.
+    def fetch(self, order: fx.Fetch, base: Version | None, may_have_initial: bool) -> None:
+        """Download the newest version: the one asked for, or a later one. With `may_have_initial`,
+        training hasn't started, so the model's own values may be those of version 0.
         """
-        self.transport.down.submit(lambda own: self._tell(self._fetch(own, order, base, is_first)))
+        self.transport.down.submit(
+            lambda own: self._tell(self._fetch(own, order, base, may_have_initial))
+        )
 
     def _fetch(
-        self, own: Connection, order: fx.Fetch, base: Version | None, is_first: bool
+        self, own: Connection, order: fx.Fetch, base: Version | None, may_have_initial: bool
     ) -> FetchedVersion | ev.FetchFailed:
         fragment, version = order.fragment, order.version
 
         def own_files() -> Sequence[TileFile]:
-            if is_first:
+            if may_have_initial:
                 with suppress(NotFiniteError):
                     return self._own_files(fragment)
             return ()

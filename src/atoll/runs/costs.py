@@ -1,7 +1,7 @@
-"""What the parts of a run cost, as measured by the benchmarks. `prediction.py` scales these to a run.
+"""What the parts of a run cost, by the benchmarks. `prediction.py` scales these to a run.
 
-Times are processor seconds on one AVX2 core of an AMD EPYC. `tests/runs/test_prediction.py` checks them
-against the results in `benchmarks/results/`.
+Times are processor seconds on one AVX2 core of an AMD EPYC. `tests/runs/test_prediction.py`
+checks them against the results in `benchmarks/results/`.
 """
 
 from __future__ import annotations

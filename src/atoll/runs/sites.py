@@ -211,8 +211,8 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
     ]
     if "params" not in plain or not all("step_s" in site for site in sites):
         raise SettingsError(
-            "`atoll plan` needs the model's size and the sites' speed: add params = 1e9 at the top, and "
-            "step_s = 2 and up_mbit_s = 100 to each [[site]], with your own figures"
+            "`atoll plan` needs the model's size and the sites' speed: add params = 1e9 at the "
+            "top, and step_s = 2 and up_mbit_s = 100 to each [[site]], with your own figures"
         )
     run, length = file.settings["run"], {}
     if not {"max_cost", "tokens", "steps"} & plain.keys():

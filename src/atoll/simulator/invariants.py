@@ -22,7 +22,10 @@ def require(party: str, wrong: list[str]) -> None:
 
 
 def check_syncer(state: SyncerState) -> list[str]:
-    """Work counts once, versions rise by one, and running counts are right."""
+    """Rounds, merges and waiting cuts fit together, and running counts are right.
+
+    That no work is merged twice is checked in `observe/tape/checks.py`.
+    """
     wrong: list[str] = []
     for fragment in state.fragments:
         wrong += _check_fragment(fragment, state)
@@ -42,7 +45,8 @@ def check_syncer(state: SyncerState) -> list[str]:
 def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
     """A learner has the current state of the run, or will get it with the next news.
 
-    This finds changes that weren't marked as such: see `news.py`.
+    Call it after the learner has handled news. It finds changes that weren't marked as such: see
+    `news.py`.
     """
     member, heard = syncer.roster.current(learner.name, learner.incarnation), learner.heard
     if member is None or learner.epoch != syncer.epoch or learner.phase in (LEAVING, OVER):
@@ -50,17 +54,17 @@ def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
     wrong: list[str] = []
     for fragment, holding in zip(syncer.fragments, learner.holdings, strict=True):
         if fragment.changed > heard or fragment.version < 0:
-            continue
+            continue  # later news will bring it, or there is nothing to tell yet
         if (holding.latest, holding.digest) != (fragment.version, fragment.digest):
             wrong.append(f"version {fragment.version} of fragment {fragment.number} is never told")
         round = fragment.round
         if round is not None and round.awaits(member.name) and holding.last_call < round.number:
             wrong.append(f"the call of fragment {fragment.number} is never told")
-    return wrong + [
-        f"lease {lease.number} is never told"
-        for lease in syncer.leases.waiting(member.incarnation)
-        if 0 < lease.changed <= heard and lease.number not in learner.leases
-    ]
+    for lease in syncer.leases.waiting(member.incarnation):
+        is_on_disk = lease.changed > 0
+        if is_on_disk and lease.changed <= heard and lease.number not in learner.leases:
+            wrong.append(f"lease {lease.number} is never told")
+    return wrong
 
 
 def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
@@ -73,18 +77,22 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
     if fragment.version < 0 and not fragment.at_rest:
         wrong.append(f"fragment {number} has a round before version 0")
     for name, cut in fragment.fallback.items():
-        if name not in state.roster.members or cut.id.learner != name:
+        if name not in state.roster.members:
             wrong.append(f"fragment {number} keeps a cut of a learner that is gone: {name}")
+        if cut.id.learner != name:
+            wrong.append(f"fragment {number} keeps {cut.id.learner}'s cut under {name}")
     for name, mark in fragment.marks.items():
-        if mark.version > fragment.version or mark.learner != name:
+        if mark.version > fragment.version:
             wrong.append(f"fragment {number} has a mark from the future: {name}")
+        if mark.learner != name:
+            wrong.append(f"fragment {number} keeps {mark.learner}'s mark under {name}")
     round = fragment.round
     if round is not None:
         twice = fragment.fallback.keys() & round.arrived.keys()
         if twice:
             wrong.append(f"fragment {number} has two cuts of {sorted(twice)}")
         tokens = 0
-        for name in round.arrived:
+        for name in round.arrived:  # a round counts what it expected, not what the cut has
             tokens += round.expected[name]
         if tokens != round.arrived_tokens or round.missing.keys() & round.arrived.keys():
             wrong.append(f"the round of fragment {number} miscounts what arrived")

@@ -30,7 +30,10 @@ ITEMS_PER_STEP = 4
 
 
 class LearnerNode:
-    """One island. If its process is killed, a new one can start under the same name."""
+    """One island. If its process is killed, a new one can start under the same name.
+
+    `studies/chips/fleet.py` overrides some methods of the training loop.
+    """
 
     def __init__(self, world: World, island: Island):
         self.world = world
@@ -39,12 +42,13 @@ class LearnerNode:
         self.dice = random.Random(f"messages {world.conditions.seed} {island.name}")
         self.step_dice = random.Random(f"steps {world.conditions.seed} {island.name}")
         self.core = LearnerCore(world.settings, island.name, world.layout)
-        self.life = 0
+        self.process_number = 0
         self.alive = False
         self.frozen = False
         self.link_up = True
         self.stalled_until_s = 0.0
-        self.corrupt_next = ""
+        self.next_defect = ""
+        """What is wrong with the next upload: "non_finite", "checksum", "size", or nothing."""
         self.boast = 1
         """The learner claims this many times the tokens that it has trained."""
         self.connection = 0
@@ -59,6 +63,7 @@ class LearnerNode:
         """The fragments that it has read from its own weights, and not downloaded in full since."""
         self.leases = LeaseReader()
         self.repeats = 0
+        """How many items it has trained on again, for lack of leased ones."""
         self.sizes = world.conditions.sizes
         self.wire = Wire(lambda: self.island.link, lambda: world.clock.now_s)
 
@@ -67,7 +72,7 @@ class LearnerNode:
     def start(self) -> None:
         """Start a new process, which joins under the island's name."""
         assert not self.alive
-        self.life += 1
+        self.process_number += 1
         self.alive, self.frozen = True, False
         self.core = LearnerCore(self.world.settings, self.name, self.world.layout)
         self.cuts, self.installs = {}, {}
@@ -77,7 +82,7 @@ class LearnerNode:
         self.over_code, self.own_bases = "", set()
         self.leases, self.repeats = LeaseReader(), 0
         self.world.payload.start(self.name)
-        process, plan = f"{self.name}#{self.life}", self.world.payload.plan(self.name)
+        process, plan = f"{self.name}#{self.process_number}", self.world.payload.plan(self.name)
         training = self.world.payload.training(self.name)
         self.tell(ev.JoinAsked(process, plan, bool(self.island.weights), training))
         self._schedule_step()
@@ -100,10 +105,10 @@ class LearnerNode:
     def freeze(self, for_s: float) -> None:
         """SIGSTOP, and SIGCONT after `for_s`. Everything that arrives meanwhile waits."""
         self.frozen = True
-        life = self.life
+        number = self.process_number
 
         def thaw() -> None:
-            if self.life == life and self.alive:
+            if self.process_number == number and self.alive:
                 self.frozen = False
                 waiting, self.waiting = self.waiting, []
                 for action in waiting:
@@ -119,7 +124,7 @@ class LearnerNode:
         """The loop announces a pause."""
         self.stall(for_s)
         self.tell(ev.BusySince("evaluation"))
-        self.world.clock.after(for_s, lambda: self.tell(ev.BusyOver()))
+        self._after(for_s, lambda: self.tell(ev.BusyOver()))
 
     def leave(self, limit_s: float = 30.0) -> None:
         """The loop ends, and the learner leaves the run."""
@@ -144,7 +149,9 @@ class LearnerNode:
             return
         for effect in self.world.handle(self.name, self.core, event):
             self._carry_out(effect)
-        self.world.arm(self.name, self.core, lambda: self.tell(ev.Tick()), lambda: self.life)
+        self.world.arm(
+            self.name, self.core, lambda: self.tell(ev.Tick()), lambda: self.process_number
+        )
 
     def _carry_out(self, effect: fx.Effect) -> None:
         match effect:
@@ -292,7 +299,7 @@ class LearnerNode:
     def _upload(self, cut: Cut) -> None:
         self._check_base(cut.fragment)
         body = self.world.payload.upload(cut)
-        defect, self.corrupt_next = self.corrupt_next, ""
+        defect, self.next_defect = self.next_defect, ""
         size = self.world.run.coding_sizes.get(cut.coding, 1.0)
         took_s = self._send_up(round(size * self.sizes.contribution_bytes(cut.fragment)))
         connection = self.connection
@@ -309,12 +316,16 @@ class LearnerNode:
     def _fetch(self, order: fx.Fetch) -> None:
         connection = self.connection
         version = self.world.published_version(order.fragment)
-        base = -1 if order.full else self._base(order.fragment)
+        base = -1 if order.full else self.core.state.holdings[order.fragment].newest_here
         if base < 0:
             self.own_bases.discard(order.fragment)
         self._check_base(order.fragment)
-        smaller = self.world.syncer.increment_sizes[order.fragment]
-        size = self.sizes.news_bytes(order.fragment, base, version, smaller) if version >= 0 else 0
+        relative_sizes = self.world.syncer.increment_sizes[order.fragment]
+        size = (
+            self.sizes.news_bytes(order.fragment, base, version, relative_sizes)
+            if version >= 0
+            else 0
+        )
         took_s = self._send_down(size)
         if version >= 0:
             self.world.payload.fetch(self.name, order.fragment, version)
@@ -343,6 +354,7 @@ class LearnerNode:
         """A transfer has begun, so the core soon hears how fast that direction is."""
         if not self.world.run.up_bytes:
             return  # links don't set the pace of this run
+        # For a simulated link, 0 means no limit. For the core, it means not measured.
         measured = {name: round(bytes_s) or UNLIMITED_BYTES_S for name, bytes_s in speed.items()}
 
         def report() -> None:
@@ -350,11 +362,6 @@ class LearnerNode:
                 self.tell(replace(self.core.state.link, **measured))
 
         self._after(min(took_s, MEASURED_AFTER_S), report)
-
-    def _base(self, fragment: int) -> int:
-        """The newest version of a fragment that this process has."""
-        holding = self.core.state.holdings[fragment]
-        return max(holding.base, holding.fetched)
 
     def _own_digest(self, fragment: int) -> str:
         return f"{self.island.weights} {fragment}"
@@ -380,9 +387,15 @@ class LearnerNode:
             return
         fragment, *others = missing
         size = self.sizes.news_bytes(fragment, -1, 0)
+        # Islands without `weights` leave this unmeasured, so that runs whose first round begins
+        # with unknown links are simulated too.
         took_s = self._send_up(size) if self.island.weights else self.wire.send_up_s(size)
+        connection = self.connection
 
         def sent() -> None:
+            if self.is_cut_off(connection):
+                self._after(self.world.settings.retry_s, lambda: self._upload_initial(fragments))
+                return
             digest = self.world.payload.initial(self.name, fragment)
             own = self._own_digest(fragment)
             self.world.syncer.initial(fragment, own if self.island.weights else digest)
@@ -392,10 +405,10 @@ class LearnerNode:
 
     def _after(self, delay_s: float, action: Callable[[], None]) -> None:
         """Run `action` after a delay, if this process still exists then."""
-        life = self.life
+        number = self.process_number
 
         def run() -> None:
-            if self.alive and self.life == life:
+            if self.alive and self.process_number == number:
                 if self.frozen:
                     self.waiting.append(run)
                 else:

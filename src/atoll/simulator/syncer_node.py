@@ -27,7 +27,7 @@ class SyncerNode:
     def __init__(self, world: World):
         self.world = world
         self.alive = True
-        self.life = 0
+        self.process_number = 0
         self.epoch = 1
         self.disk_full = False
         self.first_digests: dict[int, str] = {}
@@ -48,7 +48,9 @@ class SyncerNode:
             return
         for effect in self.world.handle(self.name, self.core, event):
             self._carry_out(effect)
-        self.world.arm(self.name, self.core, lambda: self.tell(ev.Tick()), lambda: self.life)
+        self.world.arm(
+            self.name, self.core, lambda: self.tell(ev.Tick()), lambda: self.process_number
+        )
 
     def _carry_out(self, effect: fx.Effect) -> None:
         match effect:
@@ -142,7 +144,7 @@ class SyncerNode:
         """Kill the process, which breaks all connections."""
         if self.alive:
             self.alive = False
-            self.life += 1
+            self.process_number += 1
             for learner in self.world.learners.values():
                 learner.disconnect("the syncer is gone", told=True)
 
@@ -151,7 +153,7 @@ class SyncerNode:
         if self.alive:
             return
         self.alive = True
-        self.life += 1
+        self.process_number += 1
         self.epoch += 1
         self.contributions = {}
         self.core = SyncerCore.restore(self.world.settings, self.world.run, self.kept)
@@ -161,10 +163,10 @@ class SyncerNode:
 
     def _after(self, delay_s: float, action: Callable[[], None]) -> None:
         """Run `action` after a delay, if this process still exists then."""
-        life = self.life
+        number = self.process_number
 
         def run() -> None:
-            if self.life == life:
+            if self.process_number == number:
                 action()
 
         self.world.clock.after(delay_s, run)

@@ -20,7 +20,8 @@ from atoll.tensors.tile_files import TileFile, checksum, packed, unpack_
 from atoll.tensors.tiles import Tile
 
 KEPT_CHECKSUMS = 256
-"""A snapshot's checksum arrives some versions later, so a copy remembers this many of its own."""
+"""A version's full copy, which has the checksum, is written some versions later. So a reader
+remembers this many checksums of its own values, to compare them then."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +57,7 @@ class Update(Version):
 
     tiles: Sequence[TileUpdate]
     checksum: int | None = None
-    """The checksum of its values, if the run has a snapshot of this very version."""
+    """The checksum that its values should have, if the store has a full copy of this version."""
 
     def then(self, later: Update) -> Update:
         """Both updates in one."""
@@ -81,11 +82,12 @@ class Published(Version):
             if full is not None:
                 values.copy_(full.values())
             else:
-                assert base is not None, "steps need a base"
+                assert base is not None, "increments need a base"
                 values.copy_(packed(tile, base.values))
             add_(values, [(increment, 1.0) for increment in increments])
             unpack_(tile, values, flat)
             total += checksum(tile, values)
+        # With a copy of the checksums, because the caller may reject this version and keep `base`.
         found = cls(update.version, update.digest, flat, checksums=dict(update.checksums))
         found.note_checksum(total)
         return found

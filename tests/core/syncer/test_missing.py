@@ -67,6 +67,19 @@ def test_only_missing_or_away_sites_can_be_retired() -> None:
     assert syncer.core.state.roster.names("away") == ("a",)
 
 
+@pytest.mark.parametrize("joins_while_away", [False, True])
+def test_guest_does_not_replace_a_trusted_site(joins_while_away: bool) -> None:
+    syncer = run_of("a", "b")
+    syncer.lose("b")
+    wait_with(syncer, 5 if joins_while_away else LEASE_S + 5, "a")
+    syncer(ev.Invited("guest", is_guest=True))
+    syncer.join("guest")
+    wait_with(syncer, LEASE_S + 5, "a", "guest")
+    assert missing(syncer) == ["b"]
+    syncer.crash()
+    assert missing(syncer) == ["b"]
+
+
 def test_new_learners_replace_missing_ones() -> None:
     syncer = run_of("keeper", "spot-0", "spot-1")
     for number in range(2, 12):

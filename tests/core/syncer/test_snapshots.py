@@ -42,7 +42,7 @@ def streams(seed: int) -> dict[str, list[Event]]:
     world.recorders.append(record)
     world.run_for(12.0)
     world.learners["a"].cut_link()
-    world.learners["b"].corrupt_next = "non_finite"
+    world.learners["b"].next_defect = "non_finite"
     world.run_for(3.0)
     world.learners["a"].mend_link()
     world.learners["c"].kill()

@@ -162,9 +162,9 @@ class LearnerCore:
 
     def _order_initial_upload(self) -> None:
         state, P = self.state, self.settings.P
-        is_free = not state.initialising and state.own != READING
-        if state.initialise and is_free and state.now_s >= state.initialise_at_s:
-            state.initialising = True
+        is_free = not state.is_sending_initial and state.own != READING
+        if state.is_asked_for_initial and is_free and state.now_s >= state.initialise_at_s:
+            state.is_sending_initial = True
             # Others may be sending too, so spread out. The first lives are numbered 1 to M.
             first = (state.incarnation - 1) * P // self.settings.M
             fragments = tuple((first + turn) % P for turn in range(P))
@@ -283,7 +283,7 @@ class LearnerCore:
             case ev.InitialUploaded():
                 # Send them again as long as the syncer asks: we may be the only trusted learner.
                 pause_s = self.settings.beat_s if event.why_not else RESEND_INITIAL_S
-                state.initialising, state.initialise_at_s = False, state.now_s + pause_s
+                state.is_sending_initial, state.initialise_at_s = False, state.now_s + pause_s
                 if event.why_not:
                     text = f"the syncer refused the initial weights: {event.why_not}"
                     self._out.note("initialise", text)
@@ -429,7 +429,7 @@ class LearnerCore:
         if news.rate_factor != state.rate_factor:
             state.rate_factor = news.rate_factor
             self._out.note("scaling", SCALED.format(factor=news.rate_factor))
-        state.initialise = news.initialise and not state.begun
+        state.is_asked_for_initial = news.initialise and not state.begun
         if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
             state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
         if news.phase == FINISHING and not state.finishing:

@@ -195,9 +195,9 @@ class LearnerState:
     """`HELD` if the own weights were installed as version 0. Then follow their digest, and when."""
     own_digest: str = ""
     own_read_s: float = 0.0
-    initialise: bool = False
+    is_asked_for_initial: bool = False
     """The syncer wants version 0 from this learner."""
-    initialising: bool = False
+    is_sending_initial: bool = False
     """Version 0 is being uploaded."""
     initialise_at_s: float = 0.0
     """When to try again after a failure."""

@@ -18,8 +18,9 @@ missing, and the run is degraded. An example: a, b and c train, and b's machine 
 
 The last rule is for rented machines, which get a new name each time. Without it a fleet of eight
 would soon have dozens of missing sites. The site that has been missing longest is replaced first.
-If d joins while b is only away, it replaces b when b's life ends. A site can't replace one whose
-unlike data is known to be different.
+If d joins while b is only away, it replaces b when b's life ends. A guest can't replace a trusted
+site, and no site can replace one whose unlike data is known to be different. With unlike data, a
+site whose loop has ended is missing too, because the run still needs its data.
 
 If fewer than M sites have joined so far, the run is still healthy, since it may be meant to be
 smaller. The status says how many have joined.
@@ -92,7 +93,8 @@ class Fragment:
     """The number of the last round. `calls` holds the times of the last few."""
     calls: list[tuple[int, float]] = field(default_factory=list)
     paces: list[int] = field(default_factory=lambda: [0])
-    """The most steps that the links needed between each of its last calls, and since the last."""
+    """For each recent call, the longest period in steps that the links needed until the next
+    call. The last entry may still grow."""
     skipped_rounds: float = 0.0
     """See `pacing.skipped_rounds`."""
     fallback: dict[str, Cut] = field(default_factory=dict)
@@ -162,9 +164,12 @@ class Tally:
 
     merges: int = 0
     thin: int = 0
+    """Merges that had less than half of the tokens that their round expected."""
     solo: int = 0
+    """Merges with a single contribution."""
     abandoned: int = 0
     learners_merged: int = 0
+    """Summed over all merges, as is `learners_live`. Their ratio is the participation."""
     learners_live: int = 0
     grace_s: float = 0.0
     """How long rounds were allowed to wait for slow learners; `waited_s` is how long they did."""
@@ -174,7 +179,7 @@ class Tally:
 
 @dataclass(slots=True)
 class Record:
-    """A record that is being written. It takes effect once it is on disk."""
+    """A record that takes effect once it is on disk. Others do so at once: see `journal.py`."""
 
     kind: str
     fields: dict[str, str]
@@ -226,9 +231,10 @@ class SyncerState:
     now_s: float = 0.0
 
     phase: str = INITIAL
-    """See `phases.py`. `why` says why the phase began, and `budget` was the budget at the time."""
+    """See `phases.py`. `why` says why the phase began."""
     why: str = ""
     budget: int = 0
+    """What `length` was when the phase began. It shows whether the run has become longer since."""
     proposed: str = ""
     """The next phase, until its record is on disk."""
     stop_why: str = ""
@@ -256,7 +262,7 @@ class SyncerState:
     processes: dict[str, str] = field(default_factory=dict)
     """Each learner's most recent process."""
     replaced: dict[str, int] = field(default_factory=dict)
-    """Processes that were replaced by newer ones. They can't come back."""
+    """Processes that were replaced by newer ones, and can't come back. Only the keys are used."""
     rivals: dict[str, Rival] = field(default_factory=dict)
     """For each learner, another process that wants its name (see `members.py`)."""
     from_newer_copy: dict[str, Rival] = field(default_factory=dict)
@@ -308,7 +314,8 @@ class SyncerState:
     extra: int = 0
     """How much longer the run is, for data that was behind."""
     held_since_s: float = NEVER
-    """Since when no merged work has counted."""
+    """Since when merges have given trusted work no weight, because some data is too far behind.
+    After `max_held_s` the run ends."""
 
     first_training: str = ""
     """What the first trusted site said about its training. Later sites may have loaded a checkpoint
@@ -374,9 +381,12 @@ class SyncerState:
     def may_replace(self, new: str, old: str) -> bool:
         """Whether a new site can stand in for a missing one, as far as anybody can tell."""
         ours, theirs = self.sites.get(new), self.sites.get(old)
-        if theirs is None or not any(fragment.leads for fragment in self.fragments):
+        if theirs is None:  # a guest is missing
             return True
-        return ours is not None and ours.data == theirs.data
+        if ours is None:  # nothing is merged with guests alone, so the run still needs that site
+            return False
+        has_unlike_data = any(fragment.leads for fragment in self.fragments)
+        return not has_unlike_data or ours.data == theirs.data
 
     def is_asked_for_initial(self, member: Member) -> bool:
         """Whether this learner should send its weights as version 0."""
@@ -390,7 +400,8 @@ class SyncerState:
     def forget(self, member: Member) -> None:
         """Remove a member whose life is over and whose work is settled, and free its data."""
         if member.name in self.guests:
-            unused = len(self.leases.held.get(member.incarnation, ()))  # these don't count
+            # Leases that it gives back count neither as its own nor as the others' (`guests.py`).
+            unused = len(self.leases.held.get(member.incarnation, ()))
             quota = (member.first_lease + unused, member.num_leases - unused)
             remember(self.lease_quotas, member.name, quota)
         self.leases.give_back(member.incarnation, self.guests)

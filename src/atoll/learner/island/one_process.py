@@ -107,7 +107,7 @@ class OneProcess:
 
     def stop(self, limit_s: float, is_in_order: bool) -> None:
         """Stop the threads."""
-        self.driver.join(limit_s)
+        self.driver.wait_until_ended(limit_s)
         self.jobs.stop(limit_s)
 
     def _wait_and_cross(self, report: StepReport, left_s: float) -> None:

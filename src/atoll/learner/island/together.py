@@ -170,7 +170,7 @@ class Together:
         """See `OneProcess`."""
         self._lifeline.close(says_goodbye=False)
         if self.driver is not None:
-            self.driver.join(limit_s)
+            self.driver.wait_until_ended(limit_s)
         self.jobs.stop(limit_s if is_in_order else 0.1)
 
     def _apply_rows(self, rows: Sequence[Row]) -> None:

@@ -19,8 +19,8 @@ SNAPSHOTS = "snap"
 class Kept(msgspec.Struct, frozen=True):
     """A kept snapshot. By then, `tokens` had been merged and `spent` of the budget used.
 
-    A `mark` such as "25%" means that it is the first snapshot after that share of the budget, and
-    is kept permanently.
+    A `mark` such as "25%" means that it is the first snapshot after that share of the budget. It
+    stays for rollbacks, unless such snapshots take too much of the disk (`retention.py`).
     """
 
     entry: int
@@ -30,6 +30,7 @@ class Kept(msgspec.Struct, frozen=True):
     written_s: float = 0.0
     """When it was written, in seconds since 1970."""
     num_bytes: int = 0
+    """The size of the model's files that it needs. Other snapshots may share them."""
     is_undone: bool = False
     """The run was rolled back to an earlier snapshot."""
     is_full: bool = False
@@ -45,7 +46,9 @@ class Snapshot(msgspec.Struct, frozen=True):
     digest: str
     epoch: int
     owners: tuple[int, ...]
+    """The first log entry of each syncer that has owned the run. These are never deleted."""
     numbers: dict[str, Any]
+    """The settings that can't change during a run: P, and how fragments are merged."""
     merging: Merging | None
     """Stored here because version 0, which determined it, may have been deleted by now."""
     layout: dict[str, Any]
