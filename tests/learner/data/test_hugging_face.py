@@ -9,7 +9,7 @@ import pytest
 
 from atoll.learner import DataError, Learner
 from learner.data.lending import join, wait
-from learner.data.test_streams import StreamingSyncer, syncer
+from learner.data.test_streams import StreamLender, syncer
 
 __all__ = ["join", "syncer"]  # fixtures
 
@@ -51,7 +51,7 @@ def read(learner: Learner, how: str, num_rows: int) -> tuple[list[int], str]:
 
 @pytest.mark.parametrize("how", ["plain", "mapped", "filtered", "mapped, filtered, batched"])
 def test_stream_continues_with_the_next_row_in_other_processes(
-    syncer: StreamingSyncer,  # the fixture
+    syncer: StreamLender,  # the fixture
     join: Callable[[], Learner],
     how: str,
 ) -> None:
@@ -71,7 +71,7 @@ def test_stream_continues_with_the_next_row_in_other_processes(
 
 
 def test_library_that_resumes_at_the_wrong_row_is_refused_with_the_fix(
-    syncer: StreamingSyncer, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
+    syncer: StreamLender, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(datasets, "__version__", "5.0.0")
     with pytest.raises(
