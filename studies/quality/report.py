@@ -2,14 +2,13 @@
 
     python studies/quality/report.py
 
-It replaces everything between the marks in README.md. A table that isn't finished shows the rows
-that are, with their number of seeds.
+It replaces a table once each of its rows has a result with today's settings. Until then the table
+stays as it is: after a default has changed, it still shows what an earlier version did.
 """
 
 from __future__ import annotations
 
 import importlib
-import re
 import sys
 from collections.abc import Mapping, Sequence
 from math import nan
@@ -39,17 +38,26 @@ Results = Mapping[str, Mapping[int, TrainingResult]]
 def main() -> int:
     """Write all tables and the chart."""
     stored = ResultFile(RESULTS)
-    page = PAGE.read_text(encoding="utf-8")
-    for name in TABLES:
-        mark = re.compile(rf"(<!-- table {name} -->\n).*?(<!-- end -->)", re.DOTALL)
-        if not mark.search(page):
-            print(f"README.md has no mark <!-- table {name} -->: table left out", file=sys.stderr)
-            continue
-        text = _text(stored, name).replace("\\", r"\\")
-        page = mark.sub(rf"\g<1>{text}\g<2>", page)
+    page = with_tables(PAGE.read_text(encoding="utf-8"), stored)
     PAGE.write_text(page, encoding="utf-8")
     _charts(stored)
     return 0
+
+
+def with_tables(page: str, stored: ResultFile) -> str:
+    """The page, with new text between the marks of each table that is complete."""
+    for name, make in TABLES.items():
+        table = make()
+        results = results_of(stored, table)
+        missing = [label for label, by_seed in results.items() if not by_seed]
+        if missing:
+            print(f"table {name} stays as it is: {len(missing)} of its rows need new runs")
+            continue
+        before, mark, rest = page.partition(f"<!-- table {name} -->\n")
+        _, end, after = rest.partition("<!-- end -->")
+        assert mark and end, f"README.md needs the marks <!-- table {name} --> and <!-- end -->"
+        page = before + mark + _text(table, results) + end + after
+    return page
 
 
 def results_of(stored: ResultFile, table: Table) -> dict[str, dict[int, TrainingResult]]:
@@ -61,27 +69,20 @@ def results_of(stored: ResultFile, table: Table) -> dict[str, dict[int, Training
     return found
 
 
-def _text(stored: ResultFile, name: str) -> str:
-    command = f"`python studies/quality/study.py --table {name} --seeds 5`"
-    table = TABLES[name]()
-    results = results_of(stored, table)
+def _text(table: Table, results: Results) -> str:
+    command = f"`python studies/quality/study.py --table {table.name} --seeds 5`"
     found = rows(results, table.references)
-    if not found:
-        return f"\nNot measured yet. {command}\n\n"
-    missing = [label for label, by_seed in results.items() if not by_seed]
     head = f"**{table.title}.** {command}; differences to {table.compared_with()}."
     lines = ["", head, "", *markdown(found)]
     if is_at_an_edge(table, found):
         lines += ["", "The best row is at an edge of what was tried."]
-    if missing:
-        lines += ["", f"Not measured yet: {', '.join(missing)}."]
     return "\n".join([*lines, "", ""])
 
 
 def is_at_an_edge(table: Table, found: Sequence[Row]) -> bool:
-    """Whether the best row of a finished sweep is its first or last one."""
+    """Whether the best row of a sweep is its first or last one."""
     labels = list(table.rows)
-    if not table.is_ordered or len(found) < len(labels):
+    if not table.is_ordered:
         return False
     best = min(found, key=lambda row: row.mean_of("loss"))
     return best.name in (labels[0], labels[-1])

@@ -58,23 +58,28 @@ def test_cost_leaves_out_finished_trials(
     assert "9 trials to do" in capsys.readouterr().out
 
 
-def test_report_pairs_seeds_and_marks_unclear_differences(tmp_path: Path) -> None:
+PAGE = "<!-- table rates -->\nwhat an earlier version did\n<!-- end -->"
+
+
+def test_report_pairs_seeds_once_every_row_of_a_table_has_a_result(tmp_path: Path) -> None:
     stored = ResultFile(tmp_path / "results.jsonl")
     table = tables.rates()
     low, middle = table.rows["lr 0.001"], table.rows["lr 0.002"]
     keep(stored, {low.with_seed(seed): 1.0 for seed in table.seeds})
     keep(stored, {middle.with_seed(100): 1.02, middle.with_seed(101): 0.99})
-    text = report._text(stored, "rates")
+    assert report.with_tables(PAGE, stored) == PAGE
+    others = [table.rows[f"lr {rate}"] for rate in (0.0014, 0.0028, 0.004)]
+    keep(stored, {trial.with_seed(100): 0.9 + n / 10 for n, trial in enumerate(others)})
+    text = report.with_tables(PAGE, stored)
     assert "| lr 0.002 | 1.0050 | +0.50 % ± 19.06, not resolved | 2 |" in text
-    assert "Not measured yet: lr 0.0014, lr 0.0028, lr 0.004." in text
-    assert "edge" not in text, "nothing is known of the others"
+    assert "earlier version" not in text and "edge" not in text
 
 
 def test_sweep_with_its_best_value_at_the_edge_is_marked(tmp_path: Path) -> None:
     stored = ResultFile(tmp_path / "results.jsonl")
     for place, trial in enumerate(tables.rates().rows.values()):
         keep(stored, {trial.with_seed(100): 1.0 + 0.1 * place})
-    assert "The best row is at an edge of what was tried." in report._text(stored, "rates")
+    assert "The best row is at an edge of what was tried." in report.with_tables(PAGE, stored)
 
 
 def test_rows_are_compared_within_their_group() -> None:

@@ -1,10 +1,10 @@
 """Upgrades since 0.3.0 don't end a run: new versions read its files.
 
-`kept/0.3.0/` has a small run of version 0.3.0, its run file, and the schemas of its messages. If a
-version has to break compatibility, raise FORMAT or PROTOCOL, say so in the changelog, and make a
-new folder:
+For each release, `kept/` has a small run, its run file, and the schemas of its messages. If a
+version has to break compatibility, raise FORMAT or PROTOCOL, and say so in the changelog. A new
+release adds its folder:
 
-    PYTHONPATH=src:tests python tests/upgrades/test_upgrades.py 0.4.0
+    PYTHONPATH=src:tests python tests/upgrades/test_upgrades.py 0.5.0
 """
 
 from __future__ import annotations
