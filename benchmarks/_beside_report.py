@@ -5,20 +5,32 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
+from math import inf
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
 PICTURE = Path(__file__).resolve().parents[1] / "docs" / "pictures" / "beside-others.png"
 ONE = "one machine"
-LOOKS = {
-    "DDP": ("#8c2d04", "s"),
-    "FSDP2": ("#cc7a29", "v"),
-    "DiLoCo": ("#a9a9c4", "^"),
-    "Streaming DiLoCo": ("#5d5d85", "D"),
-    "Atoll": ("#0b8fa8", "o"),
+METHODS = ("DDP", "FSDP2", "DiLoCo", "Streaming DiLoCo", "Atoll")
+BARS = (
+    ("DDP or FSDP2", ("DDP", "FSDP2"), "#d9a066"),
+    ("torchft", ("DiLoCo", "Streaming DiLoCo"), "#a9a9c4"),
+    ("Atoll", ("Atoll",), "#0b8fa8"),
+)
+"""Each bar of the picture: its label, the methods of which it shows the best, and its colour."""
+DRAWN = {
+    "10,000 Mbit/s": "a fast link",
+    "20 Mbit/s": "a slow link",
+    "1,000 Mbit/s, 50 ms": "50 ms apart",
+    "1,000 Mbit/s, half speed": "one at half speed",
+    "1,000 Mbit/s, a kill": "one is killed",
+    "100 Mbit/s, twin of 1B": "like 1B on 100 Mbit/s",
+    "1,000 Mbit/s, twin of 8B": "like 8B on 1 Gbit/s",
 }
-TITLES = {"tokens": "Tokens per second", "sooner": "Speed to the same held-out loss"}
+"""One case of each kind. The tables have them all."""
+LONGEST_BAR = 2.0
+TITLES = {"tokens": "Merged tokens per second", "sooner": "Speed to the same held-out loss"}
 Run = Mapping[str, Any]
 
 
@@ -36,7 +48,7 @@ def time_to(target: float, times_s: Sequence[float], losses: Sequence[float]) ->
     for (before_s, before), (at_s, loss) in pairwise(zip(times_s, losses, strict=True)):
         if loss <= target < before:
             return before_s + (at_s - before_s) * (before - target) / (before - loss)
-    return times_s[0] if losses[0] <= target else float("inf")
+    return times_s[0] if losses[0] <= target else inf
 
 
 def curve_of(run: Run, whole: Run) -> tuple[list[float], list[float]]:
@@ -60,25 +72,27 @@ def ratios_of(runs: Sequence[Run], fastest: str) -> dict[tuple[str, str], list[R
             times_s, losses = curve_of(run, whole)
             sooner = one["times_s"][half] / time_to(one["losses"][half], times_s, losses)
             loss = losses[-1] / one["losses"][-1]
-            found[case, method].append(Ratios(one["times_s"][-1] / times_s[-1], sooner, loss))
+            tokens = run["share_merged"] * one["times_s"][-1] / times_s[-1]
+            found[case, method].append(Ratios(tokens, sooner, loss))
     return found
 
 
 def report(runs: Sequence[Run], cases: Sequence[str]) -> None:
     ratios = ratios_of(runs, cases[0])
+    cases = [case for case in cases if any(run["case"] == case for run in runs)]
     for field, title in TITLES.items():
-        print(f"\n| {title} | {' | '.join(LOOKS)} |\n{'|---' * (len(LOOKS) + 1)}|")
+        print(f"\n| {title} | {' | '.join(METHODS)} |\n{'|---' * (len(METHODS) + 1)}|")
         for case in cases:
-            cells = [[getattr(each, field) for each in ratios[case, method]] for method in LOOKS]
+            cells = [[getattr(each, field) for each in ratios[case, method]] for method in METHODS]
             best = max(cells, key=lambda cell: fmean(cell or [0]))
             texts = (f"**{_cell(each)}**" if each is best else _cell(each) for each in cells)
             print(f"| {case} | {' | '.join(texts)} |")
     print("\nfinal loss, as a ratio to one machine's:")
-    for method in LOOKS:
+    for method in METHODS:
         print(f"  {method}: {_cell([each.loss for c in cases for each in ratios[c, method]])}")
     loads = [run["load"] for run in runs]
     print(f"\n{len(runs)} runs, at a load of {min(loads)} to {max(loads)}")
-    draw(ratios, cases)
+    draw(ratios)
 
 
 def _cell(values: Sequence[float]) -> str:
@@ -91,40 +105,32 @@ def _cell(values: Sequence[float]) -> str:
     return f"{mean:.2f} ±{max(abs(each - mean) for each in values):.2f}".replace("±0.", "±.")
 
 
-def draw(ratios: Mapping[tuple[str, str], list[Ratios]], cases: Sequence[str]) -> None:
+def time_of(seeds: Sequence[Ratios]) -> float:
+    """The time to the target, as a multiple of one machine's."""
+    speed = fmean(ratios.sooner for ratios in seeds) if seeds else 0.0
+    return 1 / speed if speed else inf
+
+
+def draw(ratios: Mapping[tuple[str, str], list[Ratios]]) -> None:
     from matplotlib.figure import Figure
 
-    groups = {
-        "link in Mbit/s": cases[:4],
-        "link in Mbit/s, 50 ms round trip": cases[4:8],
-        "second machine": cases[8:],
-    }
-    figure = Figure(figsize=(9.5, 6.2), layout="constrained")
-    rows = figure.subplots(2, 3, sharey=True, sharex="col", width_ratios=(4, 4, 2.6))
-    for row, (field, title) in zip(rows, TITLES.items(), strict=True):
-        row[0].set_title(title, loc="left", fontweight="bold")
-        row[0].set_yticks([0, 0.5, 1, 1.5, 2], ["0", "0.5 ×", "one\nmachine", "1.5 ×", "2 ×"])
-        for axes, (label, some) in zip(row, groups.items(), strict=True):
-            are_links = "link" in label
-            axes.axhspan(0, 1, color="#f6eeea")
-            axes.axhline(1, color="#555555", linewidth=1)
-            for number, (method, (colour, marker)) in enumerate(LOOKS.items()):
-                cells = [[getattr(each, field) for each in ratios[case, method]] for case in some]
-                aside = 0 if are_links else (number - 2) * 0.13
-                points = [(at + aside, cell) for at, cell in enumerate(cells) if cell]
-                places = [at for at, _ in points]
-                style = {"marker": marker, "linestyle": "-" if are_links else "", "label": method}
-                width = 3.2 if method == "Atoll" else 1.5
-                axes.plot(places, [fmean(c) for _, c in points], color=colour, lw=width, **style)
-                for at, cell in points:
-                    axes.vlines(at, min(cell), max(cell), color=colour, linewidth=1)
-            names = [case.split()[0] if are_links else case.split(", ")[-1] for case in some]
-            axes.set_xticks(range(len(some)), names)
-            axes.set(xlim=(-0.45, len(some) - 0.55), ylim=(0, 2.1))
-            axes.set_xlabel(label if field == "sooner" else "")
-            axes.spines[["top", "right"]].set_visible(False)
-    handles, labels = rows[0][0].get_legend_handles_labels()
-    labels = [f"torchft's {each}" if "DiLoCo" in each else each for each in labels]
-    figure.legend(handles, labels, loc="outside lower center", ncols=5, frameon=False)
-    figure.suptitle("What a second machine gives you (a small model, with paced steps on a CPU)")
+    cases = [case for case in DRAWN if ratios[case, "Atoll"]]
+    figure = Figure(figsize=(8, 1.4 + 0.62 * len(cases)), layout="constrained")
+    axes = figure.subplots()
+    for number, (label, methods, colour) in enumerate(BARS):
+        times = [min(time_of(ratios[case, method]) for method in methods) for case in cases]
+        rows = [row + 0.27 * (number - 1) for row in range(len(cases))]
+        lengths = [min(time, LONGEST_BAR) for time in times]
+        bars = axes.barh(rows, lengths, height=0.25, color=colour, label=label)
+        texts = [f"{time:.2f}" if time <= LONGEST_BAR else f"… {time:.1f}" for time in times]
+        axes.bar_label(bars, texts, padding=3, fontsize=9)
+    axes.axvline(1, color="#555555", linewidth=1, zorder=0)
+    axes.set_xticks([0, 0.5, 1, 1.5, 2], ["0", "half", "one machine", "1.5 times", "twice"])
+    axes.set_xlim(0, 1.12 * LONGEST_BAR)
+    axes.set_yticks(range(len(cases)), [DRAWN[case] for case in cases])
+    axes.invert_yaxis()
+    axes.tick_params(left=False)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(loc="outside lower center", ncols=len(BARS), frameon=False)
+    figure.suptitle("Time that two machines need to reach the same loss. Shorter is better")
     figure.savefig(PICTURE, dpi=130)

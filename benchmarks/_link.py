@@ -28,6 +28,8 @@ DEVICE = "wan"
 ADDRESSES = ("10.77.0.1", "10.77.0.2")
 MTU = 9000
 """As in a cloud's network. With 1,500, adding the delay would take most of a core."""
+THIN_MBIT_S, THIN_MTU = 10.0, 1500
+"""A thinner link gets small packets. Its queue would hold too few large ones for TCP to fill it."""
 CLONE_NEWUTS, CLONE_NEWNET = 0x4000000, 0x40000000
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x1, 0x1000
 
@@ -73,13 +75,14 @@ def link(mbit_s: float, round_trip_ms: float) -> Iterator[tuple[End, End]]:
         else:
             peer = f"type veth peer name {DEVICE} netns {b.namespace}"
             _run(*a.command(*f"ip link add name {DEVICE} {peer}".split()))
-        burst_bytes = max(2 * MTU, round(mbit_s * 125))  # a millisecond
+        mtu = THIN_MTU if mbit_s < THIN_MBIT_S else MTU
+        burst_bytes = max(2 * mtu, round(mbit_s * 125))  # a millisecond
         shape = f"tbf rate {mbit_s}mbit burst {burst_bytes} latency 200ms"
         for end in (a, b):
             for line in (
                 "ip link set lo up",
                 f"ip address add {end.address}/24 dev {DEVICE}",
-                f"ip link set {DEVICE} mtu {MTU} txqueuelen 10000 up",
+                f"ip link set {DEVICE} mtu {mtu} txqueuelen 10000 up",
                 f"tc qdisc add dev {DEVICE} root {shape}",
                 # The usual advice for traffic that comes in bursts.
                 "sysctl -q net.ipv4.tcp_slow_start_after_idle=0",

@@ -1,7 +1,7 @@
 """One site of `beside_others.py`: the same loop, model and data for every method.
 
 A method wraps the model, says how far the whole run has come, and gives the model that all sites
-share. Only work that has reached that model counts as progress.
+share. Only work that has reached that model counts towards the tokens per second.
 """
 
 from __future__ import annotations
@@ -102,6 +102,8 @@ class OneMachine:
     """Trains alone. The other methods change parts of this."""
 
     num_sites = 1
+    share_merged = 1.0
+    """How much of its progress has reached the shared model."""
 
     def __init__(self, site: Site, model: Decoder) -> None:
         self.site, self.model, self.step = site, model, 0
@@ -182,8 +184,12 @@ class DiLoCo(OneMachine):
 
         super().__init__(site, model)
         self._store = dist.TCPStore(site.end.address, STORE_PORT, 1, True)  # type: ignore[attr-defined]
+        # A short timeout gets over a kill soonest. On a twin's link, a transfer takes a minute.
+        timeout = timedelta(seconds=5 if site.kill_at else 600)
         self._manager = torchft.Manager(
-            pg=torchft.ProcessGroupGloo(timeout=timedelta(seconds=5)),
+            pg=torchft.ProcessGroupGloo(timeout=timeout),
+            timeout=max(timeout, timedelta(seconds=60)),  # its default is 60 s
+            quorum_timeout=max(timeout, timedelta(seconds=60)),
             load_state_dict=self._load,
             state_dict=lambda: {"model": model.state_dict(), "inner": self.optimizer.state_dict()},
             min_replica_size=1,
@@ -240,6 +246,7 @@ class StreamingDiLoCo(DiLoCo):
     """Each fragment has five steps to travel, as in torchft's example."""
 
     P, tau = 4, 5
+    share_merged = (H - tau) / H  # a fragment that comes back overwrites those five steps
 
 
 class Atoll(OneMachine):

@@ -2,7 +2,7 @@
 
     python benchmarks/beside_others.py [--seeds 3] [--jobs 1] [--cases "20 Mbit/s" ...] [--report]
 
-It needs Linux, root, iproute2 and `pip install '.[plots]'`, and takes 70 minutes for each seed.
+It needs Linux, root, iproute2 and `pip install '.[plots]'`, and takes two hours for each seed.
 `--jobs` runs several at once, which need a fifth of a core each. `--report` only prints and draws.
 torchft is installed into `build/torchft`. Each result is saved at once, so after Ctrl-C the same
 command continues. Delete the file in `results/` to start over.
@@ -16,6 +16,9 @@ DDP, FSDP2 and torchft wait for each other, so a link changes how long their ste
 what they compute. They train in full on the fastest link and with the kill. In other cases a short
 run measures their speed, and the losses are those of the full run. `--whole` trains in full
 everywhere. Atoll always does, because its model depends on the link.
+
+Two cases are twins of a large model whose steps take 2 s, as in `twin.py`: the link is slowed until
+sending the small model takes as many steps as sending the large one would.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ from _methods import (
     LIGHTHOUSE_PORT,
     METHODS,
     MODEL,
+    NUM_SNAPSHOTS,
     H,
     Site,
     train,
@@ -62,7 +66,8 @@ from atoll.demo.trainer.model import build_model
 from atoll.demo.trainer.settings import StepSettings
 from atoll.demo.trainer.step import evaluate
 
-STEP_S = 0.25
+STEP_S, LARGE_STEP_S = 0.25, 2.0
+NUM_PARAMS = build_model(MODEL, 0).num_params
 RUN_STEPS, SHORT_STEPS = 50 * H, 6 * H
 """Summed over the sites. The first third of a short run isn't timed: TCP is still speeding up."""
 KILL_AT, AWAY_S = 0.42, 10.0
@@ -81,23 +86,40 @@ class Case:
     mbit_s: int
     round_trip_ms: int = 0
     trouble: str = ""
+    billions: int = 0
+    """For a twin, the large model's parameters."""
 
     def __str__(self) -> str:
+        twin = f"twin of {self.billions}B" if self.billions else ""
         delay = f"{self.round_trip_ms} ms" if self.round_trip_ms else ""
-        return ", ".join(filter(None, [f"{self.mbit_s:,} Mbit/s", delay, self.trouble]))
+        return ", ".join(filter(None, [f"{self.mbit_s:,} Mbit/s", delay, self.trouble, twin]))
+
+    @property
+    def shaped_mbit_s(self) -> float:
+        """The speed that the link between the namespaces gets."""
+        if not self.billions:
+            return self.mbit_s
+        return self.mbit_s * NUM_PARAMS / (1e9 * self.billions) * LARGE_STEP_S / STEP_S
+
+    def short_steps(self, method: str) -> int:
+        """The length of a run that only measures the speed."""
+        if self.billions and method in ("DDP", "FSDP2"):
+            return 2 * NUM_SNAPSHOTS  # each of their steps takes 20 s or more
+        return SHORT_STEPS
 
 
 RATES = (10_000, 1_000, 100, 20)
 FASTEST, SLOW, KILL = Case(10_000), Case(1_000, 0, "half speed"), Case(1_000, 0, "a kill")
-CASES = [*(Case(rate, delay) for delay in (0, 50) for rate in RATES), SLOW, KILL]
+TWINS = Case(100, billions=1), Case(1_000, billions=8)
+CASES = [*(Case(rate, delay) for delay in (0, 50) for rate in RATES), SLOW, KILL, *TWINS]
 
 
 def measure(method: str, case: Case, seed: int, is_whole: bool) -> dict[str, Any]:
     """One run. Its `times_s` and `losses` are those of the shared model, at equal distances."""
-    run_steps = RUN_STEPS if is_whole else SHORT_STEPS
+    run_steps = RUN_STEPS if is_whole else case.short_steps(method)
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-beside-")))
-        ends = stack.enter_context(link(case.mbit_s, case.round_trip_ms))
+        ends = stack.enter_context(link(case.shaped_mbit_s, case.round_trip_ms))
         if command := coordinator(method, ends[0], home, run_steps):
             log = stack.enter_context((home / "log-coordinator").open("w"))
             beside = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
@@ -111,6 +133,7 @@ def measure(method: str, case: Case, seed: int, is_whole: bool) -> dict[str, Any
         began_s, load = supervise(sites, may_die=case == KILL)
         found: dict[str, Any] = {"method": method, "case": str(case), "seed": seed}
         found |= {"steps": run_steps, "load": round(load, 1)}
+        found |= {"share_merged": METHODS[method].share_merged}
         found |= {"sent_mb": round(ends[1].sent_bytes() / 1e6, 1), "times_s": [], "losses": []}
         model = build_model(MODEL, seed)
         for path in sorted(home.glob("snapshot-*-0")):
@@ -214,7 +237,7 @@ def main() -> None:
         os.nice(-10)  # so that other programs delay no step; pacing limits what this takes
         about = machine() | {"instructions": instructions(), "torch": version("torch")}
         about |= {"torchft": _torchft.VERSION, "step_s": STEP_S, "jobs": arguments.jobs}
-        about |= {"parameters": build_model(MODEL, 0).num_params}
+        about |= {"parameters": NUM_PARAMS}
         about |= {"step_tokens": BATCH_SIZE * MODEL.context}
         pool = ThreadPoolExecutor(arguments.jobs)
         try:
