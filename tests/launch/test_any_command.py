@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from atoll.integrations.auto import boot
 from atoll.runs.run_folder import free_port
 from cli.served import command
+from engines.user import QUICK_START
 from examples.test_examples import wait_until
 from launch.sites import Run, pid_of, run
 from links.http_proxy import http_proxy
@@ -21,7 +22,8 @@ from links.http_proxy import http_proxy
 __all__ = ["run"]  # a fixture
 pytestmark = pytest.mark.slow
 FOREVER = ("--steps", 10**9)
-LOOP = """
+LOOP = f"""
+{QUICK_START}
 import copy, os, time, torch
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 8))

@@ -9,6 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from cli.served import SRC, command
+from engines.user import QUICK_START
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 SCRIPT = """
@@ -53,7 +54,7 @@ def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def up(script: str, *options: object) -> int:
-    Path("train.py").write_text(script)
+    Path("train.py").write_text(QUICK_START + script)
     sites = ("--site", "here", "--site", "here")
     return command("up", "--name", "reef", *sites, *options, "--", "python", "train.py")
 

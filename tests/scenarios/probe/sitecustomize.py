@@ -11,6 +11,7 @@ what Atoll decides or computes.
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import os
@@ -87,6 +88,7 @@ def pace_steps(module: Any) -> None:
         return step(learner, **report)
 
     module.Learner.step = paced
+    gc.freeze()  # the trainer's libraries are imported by now, and never become garbage
 
 
 def shrink_tiles(module: Any) -> None:
@@ -118,4 +120,5 @@ class AfterImport:
 
 
 if __name__ == "sitecustomize":
+    gc.set_threshold(50_000)  # with the default, a quarter of an import is garbage collection
     sys.meta_path.insert(0, AfterImport())
