@@ -180,7 +180,7 @@ def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
 
 
 def test_money_budget_limits_the_hours() -> None:
-    setup = Setup(10**8, (Site("a", 1.0, price_per_hour=10.0),), max_cost=240.0)
+    setup = Setup(10**8, (Site("a", 1.0, price_per_hour=10.0),), money=240.0)
     assert predict(setup).hours == pytest.approx(24)
     predicted = predict(replace(setup, syncer=SyncerPlace(egress_per_gb=0.02)))
     assert predicted.hours < 24 and sum(predicted.cost.values()) == pytest.approx(240, rel=0.001)
@@ -271,8 +271,8 @@ def test_the_example_is_read() -> None:
         ({"site": [{"name": "a", "step_s": 0}]}, "> 0.0 - at `.*step_s`"),
         ({"site": [{"name": "a", "step_s": 1.0, "latency_ms": -1}]}, ">= 0.0"),
         ({"site": [{"name": "a", "step_s": 1}, {"name": "a", "step_s": 1}]}, "the same name"),
-        ({"tokens": 1e9, "max_cost": 5}, "use only one of them"),
-        ({"max_cost": 5}, "set price_per_hour"),
+        ({"tokens": 1e9, "money": 5}, "use only one of them"),
+        ({"money": 5}, "set price_per_hour"),
         ({"syncer": {"cores": 0}}, ">= 1"),
     ],
 )

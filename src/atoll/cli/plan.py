@@ -56,8 +56,8 @@ def plan(
     tokens: Annotated[
         str, typer.Option(help="Tokens to train on, such as 1T. Default: 20 per parameter.")
     ] = "",
-    max_cost: Annotated[
-        float, typer.Option("--max-cost", "--budget", help="Money to spend, instead of --tokens.")
+    money: Annotated[
+        float, typer.Option("--money", "--budget", help="Money to spend, instead of --tokens.")
     ] = 0.0,
     as_json: AsJson = False,
 ) -> None:
@@ -92,7 +92,7 @@ def plan(
             "syncer": {"egress_per_gb": egress},
             "bucket": None if bucket is None else {"egress_per_gb": bucket},
             "tokens": count_of(tokens, "--tokens") if tokens else 0,
-            "max_cost": max_cost,
+            "money": money,
         }
         found = predict(setup_from(request))
     if as_json:
@@ -170,7 +170,7 @@ def _show(predicted: Prediction) -> None:
     memory, num_gpus = predicted.learner_bytes, predicted.smallest_site.num_processes
     on_disk = predicted.state_on_disk_bytes
     tokens = HOUR_S * predicted.hours * predicted.tokens_s
-    is_assumed = not (setup.tokens or setup.steps or setup.max_cost)
+    is_assumed = not (setup.tokens or setup.steps or setup.money)
     assumed = " (assumed: set `tokens` or `steps`)" if is_assumed else ""
     length = f"{tokens:.3g} tokens{assumed} at {predicted.tokens_s:,.0f} per second"
     uploads = f"{_size(predicted.waiting_bytes)} of it for uploads"

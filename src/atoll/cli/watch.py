@@ -219,7 +219,7 @@ def _learners(status: Status) -> Table:
     num_fragments = len(status["fragments"])
     table = Table(box=None, pad_edge=False)
     unit = "inputs" if status.get("budget_steps") else "tokens"  # they may be images, or rows
-    for heading in ("site", "state", "step", unit, "s/step", "loss", "in fragments"):
+    for heading in ("site", "state", "step", unit, "s/step", "loss", "fragments merged"):
         table.add_column(heading, justify="left" if heading in ("site", "state") else "right")
     for name, learner in status["learners"].items():
         state = Text(learner["state"], style=STATE_COLOURS.get(learner["state"], "red"))

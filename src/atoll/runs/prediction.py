@@ -108,7 +108,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The run to predict. Without `tokens`, `steps` or `max_cost`: 20 tokens per parameter."""
+    """The run to predict. Without `tokens`, `steps` or `money`: 20 tokens per parameter."""
 
     params: Count
     sites: tuple[Site, ...]
@@ -117,7 +117,7 @@ class Setup:
     tokens: Annotated[int, Meta(ge=0)] = 0
     steps: Annotated[int, Meta(ge=0)] = 0
     """Of all sites together, like a run file's `budget_steps`."""
-    max_cost: Amount = 0.0
+    money: Amount = 0.0
     pretrained: bool = False
     """Whether all sites load the same pretrained model. Otherwise the model is new."""
     dtype: Literal["bf16", "fp32"] = "bf16"
@@ -129,11 +129,11 @@ class Setup:
         names = [site.name for site in self.sites]
         if len({*names}) < len(names):
             raise SettingsError(f"two sites have the same name ({', '.join(names)}): rename one")
-        lengths = [name for name in ("tokens", "steps", "max_cost") if getattr(self, name)]
+        lengths = [name for name in ("tokens", "steps", "money") if getattr(self, name)]
         if len(lengths) > 1:
             raise SettingsError(f"{' and '.join(lengths[:2])} are both set: use only one of them")
-        if self.max_cost and not any(site.price_per_hour for site in self.sites):
-            raise SettingsError("max_cost needs prices: set price_per_hour for each site")
+        if self.money and not any(site.price_per_hour for site in self.sites):
+            raise SettingsError("money needs prices: set price_per_hour for each site")
 
 
 def setup_from(plain: Mapping[str, Any]) -> Setup:
@@ -502,11 +502,11 @@ class Prediction:
     @property
     def hours(self) -> float:
         """How long the run takes."""
-        if self.setup.max_cost:
+        if self.setup.money:
             hour = self.hourly()
-            most = self.setup.max_cost / sum(hour.values())
+            most = self.setup.money / sum(hour.values())
             traffic = self._traffic_factor(most) * hour.pop("egress")
-            return self.setup.max_cost / (sum(hour.values()) + traffic)
+            return self.setup.money / (sum(hour.values()) + traffic)
         if self.setup.steps:
             steps_s = sum(self.goodput_of(site) / site.step_s for site in self.setup.sites)
             return self.setup.steps / steps_s / HOUR_S

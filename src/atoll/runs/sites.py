@@ -181,9 +181,8 @@ def read_settings(path: Path, name: str) -> SyncerSettings:
 def read_setup(path: Path) -> prediction.Setup:
     """Read a file for `atoll plan`: `params`, the [[site]] tables, [syncer], and a budget."""
     try:
-        return prediction.setup_from(
-            _for_prediction(tomllib.loads(path.read_text(encoding="utf-8")))
-        )
+        plain = tomllib.loads(path.read_text(encoding="utf-8"))
+        return prediction.setup_from(_for_prediction(plain))
     except SettingsError as error:
         raise SettingsError(f"{path}: {error}") from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
@@ -215,7 +214,7 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
             "top, and step_s = 2 and up_mbit_s = 100 to each [[site]], with your own figures"
         )
     run, length = file.settings["run"], {}
-    if not {"max_cost", "tokens", "steps"} & plain.keys():
+    if not {"money", "tokens", "steps"} & plain.keys():
         length = {"tokens": run.get("budget_tokens", 0), "steps": run.get("budget_steps", 0)}
     syncer = only(plain.get(SYNCER, {}), prediction.SyncerPlace)
     return {**length, **only(plain, prediction.Setup), SYNCER: syncer, "site": sites}

@@ -321,11 +321,9 @@ class LearnerNode:
             self.own_bases.discard(order.fragment)
         self._check_base(order.fragment)
         relative_sizes = self.world.syncer.increment_sizes[order.fragment]
-        size = (
-            self.sizes.news_bytes(order.fragment, base, version, relative_sizes)
-            if version >= 0
-            else 0
-        )
+        size = 0
+        if version >= 0:
+            size = self.sizes.news_bytes(order.fragment, base, version, relative_sizes)
         took_s = self._send_down(size)
         if version >= 0:
             self.world.payload.fetch(self.name, order.fragment, version)
