@@ -54,7 +54,7 @@ def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def up(script: str, *options: object) -> int:
-    Path("train.py").write_text(QUICK_START + script)
+    Path("train.py").write_text(f"{QUICK_START}\n{script}")
     sites = ("--site", "here", "--site", "here")
     return command("up", "--name", "reef", *sites, *options, "--", "python", "train.py")
 
