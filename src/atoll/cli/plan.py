@@ -32,7 +32,10 @@ def plan(
     ] = False,
     sites: Annotated[int, typer.Option(min=1, help="Number of sites.")] = 4,
     step_s: Annotated[
-        float, typer.Option(help="Seconds per optimizer step. Required without a file.")
+        float,
+        typer.Option(
+            help="Seconds per optimizer step. Required without a file.", show_default=False
+        ),
     ] = 0.0,
     gpus: Annotated[int, typer.Option(min=1, help="GPUs per site.")] = 8,
     step_tokens: Annotated[str, typer.Option(help="Tokens per step per site.")] = "1M",
