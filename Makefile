@@ -9,9 +9,8 @@ PYTHON ?= python3
 TORCH ?= auto
 VENV_FLAGS ?=
 PYTEST_FLAGS ?=
-# Tests often wait, so there are more workers than cores. A slow test has several processes.
-WORKERS ?= 4
-SLOW_WORKERS ?= 3
+# Tests mostly wait for processes to start, so use three workers on two cores.
+WORKERS ?= 3
 
 # Containers often set this. Every process would then compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -106,17 +105,17 @@ docs: $(DOCS_STAMP)
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
 	@echo 'the site is in build/site: python -m http.server --directory build/site'
 
-PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 # tests/integrations has no quick tests, and its libraries take longer to import than all others.
 test: $(STAMP)
-	$(PYTEST) -n $(WORKERS) --ignore tests/integrations $(PYTEST_FLAGS)
+	$(PYTEST) --ignore tests/integrations $(PYTEST_FLAGS)
 
 test-scenarios: $(EXTRAS_STAMP)
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
 
 test-slow: $(EXTRAS_STAMP)
-	$(PYTEST) -n $(SLOW_WORKERS) -m 'slow and not heavy' --ignore tests/core $(PYTEST_FLAGS)
+	$(PYTEST) -m 'slow and not heavy' --ignore tests/core $(PYTEST_FLAGS)
 
 # They use no clock, so CI runs them at a low priority whenever a core is idle.
 test-simulated: $(STAMP)

@@ -88,7 +88,6 @@ def pace_steps(module: Any) -> None:
         return step(learner, **report)
 
     module.Learner.step = paced
-    gc.freeze()  # the trainer's libraries are imported by now, and never become garbage
 
 
 def shrink_tiles(module: Any) -> None:
