@@ -73,6 +73,8 @@ def test_bits_change_during_a_run_and_every_step_counts_once(
     """All weights move alike, so even two bits lose nothing."""
     pace = Pace()
     monkeypatch.setattr("atoll.core.syncer.pacing.pace_of", lambda *_: pace)
+    # Otherwise, if the syncer's disk stalls for a second, that much work would be scaled down.
+    monkeypatch.setattr("atoll.core.syncer.contributions.MANY_ROUNDS", 1 << 30)
     with serving(tmp_path, in_int4(), new=True) as service:
         counter, blobs = Counter(operators_invite(service.address.port)), blobs_of(tmp_path, RUN)
         for up, down in ((USUAL, "int2"), ("int2", USUAL), (USUAL, USUAL)):
