@@ -1,7 +1,8 @@
 """What a hostile guest and a flood of strangers cost an honest run, both at once.
 
-    python benchmarks/flood.py              # quiet and attacked runs in turn, 15 minutes
-    python benchmarks/flood.py --trusted    # the same attack without the limits for guests
+    python benchmarks/flood.py                  # quiet and attacked runs in turn, 15 minutes
+    python benchmarks/flood.py --trusted        # the same attack without the limits for guests
+    python benchmarks/flood.py --same-address   # the requests come from the learners' own address
 
 Seven learners train a small decoder over TLS, each in its own process. In every second run
 
@@ -12,7 +13,7 @@ Seven learners train a small decoder over TLS, each in its own process. In every
 * strangers open 200 TLS connections a second, half of them to the merger, and send nothing.
 
 It prints how much of the honest work is merged, the held-out loss, and how long a ping takes on a
-control connection.
+control connection. It exits with 1 if the attack raises the loss by more than 3% on average.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ import ssl
 import threading
 import time
 from contextlib import AbstractContextManager, suppress
+from functools import partial
 from statistics import fmean, median, quantiles
 
 import torch
@@ -54,6 +56,8 @@ from atoll.store.log.chain import folded_name
 MODEL = ModelSettings.preset("tiny", context=64)
 BATCH, STEP_S, RATE = 4, 0.3, 3e-3
 TOKENS = BATCH * MODEL.context
+OUR_HOST, PEST_HOST = "127.0.0.1", "127.0.2.1"
+MOST_DAMAGE = 1.03
 
 
 def train(invite: Invite, seed: int, site: int, num_steps: int) -> tuple[float, float]:
@@ -99,10 +103,11 @@ def control(invite: Invite) -> AbstractContextManager[ClientConnection]:
     return connect(url, ssl=endpoint.tls, additional_headers=endpoint.headers(), proxy=None)
 
 
-def pester(invite: Invite) -> None:
+def pester(invite: Invite, host: str) -> None:
     """Ask for metrics and for sums of steps, which are expensive, and send pings."""
     logging.disable()
-
+    # The syncer limits new connections by address, so it matters where these come from.
+    socket.create_connection = partial(socket.create_connection, source_address=(host, 0))
     transport = NetworkTransport(endpoint_of(invite.watch_only()))
 
     def ask(for_tiles: bool) -> None:
@@ -157,8 +162,8 @@ def strangers(port: int, each_s: float, num_hosts: int) -> None:
                     connection.close()
 
 
-def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> str:
-    """A row of the table."""
+def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> float:
+    """Prints a row of the table, and returns the loss."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["atoll.learner", "atoll.demo.trainer.step", "torch._dynamo"])
     settings = {"protocol": {"M": options.learners + 1}, "uplink": "int4"}
@@ -169,9 +174,10 @@ def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> str:
         while not results.ready() and not syncer.status().get("trained"):
             time.sleep(0.2)
         port = syncer.invite.addresses[0].port
+        pest_host = OUR_HOST if options.same_address else PEST_HOST
         attackers = [
             context.Process(target=lie, args=(syncer.invite_for("liar", role), options.strength)),
-            context.Process(target=pester, args=(syncer.invite_for("pest", role),)),
+            context.Process(target=pester, args=(syncer.invite_for("pest", role), pest_host)),
             context.Process(target=strangers, args=(port, 1 / options.rate, 50)),
         ] * is_attacked
         pings_s, began_s, cpu_s = list[float](), time.monotonic(), syncer.cpu_s()
@@ -194,7 +200,11 @@ def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> str:
         merged, losses = zip(*results.get(), strict=True)
     pings = f"{1e3 * median(pings_s):.1f} / {1e3 * quantiles(pings_s, n=100)[98]:.0f} ms"
     run = "attacked" if is_attacked else "quiet"
-    return f"| {seed} | {run} | {fmean(merged):.1%} | {median(losses):.3f} | {pings} | {load:.0%} |"
+    loss = median(losses)
+    print(
+        f"| {seed} | {run} | {fmean(merged):.1%} | {loss:.3f} | {pings} | {load:.0%} |", flush=True
+    )
+    return loss
 
 
 def main() -> None:
@@ -205,11 +215,16 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--strength", type=float, default=0.5, help="of the liar's push")
     parser.add_argument("--trusted", action="store_true", help="the attackers are trusted")
+    parser.add_argument("--same-address", action="store_true", help="as behind one proxy")
     options = parser.parse_args()
     print(machine(), instructions())
     print("| seed | run | merged | loss | ping, median / 99 % | syncer's share of a core |")
-    for seed, is_attacked in itertools.product(range(options.seeds), (False, True)):
-        print(one_run(options, seed, is_attacked), flush=True)
+    damages = []
+    for seed in range(options.seeds):
+        quiet_loss = one_run(options, seed, is_attacked=False)
+        damages.append(one_run(options, seed, is_attacked=True) / quiet_loss)
+    if fmean(damages) > MOST_DAMAGE:
+        raise SystemExit(f"the attack raised the loss by {fmean(damages) - 1:.1%}")
 
 
 if __name__ == "__main__":
