@@ -41,12 +41,8 @@ def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
     ring_s = 2 * 3 / 4 * 2 * 12e9 * 8 / 2e9 + 6 * 0.04
     assert predicted.data_parallel_step_s == pytest.approx(3 + ring_s - 2)
     assert predicted.times_data_parallel > 20
-    assert (predicted.P, predicted.H, predicted.uplink, predicted.rule) == (
-        24,
-        24,
-        "int4",
-        "mean",
-    ) and not predicted.trouble
+    assert (predicted.P, predicted.H, predicted.uplink, predicted.rule) == (24, 24, "int4", "mean")
+    assert not predicted.trouble
 
 
 def test_first_rounds_are_as_short_as_the_links_allow() -> None:
@@ -72,11 +68,8 @@ def test_plan_predicts_what_a_simulated_run_does(params: float, speeds: list[flo
 def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
     near, far = Site("near", 2.0), Site("far", 2.0, up_mbit_s=20.0)
     predicted = predict(Setup(10**9, (near, far)))
-    assert (predicted.uplink_of(near), predicted.uplink_of(far), predicted.downlink) == (
-        "int4",
-        "int2",
-        "int4",
-    )
+    assert (predicted.uplink_of(near), predicted.uplink_of(far)) == ("int4", "int2")
+    assert predicted.downlink == "int4"
     assert predicted.H == 64 and predicted.fullness(far) == pytest.approx(1 / 1.2, rel=0.01)
 
 

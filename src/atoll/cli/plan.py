@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from statistics import fmean
 from typing import Annotated, Any
 
 import typer
@@ -175,7 +176,9 @@ def _show(predicted: Prediction) -> None:
     tokens = HOUR_S * predicted.hours * predicted.tokens_s
     is_assumed = not (setup.tokens or setup.steps or setup.money)
     assumed = " (assumed: set `tokens` or `steps`)" if is_assumed else ""
-    length = f"{tokens:.3g} tokens{assumed} at {predicted.tokens_s:,.0f} per second"
+    step_tokens = fmean(site.step_tokens for site in setup.sites)
+    speed = f"{predicted.tokens_s:,.0f} per second, with {step_tokens:,.0f} in a site's step"
+    length = f"{tokens:.3g} tokens{assumed} at {speed}"
     uploads = f"{_size(predicted.waiting_bytes)} of it for uploads"
     if on_disk:
         uploads += f"; {_size(on_disk)} of state go to its disk"

@@ -18,7 +18,10 @@ from atoll.store.log.writer import take_over
 from atoll.syncer import Refusal
 from atoll.syncer.standby import POLL_S, SILENCE_S, WAIT, OwnerWatch
 
-ANOTHER = "ask for a new one: `atoll invite RUN NAME` on the machine that created the run"
+ANOTHER = (
+    "ask for a new one: `atoll invite RUN NAME` on the machine that created the run, or "
+    "`atoll up` again if that started this site"
+)
 
 
 class Revocations(dict[str, int]):
