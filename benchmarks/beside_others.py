@@ -3,7 +3,8 @@
     python benchmarks/beside_others.py [--seeds 3] [--jobs 1] [--cases "20 Mbit/s" ...] [--report]
 
 It needs Linux, root, iproute2 and `pip install '.[plots]'`, and takes two hours for each seed.
-`--jobs` runs several at once, which need a fifth of a core each. `--report` only prints and draws.
+`--jobs` runs several at once. Two cores manage three; with five, some took 10% longer.
+`--report` only prints and draws.
 torchft is installed into `build/torchft`. Each result is saved at once, so after Ctrl-C the same
 command continues. Delete the file in `results/` to start over.
 
@@ -250,7 +251,7 @@ def main() -> None:
                 print("{method}, {case}, seed {seed}: load {load}".format(**run), flush=True)
         finally:
             pool.shutdown(cancel_futures=True)
-    report(runs, [*map(str, CASES)])
+    report([run for run in runs if run["seed"] < arguments.seeds], [*map(str, CASES)])
 
 
 if __name__ == "__main__":
