@@ -175,9 +175,9 @@ def _show(predicted: Prediction) -> None:
     on_disk = predicted.state_on_disk_bytes
     tokens = HOUR_S * predicted.hours * predicted.tokens_s
     is_assumed = not (setup.tokens or setup.steps or setup.money)
-    assumed = " (assumed: set `tokens` or `steps`)" if is_assumed else ""
+    assumed = " (assumed: set `tokens`)" if is_assumed else ""
     step_tokens = fmean(site.step_tokens for site in setup.sites)
-    speed = f"{predicted.tokens_s:,.0f} per second, with {step_tokens:,.0f} in a site's step"
+    speed = f"{predicted.tokens_s:,.0f} per second, if a site's step has {step_tokens:,.0f}"
     length = f"{tokens:.3g} tokens{assumed} at {speed}"
     uploads = f"{_size(predicted.waiting_bytes)} of it for uploads"
     if on_disk:
