@@ -200,7 +200,7 @@ def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> float:
         merged, losses = zip(*results.get(), strict=True)
     pings = f"{1e3 * median(pings_s):.1f} / {1e3 * quantiles(pings_s, n=100)[98]:.0f} ms"
     run = "attacked" if is_attacked else "quiet"
-    loss = median(losses)
+    loss: float = median(losses)
     print(
         f"| {seed} | {run} | {fmean(merged):.1%} | {loss:.3f} | {pings} | {load:.0%} |", flush=True
     )
