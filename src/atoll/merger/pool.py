@@ -88,7 +88,7 @@ class MergerPool:
 
     def __init__(self, layout: Layout, options: PoolOptions) -> None:
         self._options, self._layout = options, layout
-        self._closing = threading.Event()
+        self._closing, self._closed = threading.Event(), threading.Event()
         self.trouble = ""
         """Which merger has stopped answering; empty if none has."""
         self._answers: dict[int, str] = {}
@@ -134,11 +134,19 @@ class MergerPool:
         return sorted(answer for answer in answers if answer)
 
     def close(self) -> None:
-        """Stop the mergers."""
-        if not self._closing.is_set():
-            self._closing.set()
+        """Stop the mergers, and wait until they have ended: new ones may need their memory."""
+        self._stop()
+        self._closed.wait()  # the thread that noticed a lost merger may still be at it
+
+    def _stop(self) -> None:
+        if self._closing.is_set():
+            return
+        self._closing.set()
+        try:
             for merger in self.mergers:
                 merger.close()
+        finally:
+            self._closed.set()
 
     def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
         """Give a learner's connection to the merger that has this lane's tiles."""
@@ -232,7 +240,7 @@ class MergerPool:
         """End the other mergers too, so that nobody waits for them."""
         if not self._closing.is_set():
             self._options.on_lost(error)
-            self.close()
+            self._stop()
 
 
 def _added(rows: Sequence[Sequence[float]]) -> tuple[float, ...]:
