@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -18,11 +19,14 @@ from torch import nn
 import atoll
 import forked
 from atoll.merger import MergerLost, machine, pool
+from atoll.merger.pool import MergerPool, PoolOptions
+from atoll.merger.process import MergerProcess
 from atoll.protocol.invite import invite_to, read_invite
 from atoll.protocol.tls import make_certificate, server_context, write_credentials
 from atoll.runs.parameters import from_syncer
 from atoll.runs.run_folder import free_port
 from atoll.runs.watcher import fetch_status
+from atoll.store.folder import FolderBlobs
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.syncer.settings import settings_from
 from cli.served import command
@@ -130,6 +134,29 @@ def test_syncer_replaces_killed_mergers_and_merges_all_work_once(tmp_path: Path)
         assert process.errors().count("starting again with new mergers") == 2
         assert "Traceback" not in process.errors() and " has ended with" not in process.errors()
         assert not any(map(is_running, last)) and read_run(blobs).snapshot
+
+
+def test_pool_is_not_closed_while_another_thread_still_ends_its_mergers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_begun, close = threading.Event(), MergerProcess.close
+
+    def close_slowly(merger: MergerProcess) -> None:
+        has_begun.set()
+        time.sleep(0.5)
+        close(merger)
+
+    monkeypatch.setattr(MergerProcess, "close", close_slowly)
+    monkeypatch.setattr(pool, "num_processes", lambda *_: 2)
+    options = PoolOptions(
+        FolderBlobs(tmp_path), str(tmp_path), None, "int4", 2, None, False, None, None, print
+    )
+    mergers = MergerPool(layout_of(rows=128, tile_numel=256), options)
+    killed, other = (merger.process for merger in mergers.mergers)
+    killed.kill()
+    assert has_begun.wait(LIMIT_S)
+    mergers.close()
+    assert not is_running(other.pid)
 
 
 def test_frozen_merger_is_named_in_the_status_and_then_given_up(
