@@ -17,6 +17,9 @@ SEARCHED_LINES = 500
 TRACEBACK = "Traceback (most recent call last)"
 LAUNCHERS_ERRORS = ("ChildFailedError", "CalledProcessError")
 """torchrun and accelerate print a traceback of their own after that of the script."""
+CHAINED = "The above exception was the direct cause of the following exception:"
+_FATAL_SIGNAL = re.compile(r"SIG(KILL|SEGV|ABRT|BUS|ILL)\b")
+"""Not SIGTERM: with that, a launcher stops the processes that are left."""
 _OURS = re.compile(r"^atoll: |\batoll [A-Z]+: |\b[A-Z]+[ :]atoll[.: ]| has ended on \S+ with code ")
 _CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f]")
 
@@ -47,11 +50,24 @@ def crash_in(log: str, why: str) -> str:
     """The lines before the command's last end, which the supervisor has logged as `why`."""
     if why and why in log:
         log = log.rpartition(why)[0].rpartition("\n")[0]
+    own = _without_launchers_tracebacks(log)
+    output = "\n".join(shown_lines(own)[-NUM_LINES:])
+    # A process that is killed prints no traceback. Only its launcher says how it has ended.
+    signal = _FATAL_SIGNAL.search(log.removeprefix(own))
+    if signal is None or TRACEBACK in output:
+        return output
+    ending = f"a process of the command was killed by {signal[0]}"
+    if signal[0] == "SIGKILL":
+        ending += ", perhaps because its machine ran out of memory"
+    return f"{output}\n{ending}".lstrip("\n")
+
+
+def _without_launchers_tracebacks(log: str) -> str:
     before, has_traceback, last = log.rpartition(TRACEBACK)
     while has_traceback and any(name in last for name in LAUNCHERS_ERRORS):
-        log = before
+        log = before.rstrip().removesuffix(CHAINED)
         before, has_traceback, last = log.rpartition(TRACEBACK)
-    return "\n".join(shown_lines(log)[-NUM_LINES:])
+    return log
 
 
 class SiteNews:
