@@ -30,7 +30,7 @@ DRAWN = {
 }
 """One case of each kind. The tables have them all."""
 LONGEST_BAR = 2.0
-TITLES = {"tokens": "Merged tokens per second", "sooner": "Speed to the same held-out loss"}
+TITLES = {"sooner": "Speed to the same held-out loss", "tokens": "Speed in merged tokens"}
 Run = Mapping[str, Any]
 
 
