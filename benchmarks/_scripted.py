@@ -88,8 +88,8 @@ class Scripted:
         self.said = 0
         self.pace_s = 0.05
         """The step time that it claims."""
-        self.link_bytes_s = 0
-        """The speed that it claims for its link; 0 if that wasn't measured."""
+        self.link_bytes_s = 10**11
+        """The speed that it claims for its link. Without one, calls would wait for a thin link."""
         self.versions: dict[int, int] = {}
         self.digests: dict[int, str] = {}
         self.news: deque[int] = deque()

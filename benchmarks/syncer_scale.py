@@ -110,7 +110,9 @@ def measure(size: str, M: int, seconds: float) -> Row:
         swarm.close()
     rates = [marks[i + 1].contributions_per_s(marks[i]) for i in range(SLICES)]
     first, last = marks[0], marks[-1]
-    took_s, merges = last.at_s - first.at_s, max(1, last.merges - first.merges)
+    took_s, merges = last.at_s - first.at_s, last.merges - first.merges
+    if not merges:
+        raise SystemExit(f"nothing was merged in {seconds:g} s with {M} learners")
     row = Row(
         size,
         M,

@@ -113,8 +113,8 @@ def main() -> int:
     parser.add_argument("--only", choices=("speed", "healing"))
     only = parser.parse_args().only
     if why := why_not():
-        print(f"not measured: {why}")
-        return 0
+        print(f"not measured: {why}", file=sys.stderr)
+        return 1
     for name, measure in (("speed", speed), ("healing", healing)):
         if only in (None, name):
             report = {"machine": machine(), **measure()}
