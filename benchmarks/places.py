@@ -1,6 +1,6 @@
 """What it costs to keep a run in a bucket, instead of letting learners connect to the syncer.
 
-    python benchmarks/places.py                 # 3 learners, about a minute per row
+    python benchmarks/places.py                 # 3 learners, two minutes per row
 
 The bucket is simulated in memory. Requests take as long as the row says, and writes twice as long.
 Like with a real bucket, learners look for news every half second. The costs are Amazon's prices for
@@ -78,6 +78,9 @@ def train(invite: object, name: str, step_s: float, until_s: float) -> None:
     model = nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 64))
     with atoll.join(model, invite=invite, name=name) as learner:  # type: ignore[arg-type]
         while time.monotonic() < until_s and learner.step(tokens=100):
+            with torch.no_grad():
+                for weights in model.parameters():
+                    weights += 1e-3 * torch.randn_like(weights)
             time.sleep(step_s)
 
 
@@ -135,15 +138,14 @@ def measure(delay_ms: int | None, step_s: float, seconds: float) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument(
-        "--seconds", type=float, default=60.0, help="length of each run; longer if steps are"
-    )
+    parser.add_argument("--seconds", type=float, default=120.0, help="length of each run")
     options = parser.parse_args()
+    torch.set_num_threads(1)
     print("| step | learners use | merges per minute | participation | merged | requests per day |")
     print("| --- | --- | --- | --- | --- | --- |")
-    for step_s in (0.3, 1.0, 3.0):
-        for delay_ms in (None, 0, 30, 100):
-            print(measure(delay_ms, step_s, options.seconds * max(1.0, step_s)), flush=True)
+    for step_s in (0.3, 1.0):
+        for delay_ms in (None, 30, 100):
+            print(measure(delay_ms, step_s, options.seconds), flush=True)
 
 
 if __name__ == "__main__":

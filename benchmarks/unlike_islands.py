@@ -13,8 +13,10 @@ from collections.abc import Sequence
 
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.simulator.network import Island, Link
+from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
 
+FRAGMENT_NUMEL = 1 << 20
 Kind = tuple[float, float]
 """Seconds for a step, and for uploading a fragment."""
 USUAL: Kind = (1.0, 0.2)
@@ -49,12 +51,15 @@ def main() -> None:
 
 def shares_merged(kinds: Sequence[Kind], seed: int, seconds: float) -> tuple[float, float, float]:
     """The share of tokens that were merged: in total, of the first and of the last learner."""
+    settings = ProtocolSettings(M=len(kinds))
+    sizes = body_sizes([FRAGMENT_NUMEL] * settings.P, "int4", "int4")
     islands = [
-        Island(f"island-{number}", step_s, link=Link(bulk_s=upload_s))
+        Island(f"island-{number}", step_s, link=Link(up_bytes_s=sizes.up[0] / upload_s))
         for number, (step_s, upload_s) in enumerate(kinds)
     ]
-    settings, run = ProtocolSettings(M=len(kinds)), RunSettings("run", "layout", 10**12)
-    world = World(settings, run, islands, Conditions(seed=seed, check=False))
+    # Without its sizes, a run wouldn't fit its rounds to the links.
+    run = RunSettings("run", "layout", 10**12, up_bytes=sum(sizes.up), down_bytes=sum(sizes.down))
+    world = World(settings, run, islands, Conditions(seed=seed, sizes=sizes, check=False))
     world.run_for(seconds)
     cores = [world.learners[each.name].core.state for each in islands]
     merged = [sum(each.ledger.merged for each in core.holdings) / settings.P for core in cores]

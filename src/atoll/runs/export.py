@@ -76,6 +76,7 @@ def write_model(
 
     With `partial`, frozen tensors are left out.
     """
+    torch.set_num_threads(1)  # beside training, its threads would mostly wait for each other
     with whole_folder(out, "--out") as folder:
         readme, exported = _write_files(folder, parameters, base, partial)
         is_whole = not exported.is_partial and not parameters.files.is_adapter

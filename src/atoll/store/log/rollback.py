@@ -11,6 +11,7 @@ import time
 from contextlib import suppress
 from functools import partial
 
+import torch
 from torch import Tensor
 
 from atoll.core.effects import Merge
@@ -38,6 +39,7 @@ def roll_back(blobs: Blobs, number: int) -> int:
     snapshot = read_snapshot(blobs, snapshot_name(number))
     if snapshot is None:
         raise RunNotFound(f"there is no snapshot {number}: `atoll export RUN --list` shows them")
+    torch.set_num_threads(1)  # beside training, its threads would mostly wait for each other
     writer = take_from_syncer(blobs, is_rollback=True)  # do this first: big models load slowly
     facts: list[NewVersion] = []
     try:
