@@ -80,7 +80,7 @@ def train(invite: object, name: str, step_s: float, until_s: float) -> None:
         while time.monotonic() < until_s and learner.step(tokens=100):
             with torch.no_grad():
                 for weights in model.parameters():
-                    weights += 1e-3 * torch.randn_like(weights)
+                    weights.add_(torch.randn_like(weights), alpha=1e-3)
             time.sleep(step_s)
 
 

@@ -103,11 +103,13 @@ class Bench:
         return time.perf_counter() - begin_s
 
     def rows(self, link: str, repeats: int) -> list[Row]:
+        self.hand_over()
+        down_bytes = self.one.fetch(0)  # a version has fewer bits per value than these uploads
         works: dict[str, tuple[Callable[[], float], int]] = {
             "in, tiles": (self.send_tiles, 2 * self.numel),
             "in, handed over": (self.hand_over, 2 * self.numel),
-            "out, tiles": (lambda: self.fetch(False), 2 * self.numel),
-            "out, checked": (lambda: self.fetch(True), 2 * self.numel),
+            "out, tiles": (lambda: self.fetch(False), down_bytes),
+            "out, checked": (lambda: self.fetch(True), down_bytes),
         }
         times: dict[str, list[float]] = {name: [] for name in works}
         cpu: dict[str, list[float]] = {name: [0.0, 0.0] for name in works}
