@@ -385,6 +385,31 @@ def test_learner_whose_reply_was_deleted_gets_another_when_it_reconnects(tmp_pat
             blobs.delete([place.reply(1)])
 
 
+def test_learner_that_reconnects_while_a_reply_is_being_written_gets_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blobs, pass_ = FolderBlobs(tmp_path / RUN), issue(SECRET)
+    create, may_return = FolderBlobs.create, threading.Event()
+
+    def slow_to_return(blobs: FolderBlobs, name: str, body: bytes) -> bool:
+        is_new = create(blobs, name, body)
+        if name.startswith(TO):
+            may_return.wait()
+        return is_new
+
+    monkeypatch.setattr(FolderBlobs, "create", slow_to_return)
+    with serving(tmp_path, settings_of(), new=True, letters=True):
+        try:
+            place = post(blobs, pass_, Letter(), 1)
+            reply_to(blobs, pass_, place)
+            blobs.delete([place.reply(1)])
+            post(blobs, pass_, Letter(), 2)
+            until(lambda: not blobs.names(IN), "that the second letter is read")
+        finally:
+            may_return.set()
+        reply_to(blobs, pass_, place)
+
+
 def test_silent_process_is_forgotten_and_its_replies_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -288,6 +288,8 @@ class _Sender:
         self.has_news = asyncio.Event()
         self._written = self._heard = self._deleted = 0
         """The numbers of the last reply that was written, read, and deleted."""
+        self._may_lack_a_reply = False
+        """Whether the next reply should fill the first gap after those that it has read."""
         self._writing = mailbox.start(self._write_replies())
         mailbox.senders[place] = self
 
@@ -314,8 +316,7 @@ class _Sender:
         self._heard = max(self._heard, letter.heard)
         self._written = max(self._written, self._heard)
         if not letter.frame and not letter.is_last:
-            # It may be waiting for a reply that got lost. Those that exist will be skipped.
-            self._written = self._heard
+            self._may_lack_a_reply = True
             if not letter.asked or any(map(_awaits_ticket, letter.asked)):
                 self.has_news.set()
         self._start_commands(letter)
@@ -448,6 +449,8 @@ class _Sender:
             # Skip names that are taken: they are unread replies, perhaps from the previous syncer.
             is_written = False
             while not is_written:
+                if self._may_lack_a_reply:
+                    self._written, self._may_lack_a_reply = self._heard, False
                 number = self._written + 1
                 if number > self._heard + MAX_UNREAD:
                     return False
@@ -457,8 +460,7 @@ class _Sender:
                 # A letter may have come in meanwhile. If the learner has already read this number,
                 # we only recreated a deleted reply. Use the next number.
                 is_written = is_written and number > self._heard
-                if self._written == number - 1:
-                    self._written = number
+                self._written = max(self._written, number)
         for answer in answers:
             self._answers.pop(answer.number, None)
         # What has changed while the reply was being written stays for the next one.
@@ -466,6 +468,6 @@ class _Sender:
             self.frame = ""
         if self._refused is reply.refused:
             self._refused = None
-        if not (self.frame or self._answers or self._refused):
+        if not (self.frame or self._answers or self._refused or self._may_lack_a_reply):
             self.has_news.clear()
         return True
