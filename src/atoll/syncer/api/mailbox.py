@@ -316,6 +316,8 @@ class _Sender:
         self._heard = max(self._heard, letter.heard)
         self._written = max(self._written, self._heard)
         if not letter.frame and not letter.is_last:
+            # It may be waiting for a reply that got lost. Only `_write` acts on that, because
+            # it may be in the middle of writing that very reply.
             self._may_lack_a_reply = True
             if not letter.asked or any(map(_awaits_ticket, letter.asked)):
                 self.has_news.set()
