@@ -238,6 +238,7 @@ def test_training_balances_experts_and_returns_the_plain_loss(
     assert float(trained) == pytest.approx(float(judged))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [SETTINGS, UNTIED, EXPERTS], ids=["tied", "untied", "experts"])
 def test_exported_model_gives_equal_logits_in_transformers(
     settings: ModelSettings, tmp_path: Path
