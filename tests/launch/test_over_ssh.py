@@ -18,7 +18,7 @@ from atoll.node.part import SshTunnel
 from atoll.node.tunnel import Forward, tunnel_commands
 from atoll.runs.run_folder import free_port
 from cli.served import SRC, command
-from engines.user import TRAIN
+from engines.user import QUICK_START, TRAIN
 from leftovers import processes_of
 from links.http_proxy import http_proxy
 from scenarios.ssh_boxes import is_open, ssh_boxes
@@ -27,7 +27,7 @@ from syncer.client import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SETUP = f"""export PATH={Path(sys.executable).parent}:$PATH PYTHONPATH={SRC} OMP_NUM_THREADS=1
 test ! -e ~/mirror-is-down"""
-TRAINER = Path(__file__).with_name("stops_early.py").read_text()
+TRAINER = QUICK_START + "\n" + Path(__file__).with_name("stops_early.py").read_text()
 UP = ("up", "--setup", SETUP, "--site", "ssh://a", "--site", "ssh://b")
 WRITES = "open('metrics.json', 'w').write('{}')"
 LOCKS_US_OUT = """

@@ -25,6 +25,11 @@ START = f"""
     exec {SSHD} -De -oUsePAM=no -oStrictModes=no -oPidFile=none -oListenAddress=127.0.0.1:$1
 """
 """Runs in a mount namespace of its own, so it changes nothing on this machine."""
+SSHD_CONFIG = """
+    HostKey /etc/ssh/ssh_host_ed25519_key
+    # The tests connect hundreds of times, and the default exchange of keys is costly.
+    KexAlgorithms curve25519-sha256
+"""
 
 
 @contextmanager
@@ -57,7 +62,7 @@ def _server(home: Path, public_key: str, port: int) -> Iterator[None]:
         (home / name).mkdir(parents=True)
     (home / ".ssh/authorized_keys").write_text(public_key)
     _new_key(home / "etc/ssh_host_ed25519_key")
-    (home / "etc/sshd_config").write_text("HostKey /etc/ssh/ssh_host_ed25519_key\n")
+    (home / "etc/sshd_config").write_text(SSHD_CONFIG)
     (home / "passwd").write_text(f"root:*:0:0::{home}:/bin/bash\nsshd:*:99:99::/:/bin/false\n")
     command = ["unshare", "--mount", "sh", "-ec", START, str(home), str(port)]
     with (home / "sshd.log").open("w") as log, subprocess.Popen(command, stderr=log) as server:
