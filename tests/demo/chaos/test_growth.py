@@ -16,7 +16,7 @@ from atoll.store.folder import FolderBlobs
 from atoll.store.log.chain import ALL, INCREMENT, Chain, Stored, version_name
 from atoll.store.log.snapshots import Kept, Snapshot, snapshot_name, write_snapshot
 
-BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
+BENCHMARKS = Path(__file__).resolve().parents[3] / "benchmarks"
 HOUR_S = 3600.0
 
 

@@ -23,7 +23,7 @@ WHOLE = (0.0, END_S)
 
 @pytest.fixture
 def costs(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    monkeypatch.syspath_prepend(str(Path(__file__).resolve().parents[2] / "benchmarks"))
+    monkeypatch.syspath_prepend(str(Path(__file__).resolve().parents[3] / "benchmarks"))
     yield importlib.import_module("_costs")
     sys.modules.pop("_costs")
 

@@ -20,7 +20,7 @@ from atoll.demo.chaos.fault_file import (
 from atoll.demo.chaos.kinds import KINDS, SYNCER
 from atoll.demo.file import read_demo_file
 
-STORMS = Path(__file__).resolve().parents[2] / "configs" / "storms"
+STORMS = Path(__file__).resolve().parents[3] / "configs" / "storms"
 FILES = sorted(STORMS.glob("*.toml"))
 LEARNERS = [f"site-{number}" for number in range(8)]
 
