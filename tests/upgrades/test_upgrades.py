@@ -1,8 +1,8 @@
 """Upgrades since 0.3.0 don't end a run: new versions read its files.
 
-For each release, `kept/` has a small run, its run file, and the schemas of its messages. If a
-version has to break compatibility, raise FORMAT or PROTOCOL, and say so in the changelog. A new
-release adds its folder:
+For each release, `kept/` has a small run, its run file, its export, and its messages' schemas.
+If a version has to break compatibility, raise FORMAT or PROTOCOL, and say so in the changelog. A
+new release adds its folder:
 
     PYTHONPATH=src:tests python tests/upgrades/test_upgrades.py 0.5.0
 """
@@ -13,6 +13,7 @@ import json
 import shutil
 import socket
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -20,18 +21,23 @@ from typing import Any
 import msgspec
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from atoll.core.messages import News, Standing
 from atoll.learner.run_terms import terms_from
 from atoll.links import LinkError
+from atoll.protocol.addresses import Address
 from atoll.protocol.constants import FORMAT, PROTOCOL, Formatted
+from atoll.protocol.invite import invite_to, write_invite
 from atoll.runs.run_file import parse, read_run_file, write_resolved
+from atoll.runs.run_folder import free_port
 from atoll.runs.template import run_file_text
 from atoll.store.log import OtherVersion
 from atoll.store.log.entries import seal
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.store.log.versions import stored_model
-from syncer.client import RUN, Client, Merger, begun, serving, settings_of
+from cli.served import command
+from syncer.client import RUN, SECRET, Client, Merger, begun, serving, settings_of
 from tiled import copy_of
 
 KEPT = Path(__file__).with_name("kept")
@@ -43,6 +49,26 @@ def schemas() -> dict[str, Any]:
     """The JSON schemas of both messages."""
     _, found = msgspec.json.schema_components([Standing, News])
     return found
+
+
+def export(version: str, home: Path) -> Path:
+    """Make a run's folder of a kept run, and export it. Returns the file with the weights."""
+    folder = home / RUN
+    shutil.copytree(KEPT / version / "state", folder / "state" / RUN)
+    shutil.copy(KEPT / version / "run.toml", folder)
+    no_syncer = Address("127.0.0.1", free_port())
+    write_invite(folder / "run.invite", invite_to(RUN, (no_syncer,), "", SECRET))
+    assert command("export", folder, "--out", home / "model") == 0
+    return home / "model" / "model.safetensors"
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_run_of_an_older_version_exports_what_that_version_did(
+    tmp_path: Path, version: str
+) -> None:
+    then = load_file(KEPT / version / "model.safetensors")
+    now = load_file(export(version, tmp_path))
+    torch.testing.assert_close(now, then, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -104,7 +130,7 @@ def test_learner_ignores_a_new_setting_unless_it_is_required() -> None:
 
 
 def keep(version: str) -> None:
-    """Store a run and the schemas of this version."""
+    """Store a run, its export and the schemas of this version."""
     folder = KEPT / version
     assert not folder.exists(), f"{folder} is there: a released version doesn't change"
     torch.manual_seed(0)
@@ -118,6 +144,8 @@ def keep(version: str) -> None:
     (folder / "messages.json").write_text(json.dumps(schemas(), indent=1) + "\n")
     text = run_file_text(RUN, 7420, "127.0.0.1", 2, 10**6)
     write_resolved(folder / "run.toml", parse(tomllib.loads(text)))
+    with tempfile.TemporaryDirectory() as home:
+        shutil.copy(export(version, Path(home)), folder)
     print(f"kept {folder}: format {FORMAT}, protocol {PROTOCOL}")
 
 
