@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import resource
 import time
-from contextlib import ExitStack, closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from select import select
@@ -78,13 +79,20 @@ def test_pass_limits_name_and_tokens(tmp_path: Path) -> None:
         client.leave()
 
 
+@contextmanager
+def refused_with(code: str) -> Iterator[None]:
+    with pytest.raises(Refusal) as refused:
+        yield
+    assert refused.value.code == code
+
+
 def test_unfinished_uploads_of_one_learner_leave_room_for_others() -> None:
     memory = uploads_of(1000)
     memory.open((CutId("a", 1, 1), 0), 400)
-    with pytest.raises(Refusal, match="has reached its limit"):
+    with refused_with("share"):
         memory.open((CutId("a", 1, 1), 1), 400)
     memory.open((CutId("b", 1, 1), 1), 400)
-    with pytest.raises(Refusal, match="800 of 1000 bytes for uploads are in use"):
+    with refused_with("memory"):
         memory.open((CutId("c", 1, 1), 1), 400)
     uploads_of(1000).open((CutId("a", 1, 1), 0), 900)  # a single large one is no crime
 
@@ -241,7 +249,7 @@ def test_guest_that_asks_too_much_is_refused_and_others_are_not(
 def test_all_names_of_an_invite_have_one_share_of_the_memory() -> None:
     memory = uploads_of(200)
     memory.open((CutId("gpu-1", 1, 1), 0), 30, "gpu-*")
-    with pytest.raises(Refusal, match="its limit"):
+    with refused_with("share"):
         memory.open((CutId("gpu-2", 2, 1), 0), 30, "gpu-*")
     memory.drop_unfinished("gpu-*")
     assert memory.used_bytes == 0
@@ -335,7 +343,7 @@ def test_uploads_with_falling_numbers_do_not_pile_up() -> None:
     memory = uploads_of(1 << 20)
     for number in (9, 8):
         memory.open((CutId("guest", 1, number), 0), 10)
-    with pytest.raises(Refusal, match="replaced"):
+    with refused_with("replaced"):
         memory.open((CutId("guest", 1, 7), 0), 10)
 
 
@@ -343,9 +351,8 @@ def test_guests_share_one_limit_and_make_way_for_trusted_work() -> None:
     memory = uploads_of(1000)
     for guest in "xy":
         memory.open((CutId(guest, 1, 1), 0), 250, guest)
-    with pytest.raises(Refusal) as refused:
+    with refused_with("share"):
         memory.open((CutId("z", 1, 1), 0), 250, "z")
-    assert refused.value.code == "share"
     memory.find((CutId("x", 1, 1), 0)).sealed = True  # the core has it, so it stays
     for name in "abc":
         memory.open((CutId(name, 1, 1), 0), 250)

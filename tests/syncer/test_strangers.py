@@ -16,6 +16,7 @@ import pytest
 from aiohttp import web
 
 import forked
+from atoll.links import RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.endpoint import endpoint_of
 from atoll.protocol.addresses import Address
@@ -132,9 +133,8 @@ def test_closed_idle_connection_is_reopened_silently(
         second = bulk.sock
         assert second is not None and second is not first
         until(lambda: second.recv(1, socket.MSG_PEEK) == b"", "the end of the next one")
-        with pytest.raises(Exception, match="layout") as refused:
+        with pytest.raises(RefusedError, match="layout"):  # so the body went out again, whole
             bulk.ask(Request("PUT", bulk.endpoint.path("layout"), body))
-        assert type(refused.value).__name__ == "RefusedError", "the body went out again, whole"
         bulk.close()
 
 
