@@ -18,6 +18,7 @@ from atoll.learner import Learner, LearnerOverError
 from atoll.learner.attach import num_tokens
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import LIMIT_S, SOON, steps_until, syncer
+from syncer.client import until
 
 __all__ = ["syncer"]  # a fixture
 BATCH, CONTEXT = 3, 5
@@ -82,6 +83,36 @@ def test_attach_counts_steps_and_tokens_with_accumulation_and_evaluation(
 def busy(syncer: ScriptedSyncer) -> str:
     """The last reason for which the learner reported itself as busy."""
     return syncer.heard[-1].busy
+
+
+def evaluate_after_a_pause(model: Words, learner: Learner) -> None:
+    until(lambda: learner.misses_steps, "a pause that is worth announcing")
+    with torch.no_grad():
+        model.eval()(*batch())
+
+
+def test_evaluation_stays_announced_through_all_its_batches(syncer: ScriptedSyncer) -> None:
+    model, _, learner = attached(syncer)
+    with learner, torch.no_grad():
+        evaluate_after_a_pause(model, learner)
+        for _ in range(3):
+            model(*batch())
+            assert not learner.misses_steps
+
+
+def test_step_ends_an_evaluation_although_training_never_calls_the_whole_model(
+    syncer: ScriptedSyncer,
+) -> None:
+    """As in PPO, whose rollouts call the model, and whose training only calls its parts."""
+    model, optimizer, learner = attached(syncer)
+    with learner:
+        model(*batch())[1].backward()
+        optimizer.step()
+        evaluate_after_a_pause(model, learner)
+        syncer.wait(lambda: busy(syncer) == "evaluation")
+        model.train().body(torch.randn(BATCH, 6)).mean().backward()
+        optimizer.step()
+        syncer.wait(lambda: syncer.heard[-1].step == 2 and busy(syncer) == "")
 
 
 def test_two_models_with_two_optimizers_are_one_learner(syncer: ScriptedSyncer) -> None:

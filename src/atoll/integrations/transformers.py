@@ -166,7 +166,7 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Report the step to the learner, and stop training if the run is over."""
         applied = not getattr(optimizer, "step_was_skipped", False)
-        tokens = self._forwards.take_tokens()
+        tokens = self._forwards.end_step()
         loss, self._loss = self._loss, None
         if not self.learner.step(tokens=tokens, loss=loss, applied=applied):
             leave_if_told(self.learner)

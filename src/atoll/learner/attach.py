@@ -66,7 +66,7 @@ def attach(
         forwards.watch(module)
 
     def report_step() -> None:
-        if not learner.step(tokens=forwards.take_tokens(), loss=forwards.loss):
+        if not learner.step(tokens=forwards.end_step(), loss=forwards.loss):
             if not learner.is_in_block:
                 log.warning(LAST_LINE)
             raise TrainingOver
@@ -97,9 +97,8 @@ class Forwards:
     def __init__(self, learner: Learner):
         self._learner = learner
         self._evaluation = ExitStack()
-        self._evaluates = False
         self._tokens = 0
-        """Tokens trained on since `take_tokens` was last called."""
+        """Tokens trained on in this step."""
         self.loss: Tensor | None = None
         """The loss of the last micro-batch, if the model returns one."""
 
@@ -107,8 +106,11 @@ class Forwards:
         """Watch this model until the learner closes."""
         self._learner.hooks.append(model.register_forward_hook(self, with_kwargs=True))
 
-    def take_tokens(self) -> int:
-        """The tokens that the model has trained on since the last call."""
+    def end_step(self) -> int:
+        """Call this before reporting a step. Returns the step's tokens."""
+        # PPO's rollouts call the model, but its training only calls the model's parts. So the step
+        # is the only sign that the site trains again, and rounds leave out a site that evaluates.
+        self._evaluation.close()
         tokens, self._tokens = self._tokens, 0
         return tokens
 
@@ -127,16 +129,13 @@ class Forwards:
         if model.training and not trains:
             return  # part of a training step, as in a GAN
         if trains:
+            self._evaluation.close()
             self._tokens += num_tokens((args, kwargs))
             self.loss = next(
                 (tensor.detach() for tensor in _tensors(output) if not tensor.dim()), None
             )
-        evaluates = not trains and self._learner.misses_steps
-        if self._evaluates != evaluates:
-            self._evaluates = evaluates
-            self._evaluation.close()
-            if self._evaluates:
-                self._evaluation.enter_context(self._learner.busy("evaluation"))
+        elif self._learner.misses_steps:  # false once the pause has been announced
+            self._evaluation.enter_context(self._learner.busy("evaluation"))
 
 
 def num_tokens(batch: object) -> int:

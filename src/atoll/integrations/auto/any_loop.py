@@ -146,7 +146,7 @@ class AnyLoop:
 
         def report_step() -> None:
             # A loop may never call the model as a whole. Then every step counts the same.
-            tokens = forwards.take_tokens() or 1
+            tokens = forwards.end_step() or 1
             if not learner.step(tokens=tokens, loss=forwards.loss, applied=not self._num_skipped):
                 leave_if_told(learner)
                 last_lines.run_has_ended()
