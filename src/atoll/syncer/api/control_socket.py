@@ -70,8 +70,7 @@ class SocketLink(Link):
             return
         self._closing = (REFUSED, "too slow")
         self.why = f"it left {self._waiting_bytes} bytes of messages unread"
-        if self._transport is not None:  # a learner that doesn't read wouldn't see the reason
-            self._transport.abort()
+        self._abort()  # a learner that doesn't read wouldn't see the reason
 
     def close(self, code: int, reason: str) -> None:
         """Send what is queued, then close with this reason."""
@@ -98,7 +97,13 @@ class SocketLink(Link):
         """End the connection, or the learner would keep one on which it never hears anything."""
         if not isinstance(error, ConnectionError):
             log_crash(error)
-        if self._transport is not None:
+        self._abort()
+
+    def _abort(self) -> None:
+        if self._transport is None:
+            return
+        # Debian 12's Python 3.11.2 raises this for a TLS connection that was closed twice.
+        with suppress(AttributeError):
             self._transport.abort()
 
 
