@@ -90,10 +90,68 @@ def test_strangers_leave_enough_descriptors_for_the_run(
     assert new.has_room(object(), "a site's")
 
 
-def test_many_addresses_do_not_multiply_the_connections_of_strangers() -> None:
-    new = accept.Connections()
-    held = [1 for host in range(100) for _ in range(300) if new.has_room(object(), str(host))]
-    assert len(held) <= accept.MAX_NEW_IN_ALL + 100 * accept.FEW_NEW
+@pytest.fixture
+def connections(monkeypatch: pytest.MonkeyPatch) -> accept.Connections:
+    """Those of a process with plenty of file descriptors."""
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1 << 20, 1 << 20))
+    return accept.Connections()
+
+
+def flood(connections: accept.Connections, hosts: list[str]) -> int:
+    """Open 300 connections from one address after the other. Returns how many were accepted."""
+    return sum(connections.has_room(object(), host) for host in hosts for _ in range(300))
+
+
+def show_pass(connections: accept.Connections, host: str) -> None:
+    protocol = object()
+    assert connections.has_room(protocol, host)
+    connections.admit(protocol)
+
+
+def test_many_addresses_do_not_multiply_the_connections_of_strangers(
+    connections: accept.Connections,
+) -> None:
+    hosts = [f"stranger {number}" for number in range(100)]
+    assert flood(connections, hosts) <= accept.MAX_NEW_FOR_STRANGERS + 100 * accept.FEW_NEW
+
+
+def test_addresses_with_a_pass_share_a_limit_too(connections: accept.Connections) -> None:
+    hosts = [f"guest {number}" for number in range(100)]
+    for host in hosts:
+        show_pass(connections, host)
+    assert flood(connections, hosts) <= accept.MAX_NEW_IN_ALL + 100 * accept.FEW_NEW
+
+
+def test_new_site_gets_in_during_a_flood_and_then_has_room(connections: accept.Connections) -> None:
+    flood(connections, [f"stranger {number}" for number in range(500)])
+    show_pass(connections, "site")
+    assert flood(connections, ["site"]) == 32
+    assert flood(connections, ["another stranger"]) == 1
+
+
+def test_only_the_newest_addresses_with_a_pass_are_remembered(
+    connections: accept.Connections, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(accept, "MAX_KNOWN_HOSTS", 1)
+    show_pass(connections, "old")
+    show_pass(connections, "new")
+    assert flood(connections, ["new"]) == accept.MAX_NEW
+    assert flood(connections, ["old"]) == accept.FEW_NEW
+
+
+def test_waiting_out_the_deadline_does_not_count_as_a_pass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(accept, "MAX_NEW_FOR_STRANGERS", 1)
+    monkeypatch.setattr(accept, "HEAD_S", 0.01)
+    with serving(tmp_path, settings_of(), new=True) as service:
+        address = ("127.0.0.1", service.address.port)
+        with socket.create_connection(address) as stranger:
+            stranger.sendall(b"GET /healthz HTTP/1.1\r\n")
+            assert is_closed(stranger)
+        monkeypatch.setattr(accept, "HANDSHAKE_S", 600.0)  # so that only the limit closes one
+        with socket.create_connection(address), socket.create_connection(address) as second:
+            assert is_closed(second)
 
 
 def test_connection_during_the_stop_is_closed() -> None:
@@ -107,6 +165,22 @@ def test_connection_during_the_stop_is_closed() -> None:
             assert client.recv(1) == b""
 
     asyncio.run(stop_at_once())
+
+
+def test_one_turn_of_the_loop_takes_many_waiting_connections() -> None:
+    async def one_turn() -> None:
+        connections = accept.Connections()
+        listener = accept.listen("127.0.0.1", 0)
+        connections.open(listener, None, web.Server(lambda _: None), print)  # type: ignore[arg-type,return-value]
+        with ExitStack() as stack:
+            for _ in range(10):
+                stack.enter_context(socket.create_connection(listener.getsockname()))
+            connections._accept()
+            with pytest.raises(BlockingIOError):
+                listener.accept()
+            await connections.close()
+
+    asyncio.run(one_turn())
 
 
 def answers(http: Http) -> bool:

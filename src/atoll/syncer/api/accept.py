@@ -42,13 +42,21 @@ MAX_NEW_IN_ALL = 16384
 """The limit for all addresses together. Each connection may fill buffers of about 1 MB. With a
 limit of 2048, a flood from 50 addresses cost honest learners 2% of their work
 (`benchmarks/flood.py`)."""
+MAX_NEW_FOR_STRANGERS = 256
+"""Replaces `MAX_NEW_IN_ALL` for an address from which no pass has come yet. Each connection costs a
+TLS handshake on the thread that closes rounds, and this allows about 25 of them a second."""
 FEW_NEW = 8
-"""The limit per address once `MAX_NEW_IN_ALL` is reached. It isn't 0, so that learners can still
+"""The limit per address once the limit for all is reached. It isn't 0, so that learners can still
 connect during a flood."""
+MAX_KNOWN_HOSTS = 4096
+"""How many addresses with a pass are remembered. With IPv6, one guest may have any number."""
 LOG_AGAIN_S = 60.0
 PAUSE_S = 0.1
 """How long to wait when the process has no file descriptors left."""
 BACKLOG = 512
+ACCEPTS_PER_TURN = 32
+"""How many waiting connections to take in one turn of the event loop. With only one, a busy loop
+falls behind a flood, and learners wait in the backlog behind connections that will be refused."""
 HEAD_BYTES = 16 << 10
 """The size limit for the request line and headers."""
 MAX_HELD_BYTES = 4 << 20
@@ -140,13 +148,15 @@ class RequestLog(logging.LoggerAdapter[logging.Logger]):
 class Connections:
     """Accepts connections. Anybody can open one, so those without a pass are limited: they get half
     of the process's file descriptors, split fairly between addresses. Once those are used up, each
-    address may still open a few.
+    address may still open a few. An address gets a much smaller share until its first pass.
     """
 
     def __init__(self) -> None:
         self._most = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._new: dict[web.RequestHandler, str] = {}
         self._num_new: Counter[str] = Counter()
+        self._known_hosts: dict[str, None] = {}
+        """The addresses from which a pass has come, oldest first."""
         self._handed: dict[int, web.RequestHandler] = {}
         """The new connections that are with a merger, by number."""
         self._numbers = count(1)
@@ -195,18 +205,22 @@ class Connections:
             self._loop.add_reader(self._listener, self._accept)
 
     def _accept(self) -> None:
-        try:
-            connection, address = self._listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
-            return  # the client has already disconnected
-        except OSError as error:
-            if self._throttle.allows():
-                log.warning("can't accept connections right now: %s", error)
-            self._loop.remove_reader(self._listener)
-            self._loop.call_later(PAUSE_S, self._watch)
-            return
+        for _ in range(ACCEPTS_PER_TURN):
+            try:
+                connection, address = self._listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return  # nobody is waiting, or the client has already disconnected
+            except OSError as error:
+                if self._throttle.allows():
+                    log.warning("can't accept connections right now: %s", error)
+                self._loop.remove_reader(self._listener)
+                self._loop.call_later(PAUSE_S, self._watch)
+                return
+            self._serve_or_close(connection, str(address[0]))
+
+    def _serve_or_close(self, connection: socket.socket, host: str) -> None:
         protocol = self._server()
-        if not self.has_room(protocol, str(address[0])):
+        if not self.has_room(protocol, host):
             connection.close()
             return
         task = start_task(self._serve(connection, protocol), on_crash=log_crash)
@@ -265,8 +279,11 @@ class Connections:
 
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
         """Whether this address may open another connection. If so, count it."""
-        share = self._most // len({*self._num_new, host})
-        if len(self._new) >= self._most:  # addresses that came earlier still hold larger shares
+        most = self._most
+        if host not in self._known_hosts:
+            most = min(most, MAX_NEW_FOR_STRANGERS)
+        share = most // len({*self._num_new, host})
+        if len(self._new) >= most:  # addresses that came earlier still hold larger shares
             share = min(share, FEW_NEW)
         if self._num_new[host] >= max(1, min(MAX_NEW, share)):
             return False
@@ -278,7 +295,7 @@ class Connections:
         """Close a connection that hasn't shown a pass in time. A merger closes its own."""
         self._handed.pop(number, None)
         if protocol in self._new:
-            self.admit(protocol)
+            self._stop_counting(protocol)
             protocol.force_close()
 
     def is_new(self, number: int) -> bool:
@@ -292,12 +309,23 @@ class Connections:
             self.admit(protocol)
 
     def admit(self, protocol: web.RequestHandler) -> None:
+        """A connection has shown a pass, so its address no longer counts as a stranger's."""
+        host = self._new.get(protocol)
+        if host is None:
+            return
+        self._stop_counting(protocol)
+        self._known_hosts[host] = None
+        if len(self._known_hosts) > MAX_KNOWN_HOSTS:
+            oldest = next(iter(self._known_hosts))
+            del self._known_hosts[oldest]
+
+    def _stop_counting(self, protocol: web.RequestHandler) -> None:
         """Stop counting a connection as new.
 
         A connection that never shows a pass is counted for the full `HEAD_S`, even if it closes
         earlier. That limits the rate of TLS handshakes per address.
         """
-        host = self._new.pop(protocol, None)
-        if host is not None:
-            self._num_new[host] -= 1
-            self._num_new += Counter()  # forgets addresses without new connections
+        host = self._new.pop(protocol)
+        self._num_new[host] -= 1
+        if self._num_new[host] == 0:
+            del self._num_new[host]
