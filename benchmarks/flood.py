@@ -10,10 +10,14 @@ Seven learners train a small decoder over TLS, each in its own process. In every
   of its own;
 * another guest asks for metrics and for full copies of a tile over 100 connections, and sends pings
   as fast as it can;
-* strangers open 200 TLS connections a second, half of them to the merger, and send nothing.
+* strangers begin 200 TLS handshakes a second, half of them with the merger, and then fall silent.
 
-It prints how much of the honest work is merged, the held-out loss, and how long a ping takes on a
-control connection. It exits with 1 if the attack raises the loss by more than 3% on average.
+Real learners and attackers have machines of their own, so here they all run at a lower priority
+than the syncer. Otherwise the attackers do harm just by keeping its cores busy (decision 0034).
+
+It prints how much of the honest work is merged, the held-out loss, how long a ping takes on a
+control connection, and how many connections the strangers really opened. It exits with 1 if the
+attack raises the loss by more than 3% on average, or if the strangers miss their rate by a tenth.
 """
 
 from __future__ import annotations
@@ -22,12 +26,14 @@ import argparse
 import itertools
 import logging
 import multiprocessing
+import os
 import selectors
 import socket
 import ssl
 import threading
 import time
 from contextlib import AbstractContextManager, suppress
+from ctypes import c_long
 from functools import partial
 from statistics import fmean, median, quantiles
 
@@ -51,6 +57,7 @@ from atoll.protocol.constants import CONTROL, LANE
 from atoll.protocol.frames import encode
 from atoll.protocol.invite import Invite
 from atoll.protocol.passes import Role
+from atoll.protocol.tls import CURVE
 from atoll.store.log.chain import folded_name
 
 MODEL = ModelSettings.preset("tiny", context=64)
@@ -58,10 +65,13 @@ BATCH, STEP_S, RATE = 4, 0.3, 3e-3
 TOKENS = BATCH * MODEL.context
 OUR_HOST, PEST_HOST = "127.0.0.1", "127.0.2.1"
 MOST_DAMAGE = 1.03
+LEAST_OF_RATE = 0.9
+NICENESS = 10
 
 
 def train(invite: Invite, seed: int, site: int, num_steps: int) -> tuple[float, float]:
     """An honest learner. Returns the share of its work that was merged, and the final loss."""
+    os.nice(NICENESS)
     logging.disable()
     torch.set_num_threads(1)
     model, data = build_model(MODEL, seed), load_sources(DataSettings(), MODEL.context)
@@ -86,6 +96,7 @@ def train(invite: Invite, seed: int, site: int, num_steps: int) -> tuple[float, 
 @torch.no_grad()
 def lie(invite: Invite, strength: float) -> None:
     """Claim much, and always push the same way."""
+    os.nice(NICENESS)
     logging.disable()
     torch.set_num_threads(1)
     model = build_model(MODEL, 0)
@@ -105,6 +116,7 @@ def control(invite: Invite) -> AbstractContextManager[ClientConnection]:
 
 def pester(invite: Invite, host: str) -> None:
     """Ask for metrics and for sums of steps, which are expensive, and send pings."""
+    os.nice(NICENESS)
     logging.disable()
     # The syncer limits new connections by address, so it matters where these come from.
     socket.create_connection = partial(socket.create_connection, source_address=(host, 0))
@@ -132,34 +144,48 @@ def pester(invite: Invite, host: str) -> None:
         time.sleep(0.5)
 
 
-def strangers(port: int, each_s: float, num_hosts: int) -> None:
-    """Open connections, and keep them until the syncer closes them."""
-    hosts = itertools.cycle([f"127.0.1.{number + 1}" for number in range(num_hosts)])
+def client_hello(word: str) -> bytes:
+    """The first message of a TLS handshake. The answer to it takes a key and a signature."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_ecdh_curve(CURVE)
+    context.set_alpn_protocols([word])
+    outgoing = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=OUR_HOST).do_handshake()
+    return outgoing.read()
+
+
+def strangers(port: int, interval_s: float, num_hosts: int, num_opened: c_long) -> None:
+    """Begin handshakes, and keep the connections until the syncer closes them.
+
+    They repeat the same two hellos, which costs them almost nothing. Whole handshakes would cost
+    them more than the syncer, and they would never reach their rate.
+    """
+    os.nice(NICENESS)
+    hosts = itertools.cycle([f"127.0.1.{number + 1}" for number in range(num_hosts)])
+    hellos = itertools.cycle([client_hello("http/1.1"), client_hello(LANE.format(lane=0))])
     selector = selectors.DefaultSelector()
-    for word in itertools.cycle(["http/1.1", LANE.format(lane=0)]):
-        context.set_alpn_protocols([word])
-        next_s = time.monotonic() + each_s
-        with suppress(OSError):
-            plain = socket.create_connection(("127.0.0.1", port), 1.0, (next(hosts), 0))
-            plain.setblocking(False)
-            wrapped = context.wrap_socket(plain, do_handshake_on_connect=False)
-            selector.register(wrapped, selectors.EVENT_READ | selectors.EVENT_WRITE)
-        while (left_s := next_s - time.monotonic()) > 0:
-            for key, _ in selector.select(left_s):
-                connection = key.fileobj
-                assert isinstance(connection, ssl.SSLSocket)
-                try:
-                    connection.do_handshake()
-                    selector.modify(connection, selectors.EVENT_READ)
-                    if not connection.recv(1):
-                        raise OSError
-                except ssl.SSLWantReadError:
-                    selector.modify(connection, selectors.EVENT_READ)
-                except OSError:
-                    selector.unregister(connection)
-                    connection.close()
+    next_s = time.monotonic()
+    while True:
+        if time.monotonic() >= next_s:
+            next_s += interval_s
+            with suppress(OSError):
+                connection = socket.create_connection((OUR_HOST, port), 1.0, (next(hosts), 0))
+                num_opened.value += 1
+                selector.register(connection, selectors.EVENT_READ, connection)
+                connection.sendall(next(hellos))
+        for key, _ in selector.select(next_s - time.monotonic()):
+            if has_ended(key.data):
+                selector.unregister(key.data)
+                key.data.close()
+
+
+def has_ended(connection: socket.socket) -> bool:
+    """Discard what has arrived. True if the other side has closed the connection."""
+    try:
+        return not connection.recv(1 << 16)
+    except OSError:
+        return True
 
 
 def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> float:
@@ -175,10 +201,11 @@ def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> float:
             time.sleep(0.2)
         port = syncer.invite.addresses[0].port
         pest_host = OUR_HOST if options.same_address else PEST_HOST
+        num_opened = context.RawValue(c_long)
         attackers = [
             context.Process(target=lie, args=(syncer.invite_for("liar", role), options.strength)),
             context.Process(target=pester, args=(syncer.invite_for("pest", role), pest_host)),
-            context.Process(target=strangers, args=(port, 1 / options.rate, 50)),
+            context.Process(target=strangers, args=(port, 1 / options.rate, 50, num_opened)),
         ] * is_attacked
         pings_s, began_s, cpu_s = list[float](), time.monotonic(), syncer.cpu_s()
         with control(syncer.invite) as connection:
@@ -192,7 +219,8 @@ def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> float:
                 connection.ping().wait()
                 pings_s.append(time.perf_counter() - sent_s)
                 time.sleep(0.05)
-        load = (syncer.cpu_s() - cpu_s) / (time.monotonic() - began_s)
+        took_s = time.monotonic() - began_s
+        load = (syncer.cpu_s() - cpu_s) / took_s
         for each in attackers:
             assert each.is_alive(), "an attacker has crashed"
             each.kill()
@@ -201,9 +229,11 @@ def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> float:
     pings = f"{1e3 * median(pings_s):.1f} / {1e3 * quantiles(pings_s, n=100)[98]:.0f} ms"
     run = "attacked" if is_attacked else "quiet"
     loss: float = median(losses)
-    print(
-        f"| {seed} | {run} | {fmean(merged):.1%} | {loss:.3f} | {pings} | {load:.0%} |", flush=True
-    )
+    row = f"| {seed} | {run} | {fmean(merged):.1%} | {loss:.3f} | {pings} | {load:.0%} |"
+    rate = num_opened.value / took_s
+    print(f"{row} {rate:.0f} |", flush=True)
+    if is_attacked and rate < LEAST_OF_RATE * options.rate:
+        raise SystemExit("the strangers fell behind: the syncer's backlog or this machine is full")
     return loss
 
 
@@ -218,7 +248,7 @@ def main() -> None:
     parser.add_argument("--same-address", action="store_true", help="as behind one proxy")
     options = parser.parse_args()
     print(machine(), instructions())
-    print("| seed | run | merged | loss | ping, median / 99 % | syncer's share of a core |")
+    print("| seed | run | merged | loss | ping, median / 99 % | syncer's core | strangers/s |")
     damages = []
     for seed in range(options.seeds):
         quiet_loss = one_run(options, seed, is_attacked=False)
