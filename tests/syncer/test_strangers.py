@@ -124,9 +124,10 @@ def test_addresses_with_a_pass_share_a_limit_too(connections: accept.Connections
 
 def test_new_site_gets_in_during_a_flood_and_then_has_room(connections: accept.Connections) -> None:
     flood(connections, [f"stranger {number}" for number in range(500)])
+    assert connections.has_room(object(), "site"), "it first checks that the port is open"
     show_pass(connections, "site")
-    assert flood(connections, ["site"]) == 32
-    assert flood(connections, ["another stranger"]) == 1
+    assert flood(connections, ["site"]) > accept.FEW_NEW
+    assert flood(connections, ["another stranger"]) == accept.MIN_NEW_PER_STRANGER
 
 
 def test_only_the_newest_addresses_with_a_pass_are_remembered(
@@ -140,9 +141,10 @@ def test_only_the_newest_addresses_with_a_pass_are_remembered(
 
 
 def test_waiting_out_the_deadline_does_not_count_as_a_pass(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(accept, "MAX_NEW_FOR_STRANGERS", 1)
+    monkeypatch.setattr(accept, "MIN_NEW_PER_STRANGER", 1)
     monkeypatch.setattr(accept, "HEAD_S", 0.01)
     with serving(tmp_path, settings_of(), new=True) as service:
         address = ("127.0.0.1", service.address.port)
@@ -152,6 +154,7 @@ def test_waiting_out_the_deadline_does_not_count_as_a_pass(
         monkeypatch.setattr(accept, "HANDSHAKE_S", 600.0)  # so that only the limit closes one
         with socket.create_connection(address), socket.create_connection(address) as second:
             assert is_closed(second)
+    assert "refusing a connection from 127.0.0.1" in caplog.text
 
 
 def test_connection_during_the_stop_is_closed() -> None:

@@ -45,6 +45,8 @@ limit of 2048, a flood from 50 addresses cost honest learners 2% of their work
 MAX_NEW_FOR_STRANGERS = 256
 """Replaces `MAX_NEW_IN_ALL` for an address from which no pass has come yet. Each connection costs a
 TLS handshake on the thread that closes rounds, and this allows about 25 of them a second."""
+MIN_NEW_PER_STRANGER = 4
+"""Their share doesn't fall below this. With 1, a check of the port would lock a new site out."""
 FEW_NEW = 8
 """The limit per address once the limit for all is reached. It isn't 0, so that learners can still
 connect during a flood."""
@@ -221,6 +223,13 @@ class Connections:
     def _serve_or_close(self, connection: socket.socket, host: str) -> None:
         protocol = self._server()
         if not self.has_room(protocol, host):
+            if self._throttle.allows("refused"):
+                log.warning(
+                    "refusing a connection from %s: %d recent ones, from all addresses, showed no "
+                    "pass. If this goes on, let only the run's sites reach this port",
+                    host,
+                    len(self._new),
+                )
             connection.close()
             return
         task = start_task(self._serve(connection, protocol), on_crash=log_crash)
@@ -279,10 +288,12 @@ class Connections:
 
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
         """Whether this address may open another connection. If so, count it."""
+        num_hosts = len({*self._num_new, host})
         most = self._most
         if host not in self._known_hosts:
-            most = min(most, MAX_NEW_FOR_STRANGERS)
-        share = most // len({*self._num_new, host})
+            for_strangers = max(MAX_NEW_FOR_STRANGERS, MIN_NEW_PER_STRANGER * num_hosts)
+            most = min(most, for_strangers)
+        share = most // num_hosts
         if len(self._new) >= most:  # addresses that came earlier still hold larger shares
             share = min(share, FEW_NEW)
         if self._num_new[host] >= max(1, min(MAX_NEW, share)):
