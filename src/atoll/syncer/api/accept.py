@@ -39,12 +39,11 @@ IDLE_S = 30.0
 MAX_NEW = 256
 """The limit on concurrent new connections per address. A whole site may share one address."""
 MAX_NEW_IN_ALL = 16384
-"""The limit for all addresses together. Each connection may fill buffers of about 1 MB. With a
-limit of 2048, a flood from 50 addresses cost honest learners 2% of their work
-(`benchmarks/flood.py`)."""
+"""The limit for all addresses together. Each connection may fill buffers of about 1 MB."""
 MAX_NEW_FOR_STRANGERS = 256
 """Replaces `MAX_NEW_IN_ALL` for an address from which no pass has come yet. Each connection costs a
-TLS handshake on the thread that closes rounds, and this allows about 25 of them a second."""
+TLS handshake on the thread that closes rounds, and this allows about 25 of them a second. From more
+than 64 addresses, more get through, because of `MIN_NEW_PER_STRANGER`."""
 MIN_NEW_PER_STRANGER = 4
 """Their share doesn't fall below this. With 1, a check of the port would lock a new site out."""
 FEW_NEW = 8
