@@ -21,6 +21,8 @@ DIST = ROOT / "dist"
 PYTHONS = ("python3.11", "python3.12", "python3.13")
 FILES = ("observe/page/page.html", "demo/demo.toml", "py.typed")
 """Some files that aren't Python, and are easily forgotten in a package."""
+MAX_LOSS = 3.0
+"""The demo's held-out loss starts at 5.5, and should end near 2."""
 
 
 def main() -> int:
@@ -65,7 +67,10 @@ def _try(python: str, package: Path) -> None:
             [venv / "bin/atoll", "demo", "--json"], check=True, cwd=folder, stdout=subprocess.PIPE
         )
         report = json.loads(demo.stdout.splitlines()[-1])
-        print(f"release: it trains, to a held-out loss of {report['loss_last']:.3f}")
+        first, last = report["loss_first"], report["loss_last"]
+        if not last <= MAX_LOSS:  # this also catches NaN
+            sys.exit(f"release: the demo's held-out loss is {last:.3f}, above {MAX_LOSS}")
+        print(f"release: it trains, from a held-out loss of {first:.3f} to {last:.3f}")
 
 
 if __name__ == "__main__":

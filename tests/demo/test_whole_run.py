@@ -14,7 +14,9 @@ import pytest
 
 import forked
 from atoll.observe.page.history import load_history
+from atoll.protocol.invite import read_invite
 from atoll.runs.run_folder import RunFolder
+from atoll.runs.watcher import fetch_status
 from atoll.store.log.reader import read_run
 from atoll.store.log.snapshots import Kept
 from leftovers import processes_of
@@ -119,6 +121,24 @@ def test_run_trains_to_its_end_and_writes_a_report(tmp_path: Path) -> None:
     assert past.figures[-1].bytes_in == pytest.approx(report["bytes_up"], rel=0.1)
     assert past.figures[-1].held_out == pytest.approx(report["loss_last"], abs=1e-4)
     assert processes_of(run_dir) == []
+
+
+@pytest.mark.slow
+def test_report_has_the_final_loss_even_if_the_syncer_exited_first(tmp_path: Path) -> None:
+    run_dir, file = tmp_path / "run", run_file(tmp_path, 60_000)
+    with atoll("demo", str(file), "--dir", str(run_dir), "--json") as process:
+        try:
+            wait_until("a site steps", lambda: has_stepped(run_dir))
+            process.send_signal(signal.SIGSTOP)  # as on a machine that is far too busy
+            invite = read_invite(RunFolder(run_dir).invite)
+            wait_until("the syncer has exited", lambda: not fetch_status(invite))
+            process.send_signal(signal.SIGCONT)
+            printed, errors = process.communicate(timeout=LIMIT_S)
+        finally:
+            process.kill()
+    assert process.returncode == 0, errors
+    report = json.loads(printed.splitlines()[-1])
+    assert report["loss_last"] < report["loss_first"] - 1.0
 
 
 @needs_proc

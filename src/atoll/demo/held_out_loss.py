@@ -1,7 +1,7 @@
 """Measures the held-out loss of the merged model during a run, and writes it to `published.jsonl`.
 
-It only reads from the syncer. If the syncer doesn't answer, that measurement is skipped and the run
-continues.
+It reads the model from the run's log, not from the syncer. The syncer exits a few seconds after the
+run's end, and on a busy machine the last measurement may come later than that.
 """
 
 from __future__ import annotations
@@ -40,10 +40,11 @@ class PublishedLoss:
         self.first = self.best = self.last = self._evaluate()
 
     def measure(self, tokens: int, seconds: float) -> float:
-        """Measure the newest versions. Raises LinkError if they can't be downloaded."""
+        """Measure the newest versions. Raises LinkError if they can't be read."""
         try:
             if self._follower is None:
-                self._follower = follow_run(read_invite(self._folder.invite), POLL_S)
+                invite = read_invite(self._folder.invite)
+                self._follower = follow_run(invite, files=self._folder.blobs())
             self._follower.poll(POLL_S)
             self._follower.load_into(tensors_of(self._model))
         except LinkError:
@@ -59,7 +60,7 @@ class PublishedLoss:
         return loss
 
     def close(self) -> None:
-        """Close the connections."""
+        """Stop reading the log."""
         if self._follower is not None:
             self._follower.close()
             self._follower = None

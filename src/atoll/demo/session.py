@@ -49,8 +49,8 @@ class Session:
             with closing(self.launch.run()) as updates:
                 for progress in updates:
                     if progress.status and not self.folder.report.exists():
+                        self.disturb(self)  # first: after a measurement, the status may be old
                         self._measure_if_due(progress)
-                        self.disturb(self)
                     yield progress
         finally:
             if self.published is not None:
@@ -83,7 +83,7 @@ class Session:
         try:
             loss = self._published().measure(progress.trained, seconds)
         except LinkError as error:
-            self.launch.say("follower", f"can't download the model to measure its loss: {error}")
+            self.launch.say("follower", f"can't read the model to measure its loss: {error}")
             return
         if not math.isnan(loss):
             progress.loss = loss
