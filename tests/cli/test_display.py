@@ -43,7 +43,7 @@ def test_display_fits_every_width(
     with console.capture() as capture:
         console.print(view(Progress(status=STATUS, loss=2.5)))
     first, *why, who, what = capture.get().splitlines()
-    for words in ("degraded", "━" * 4, "24%", "32 s left", "loss 2.500"):
+    for words in ("degraded", "━" * 4, "24%", "32 s left", "held-out 2.500"):
         assert words in first
     assert " ".join(why).split() == STATUS["health"]["why"].split()
     all_of_who = "2 of 3 sites live, 533 merges (with 98% of live sites)"

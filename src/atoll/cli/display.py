@@ -131,7 +131,7 @@ def _time_and_loss(progress: Progress) -> list[str]:
     left_s = progress.health.get("left_s")
     words = [f"{short_duration(left_s)} left"] if left_s is not None else []
     if not math.isnan(progress.loss):  # the demo measures it by itself
-        return [*words, f"loss {progress.loss:.3f}"]
+        return [*words, f"held-out {progress.loss:.3f}"]
     for label, names in (("loss", ("loss",)), ("held-out", HELD_OUT)):
         loss = progress.sites_mean(*names)
         if loss is not None:
