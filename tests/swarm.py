@@ -16,16 +16,16 @@ import json
 import random
 import sys
 import time
-from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 from typing import Any, Literal
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
-from atoll.core.effects import Merge
+from atoll.core.effects import Effect, Merge
 from atoll.core.learner.state import TRAINING
 from atoll.core.plans import SitePlan
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -138,7 +138,7 @@ def _draw_world(dice: random.Random, seed: int) -> World:
         run = replace(run, **payload.run)
     world = World(settings, run, islands, conditions, payload)
     if payload is not None:
-        payload.paced_steps = lambda number: world.syncer.core.state.fragments[number].paced_steps
+        world.recorders.append(partial(payload.note_orders, world))
     lies = random.Random(f"lies {seed}")  # its own seed, so that the rest of the run stays the same
     if 3 <= len(names) > settings.quorum and lies.random() < 1 / 3:
         world.learners[names[0]].boast = lies.choice([50, 10_000])
@@ -225,9 +225,18 @@ class OwnData(Payload):
         self.ahead: dict[tuple[int, str, str], float] = {}
         """How far some data has got ahead of another in a fragment, since it last was behind."""
         self.counted = dict.fromkeys(self.data.values(), 0.0)
-        self.paced_steps: Callable[[int], int] = lambda fragment: 0
-        """How many steps the links have needed for a fragment's recent rounds."""
+        self.paced_steps: dict[int, int] = {}
+        """How many steps the links needed for a round, when a fragment's last merge was ordered."""
         self.longest_period = settings.H
+
+    def note_orders(
+        self, world: World, party: str, now_s: float, event: object, effects: list[Effect]
+    ) -> None:
+        """Note the pace that a merge is ordered with. It may change before `merge` is called."""
+        for effect in effects:
+            if isinstance(effect, Merge):
+                fragment = world.syncer.core.state.fragments[effect.fragment]
+                self.paced_steps[effect.fragment] = fragment.paced_steps
 
     def plan(self, learner: str) -> SitePlan | None:
         if learner not in self.trusted:
@@ -250,7 +259,7 @@ class OwnData(Payload):
         # Only the data of sites that have joined can be compared.
         present = {key.lstrip("#") for key, _ in order.leads} & {*self.counted}
         gained = dict.fromkeys(sorted(present), 0.0)
-        paced_steps = self.paced_steps(order.fragment)
+        paced_steps = self.paced_steps[order.fragment]
         self.longest_period = max(self.longest_period, paced_steps)
         for part in ours if order.leads else ():
             data = self.data[part.cut.id.learner]
