@@ -89,7 +89,9 @@ def test_every_public_member_of_a_learner_is_in_the_reference() -> None:
     assert public == {name for listed in lists for name in listed.split(", ")}
 
 
-def test_commands_in_the_docs_are_valid() -> None:
+def test_commands_in_the_docs_are_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Parsing looks a run's name up in the current folder, where `make demo` may have left a run.
+    monkeypatch.chdir(tmp_path)
     wrong = [
         f"{where}: {' '.join(words)}: {why}" for where, words in commands() if (why := flaw(words))
     ]
