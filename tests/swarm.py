@@ -225,6 +225,7 @@ class OwnData(Payload):
         self.ahead: dict[tuple[int, str, str], float] = {}
         """How far some data has got ahead of another in a fragment, since it last was behind."""
         self.counted = dict.fromkeys(self.data.values(), 0.0)
+        self.last_orders: dict[int, Merge] = {}
         self.paced_steps: dict[int, int] = {}
         """How many steps the links needed for a round, when a fragment's last merge was ordered."""
         self.longest_period = settings.H
@@ -234,7 +235,9 @@ class OwnData(Payload):
     ) -> None:
         """Note the pace that a merge is ordered with. It may change before `merge` is called."""
         for effect in effects:
-            if isinstance(effect, Merge):
+            # After a failed write the same order is repeated, with the shares that it had.
+            if isinstance(effect, Merge) and effect is not self.last_orders.get(effect.fragment):
+                self.last_orders[effect.fragment] = effect
                 fragment = world.syncer.core.state.fragments[effect.fragment]
                 self.paced_steps[effect.fragment] = fragment.paced_steps
 
