@@ -117,6 +117,17 @@ def test_guests_cannot_delay_hurry_or_scale_down_the_trusted_learners(link: Link
     assert run.merged_of("a") > 0.95 * alone.merged_of("a")
 
 
+@pytest.mark.parametrize("K", [2, 3])
+def test_fast_guests_do_not_stand_in_for_a_slow_trusted_learner(K: int) -> None:
+    slow = Island("b", step_s=4.0, link=LINK)
+    guests = [replace(X, name=name, joins_at_s=0.0) for name in "xy"]
+    settings = ProtocolSettings(M=4, P=4, H=8, first_H=8, K=K)
+    islands = [Island("a", link=LINK), slow, *guests]
+    world = World(settings, RunSettings("run", "layout", 10**12), islands)
+    world.run_for(10 * settings.H * slow.step_s)
+    assert max(world.checks.versions.values()) == pytest.approx(10, abs=1)
+
+
 def leaving_out_x(run: Run, monkeypatch: pytest.MonkeyPatch) -> Run:
     """Every merge finds that the work of x is nonsense."""
     tell = run.world.syncer.tell

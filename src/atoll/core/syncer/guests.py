@@ -66,9 +66,16 @@ def trusted_pausing(state: SyncerState) -> list[Member]:
     return [roster.members[name] for name in roster.pausing() if name not in state.guests]
 
 
-def may_call(state: SyncerState, fragment: Fragment) -> bool:
-    """Whether to call a fragment that the reported steps have made due."""
-    return not state.guests or has_trusted(state, state.schedule.due_for(fragment.number))
+def may_call(state: SyncerState, fragment: Fragment, quorum: int) -> bool:
+    """Whether a fragment is due for K trusted learners, or for all of them if there are fewer.
+
+    If a fast guest could stand in for one, rounds would be shorter than `pacing.py` assumes.
+    """
+    if not state.guests:
+        return True
+    due = [name for name in state.schedule.due_for(fragment.number) if name not in state.guests]
+    num_needed = min(quorum, len(trusted_live(state)))
+    return len(due) >= max(1, num_needed)
 
 
 def is_left_out(state: SyncerState, member: Member) -> bool:

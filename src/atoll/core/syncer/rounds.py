@@ -121,7 +121,7 @@ class Rounds:
                 return
             blocked[index] = True
             fragment = self.state.fragments[index]
-            if not guests.may_call(self.state, fragment):
+            if not guests.may_call(self.state, fragment, self.settings.quorum):
                 return  # this is the most overdue fragment, and no other may overtake it
             self._call(fragment)
 
