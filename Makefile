@@ -35,7 +35,7 @@ SEEDS ?= 1000
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
-	@echo 'make test      run the quick tests and one whole run, in three minutes'
+	@echo 'make test      run the quick tests and one whole run, in three to five minutes'
 	@echo 'make test-scenarios  play whole runs with real trainers, S3 and SSH; needs root'
 	@echo 'make test-slow run tests that take seconds each'
 	@echo 'make test-simulated  run long simulations of the cores, with faults'
