@@ -110,6 +110,21 @@ def test_threads_and_tasks_are_started_in_one_way() -> None:
     assert_none(listed(sorted(paths), lambda tree, _: rules.background_work(tree)))
 
 
+def test_one_place_deletes() -> None:
+    """The stores' drivers only provide the operation."""
+    allowed = ("deleting.py", "store/disk.py", "store/folder.py", "store/bucket.py")
+    paths = set(sources()) - {SOURCE / name for name in allowed}
+    assert_none(listed(sorted(paths), lambda tree, _: rules.deleting(tree)))
+
+
+@pytest.mark.parametrize(
+    "code",
+    ["(a / b).unlink()", "rmtree(a)", "os.remove(a)", "go(store.delete)", "f'cd; rm -rf {a}'"],
+)
+def test_other_ways_to_delete_are_found(code: str) -> None:
+    assert list(rules.deleting(ast.parse(code)))
+
+
 def test_wire_has_no_sockets() -> None:
     names = ("constants", "frames", "letters", "limits", "model_files", "records")
     paths = [SOURCE / "protocol" / f"{name}.py" for name in names]

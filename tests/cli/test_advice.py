@@ -28,7 +28,7 @@ def options() -> Iterator[str]:
 def test_messages_name_only_options_that_exist() -> None:
     known = {*options(), "--head", "--config"}  # of `ray start` and `trl sft`
     for path in SOURCE.rglob("*.py"):
-        if path.parent.name == "engines":
+        if path.parent.name == "engines" or path.name == "deleting.py":
             continue  # they write scripts for other programs
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             text = node.value if isinstance(node, ast.Constant) else ""

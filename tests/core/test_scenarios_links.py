@@ -14,6 +14,7 @@ import pytest
 from atoll.core import events as ev
 from atoll.core.effects import Merge, Over
 from atoll.core.ids import USUAL
+from atoll.core.learner.core import LAST_VERSIONS_S, NO_FINAL_MODEL
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.causes import TOO_SLOW, UNSENT, causes_of
 from atoll.simulator.network import Island, Link
@@ -262,6 +263,15 @@ def test_site_that_never_counts_stops_after_half_an_hour_and_the_others_go_on() 
     thin = run.world.learners["d"]
     run.until(lambda: bool(thin.over_code), 2400.0)
     assert thin.over_code == TOO_SLOW and run.now_s > 1800.0 and period(run) <= 24
+
+
+def test_site_that_was_too_slow_to_count_does_not_download_for_an_hour_after_the_end() -> None:
+    run = start(5e8, [*[NEAR] * 3, link(2)], 400)
+    thin = run.world.learners["d"]
+    run.until(lambda: run.syncer.state.phase == ENDED, 2400.0)
+    assert not thin.over_code
+    run.until(lambda: bool(thin.over_code), LAST_VERSIONS_S + 10)
+    assert thin.over_code == NO_FINAL_MODEL
 
 
 def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(

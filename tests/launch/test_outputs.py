@@ -6,8 +6,11 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import sys
+from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,13 +19,13 @@ from atoll.launch.engines import Engine, engine_at
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.outputs import OutputFolder, nodes_of, remove_part
 from atoll.launch.work import pack_work
-from atoll.node.part import Part
+from atoll.node.part import COPY_NOTES, Part
 from atoll.runs.run_folder import RunFolder
 from atoll.runs.sites import SiteTable
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")
 LARGE = "x" * 1000
-SETUP = "mkdir -p data; echo rows >data/downloaded; sleep 0.02"
+SETUP = "mkdir -p data; echo rows >data/downloaded"
 
 
 @pytest.fixture
@@ -45,7 +48,6 @@ def train(engine: Engine, name: str, files: dict[str, str], folder: str = "") ->
     """Prepare a site, and write its files one after the other, as its command would."""
     prepare(engine, name, folder=folder)
     part = Path.home() / ".atoll/reef" / name
-    (part / "stamp").touch()
     for number, (path, text) in enumerate({"../log": f"{name} said", **files}.items()):
         (part / "work" / path).parent.mkdir(parents=True, exist_ok=True)
         (part / "work" / path).write_text(text)
@@ -88,14 +90,14 @@ def test_one_large_checkpoint_comes_home_and_no_file_is_lost(
     for name, files in written.items():
         (left,) = Path.home().glob(f"reef-{name}-*")
         assert str(left) in " ".join(said) and home[f"{name}.log"] == f"{name} said"
-        assert texts_in(Path("reef-output", name)) | texts_in(left) == files
+        assert texts_in(Path("reef-output", name)) | texts_in(left / "work") == files
     assert not (Path.home() / ".atoll").exists()
 
 
 def test_inputs_stay_out_and_odd_names_and_places_come_home(engine: Engine) -> None:
-    odd = {"-rf": "1", "it's $(odd)\n\\x": "2", os.fsdecode(b"\xff"): "3", "empty": ""}
+    odd = {"-rf": "1", "-": "5", "it's $(odd)\n\\x": "2", os.fsdecode(b"\xff"): "3", "empty": ""}
     made = {"env/pyvenv.cfg": "", "env/lib/torch.py": "", "__pycache__/a.pyc": ""}
-    train(engine, "a", odd | made | {"../out/result": "4", "../learners/a/optimizer": ""})
+    train(engine, "a", odd | made | {"../out/result": "4", "../learners/a/a.over": ""})
     prepare(engine, "a", setup="")  # a repeated `atoll up` copies train.py again
     assert not down(engine, "a")
     assert texts_in(Path("reef-output/a")) == odd | {"outside/out/result": "4"}
@@ -119,17 +121,103 @@ def test_repeated_copy_repeats_edits_and_deletions_and_spares_results(engine: En
     others = {"lost.py": "home", "train.py": "train()", "data/downloaded": "rows\n"}
     for _ in range(2):
         prepare(engine, "a", setup="")
-        assert texts_in(work) == written | edits | others
+        (aside,) = work.glob("edited twice.py.site-*")
+        assert texts_in(work) == written | edits | others | {aside.name: "site"}
     assert os.access(work / "train.py", os.X_OK)
     down(engine, "a")
-    assert texts_in(Path("reef-output/a")) == {"trial [1].pt": "site", "tidied.pt": "site"}
+    assert texts_in(Path("reef-output/a")) == dict.fromkeys(
+        ["trial [1].pt", "tidied.pt", aside.name], "site"
+    )
+
+
+@pytest.mark.parametrize("name", ["out/best.pt", "it's $(odd)]\n\\x ", "*"])
+def test_result_is_never_replaced_by_a_file_that_appears_at_home(engine: Engine, name: str) -> None:
+    train(engine, "a", {name: "site"})
+    work = Path.home() / ".atoll/reef/a/work"
+    Path(name).parent.mkdir(exist_ok=True)
+    for text in ("home", "home again"):
+        Path(name).write_text(text)
+        prepare(engine, "a", setup="")
+        assert (work / name).read_text() == "site"
+        assert name in (work.parent / COPY_NOTES).read_text()
+    Path(name).unlink()
+    prepare(engine, "a", setup="")
+    assert (work / name).read_text() == "site"
+
+
+def test_links_and_odd_names_follow_their_edits(engine: Engine) -> None:
+    work, odd = Path.home() / ".atoll/reef/a/work", Path("$(odd)]\n\\x ")
+    for target in ("first", "second"):
+        Path("link").unlink(missing_ok=True)
+        Path("link").symlink_to(target)
+        odd.write_text(target)
+        prepare(engine, "a", setup="")
+        assert str((work / "link").readlink()) == (work / odd).read_text() == target
+    assert not down(engine, "a") and not list(Path.home().iterdir())
+
+
+def test_copy_that_version_0_4_has_made_is_still_updated(engine: Engine) -> None:
+    train(engine, "a", {"result": "1"})
+    part = Path.home() / ".atoll/reef/a"
+    for name in ("copies", "begun"):
+        (part / name).unlink()
+    (part / "copied").write_text(f"{sha256(b'train()').hexdigest()}  train.py\n")
+    Path("train.py").write_text("edited")
+    prepare(engine, "a", setup="")
+    assert (part / "work/train.py").read_text() == "edited"
+    assert not down(engine, "a") and texts_in(Path("reef-output/a")) == {"result": "1"}
+
+
+def test_result_that_looks_like_a_file_at_home_comes_home_all_the_same(engine: Engine) -> None:
+    """A site that is here writes the same name, with the same size, in the same second."""
+    train(engine, "a", {"loss.txt": "0.1"})
+    Path("loss.txt").write_text("0.2")
+    os.utime("loss.txt", (1, 1))
+    down(engine, "a")
+    assert texts_in(Path("reef-output/a")) == {"loss.txt": "0.1"}
+
+
+@pytest.mark.parametrize(
+    "setup", ["mv ~/labels .", "ln -s ~/labels .", "touch pyvenv.cfg; mv ~/labels lib"]
+)
+def test_data_that_the_setup_has_only_moved_or_linked_survives(engine: Engine, setup: str) -> None:
+    (Path.home() / "labels").mkdir()
+    (Path.home() / "labels/all.csv").write_text("a year's work")
+    prepare(engine, "a", setup)
+    down(engine, "a")
+    assert [*texts_in(Path.home()).values()] == ["a year's work"]
+
+
+def test_what_does_not_fit_above_the_reserve_stays_at_its_site(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def disk_usage(_: Path) -> SimpleNamespace:
+        used_bytes = sum(len(text) for text in texts_in(Path.cwd()).values())
+        return SimpleNamespace(total=10**6, free=150_000 - used_bytes)
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    fit, too_large = {"metrics.json": "{}", "adapter": 30 * LARGE}, {"cache/base": 40 * LARGE}
+    train(engine, "a", too_large | fit)
+    (said,) = down(engine, "a")
+    assert texts_in(Path("reef-output/a")) == fit
+    (left,) = Path.home().iterdir()
+    assert texts_in(left / "work") == too_large and str(left) in said
+
+
+def test_file_in_the_output_folder_is_never_replaced(engine: Engine) -> None:
+    train(engine, "a", {"notes": "site"})
+    OutputFolder("reef", "id", print).fetch([nodes_of(engine, "a")])
+    Path("reef-output/a/notes").write_text("edited")
+    assert down(engine, "a")
+    assert texts_in(Path("reef-output/a")) == {"notes": "edited"}
+    assert [*texts_in(Path.home()).values()] == ["site"]
 
 
 def test_files_that_are_not_fetched_stay_on_the_disk_that_was_chosen(engine: Engine) -> None:
     train(engine, "a", {"out/metrics.json": "{}"}, folder="scratch")
     remove_part(engine, "a")
     (left,) = (Path.home() / "scratch").iterdir()
-    assert texts_in(left) == {"out/metrics.json": "{}"}
+    assert texts_in(left) == {"work/out/metrics.json": "{}"}
 
 
 def test_file_that_changes_on_its_way_is_not_accepted(engine: Engine) -> None:
@@ -138,7 +226,7 @@ def test_file_that_changes_on_its_way_is_not_accepted(engine: Engine) -> None:
     (Path.home() / ".atoll/reef/a/work/metrics.json").write_text('{"loss": 1}')
     with pytest.raises(EngineError, match="has changed"):
         OutputFolder("reef", "id", print).fetch([nodes])
-    assert not nodes[0].fetched and not Path("reef-output/a/metrics.json").exists()
+    assert len(nodes[0].fetched) == 1 and [*texts_in(Path("reef-output"))] == ["a.log"]
     down(engine, "a")
     assert texts_in(Path("reef-output/a")) == {"metrics.json": '{"loss": 1}'}
 

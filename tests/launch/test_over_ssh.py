@@ -12,13 +12,16 @@ from pathlib import Path
 
 import pytest
 import torch
+from msgspec.structs import replace
 from safetensors.torch import load_file
 
+from atoll.launch.engines import engine_at
 from atoll.node.part import SshTunnel
 from atoll.node.tunnel import Forward, tunnel_commands
-from atoll.runs.run_folder import free_port
+from atoll.runs.run_folder import RunFolder, free_port
 from cli.served import SRC, command
 from engines.user import QUICK_START, TRAIN
+from launch.strangers import STRANGERS, plant_strangers
 from leftovers import processes_of
 from links.http_proxy import http_proxy
 from scenarios.ssh_boxes import is_open, ssh_boxes
@@ -94,6 +97,7 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert command("down", "reef") == 1, "without a whole copy, nothing may be deleted"
     (boxes / "aside").rename(copy)
 
+    shutil.rmtree("from-copy")  # or it would be used again
     assert command("down", "reef") == 0
     assert_same_model("reef-model", "from-disk")
     assert "b joined run" in Path("reef-output/b.log").read_text()
@@ -109,6 +113,20 @@ def test_tunnel_goes_through_the_sites_proxy(boxes: Path, monkeypatch: pytest.Mo
             until(lambda: is_open(ports[0]), "the tunnel")
             syncer.accept()[0].close()
     assert proxy.targets == [f"a.invalid:{port}"]
+
+
+@pytest.mark.parametrize("known_hosts", ["hosts", "/dev/null"])
+def test_tunnel_knows_a_host_key_that_is_not_in_etc_ssh(boxes: Path, known_hosts: str) -> None:
+    (boxes / "a/etc/ssh_host_ed25519_key.pub").unlink()
+    shutil.copy(boxes / "b/etc/ssh_host_ed25519_key.pub", boxes / "a/etc/ssh_host_rsa_key.pub")
+    config = boxes / "config"
+    config.write_text(config.read_text().replace(f"{boxes}/hosts", str(boxes / known_hosts)))
+    a, b = (engine_at(f"ssh://{name}", "reef", RunFolder(Path("unused"))) for name in "ab")
+    with socket.create_server(("127.0.0.1", 0)) as syncer:
+        ports = (free_port(), syncer.getsockname()[1])
+        tunnel = replace(a.way_in(ports[1], b), key=(boxes / "key").read_text())
+        with Forward(tunnel_commands(tunnel, ports, boxes)):
+            until(lambda: is_open(ports[0]), "the tunnel")
 
 
 def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(
@@ -141,7 +159,11 @@ def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(
 
     code, said = up("--continue", steps=400, patience=0)
     assert code == 0 and int(said.partition("finished: ")[2].split()[0]) >= 400
+    planted = {name: plant_strangers(boxes / name / ".atoll/reef", "*/") for name in "ab"}
     assert command("down", "reef") == 0
+    survivors = [*Path("reef-output-2").rglob("*"), *boxes.glob("[ab]/reef-*/**/*")]
+    texts = {path.read_text() for path in survivors if path.name in STRANGERS}
+    assert texts == {path.as_posix() for paths in planted.values() for path in paths}
     model = torch.nn.ModuleDict(
         {"layers": torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in "ab"))}
     )

@@ -14,6 +14,8 @@ from atoll.runs.sites import SiteTable
 from atoll.store import bucket
 from cli.served import command
 
+TRAINED = FailedStart(worked_s=600, has_progressed=True)
+
 
 def test_syncer_that_starts_during_an_outage_of_its_bucket_may_work_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -33,19 +35,20 @@ def failing(first: FailedStart, then: FailedStart, may_move: bool) -> tuple[Rest
     """The rule and the time, once a command that fails at once is given up."""
     restarts, now_s = Restarts(may_move), 0.0
     restarts.failed(now_s, first)
-    while restarts.exit_code is None:
+    while restarts.exit_code is None and now_s < 86_400:
         now_s += restarts.pause_s
         restarts.failed(now_s, then)
     return restarts, now_s
 
 
 @pytest.mark.parametrize("may_move", [False, True])
-def test_command_that_has_never_worked_is_a_mistake(may_move: bool) -> None:
-    restarts, _ = failing(FailedStart(), FailedStart(), may_move)
+@pytest.mark.parametrize("compiles_s", [0, 90])
+def test_command_that_has_never_trained_is_a_mistake(may_move: bool, compiles_s: float) -> None:
+    restarts, _ = failing(FailedStart(compiles_s), FailedStart(compiles_s), may_move)
     assert (restarts.exit_code, restarts.num_failures) == (2, 3)
 
 
-@pytest.mark.parametrize("first", [FailedStart(worked_s=600), FailedStart(is_outage=True)])
+@pytest.mark.parametrize("first", [TRAINED, FailedStart(is_outage=True)])
 def test_command_that_may_work_moves_to_another_node_or_gets_an_hour(first: FailedStart) -> None:
     restarts, _ = failing(first, FailedStart(), may_move=True)
     assert (restarts.exit_code, restarts.num_failures) == (1, 10)
@@ -54,16 +57,14 @@ def test_command_that_may_work_moves_to_another_node_or_gets_an_hour(first: Fail
 
 
 def test_killed_command_is_started_at_once_but_not_for_ever() -> None:
-    restarts, took_s = failing(
-        FailedStart(worked_s=600), FailedStart(was_killed=True), may_move=False
-    )
+    restarts, took_s = failing(TRAINED, FailedStart(was_killed=True), may_move=False)
     assert (restarts.exit_code, restarts.pause_s, took_s) == (2, 1, 3600)
 
 
 def test_a_good_minute_clears_the_record() -> None:
     restarts = Restarts(may_move=False)
     for hour in range(100):
-        restarts.failed(3600 * hour, FailedStart(worked_s=60 if hour % 9 == 0 else 0))
+        restarts.failed(3600 * hour, FailedStart(60 if hour % 9 == 0 else 59, has_progressed=True))
         assert restarts.exit_code is None
 
 

@@ -35,7 +35,10 @@ def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (BOX, "site box has nothing to run"),
         (HEAD + BOX + BOX, "the name 'box' is taken"),
-        (HEAD + BOX.replace("ssh://me@", ""), "'box' isn't a place: write here, ssh://"),
+        (
+            HEAD + BOX.replace("ssh://me@", ""),
+            "'box' isn't a place: for a machine with SSH, write ssh://box",
+        ),
         (HEAD + BOX.replace("me@box", "-oProxyCommand=x"), "write HOST, USER@HOST or"),
         (HEAD + BOX + "gpu = 8", "[site box] unknown setting 'gpu': did you mean 'gpus'?"),
         (HEAD + BOX + "options.time = 1", "box: `options` means nothing on ssh://me@box"),

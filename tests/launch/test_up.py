@@ -18,6 +18,7 @@ from safetensors.torch import load_file
 
 from atoll.launch import sent_model
 from atoll.launch.engines.here import Here
+from atoll.launch.outputs import OutputFolder
 from atoll.launch.sent_model import send_model
 from atoll.node.part import Part
 from atoll.observe.status import load_status
@@ -31,6 +32,7 @@ from docs.test_pages import blocks
 from engines.user import TRAIN
 from examples.test_examples import wait_until
 from launch.sites import Run, pid_of, run
+from launch.strangers import files_in, plant_strangers
 from leftovers import processes_of
 from syncer.client import serving, settings_of
 
@@ -83,12 +85,15 @@ def error_of_model() -> float:
     return float((model(rows) - 2 * rows).square().mean().item())
 
 
-def test_first_example_of_the_docs_trains_a_model() -> None:
+def test_first_example_of_the_docs_trains_a_model(capsys: pytest.CaptureFixture[str]) -> None:
     first = next(each for each in blocks("sh") if each.page.name == "up.md")
     up, down = (shlex.split(line)[1:] for line in first.text.splitlines())
     assert command(*up) == 0
     assert not processes_of(RUN.absolute())
+    assert "nothing was trained" not in capsys.readouterr().out
     assert command(*up) == 0, "it is over, and stays so"
+    said = capsys.readouterr().out
+    assert "nothing was trained" in said and "--new" in said
     assert command(*down) == 0
     assert error_of_model() < 0.1
 
@@ -96,9 +101,9 @@ def test_first_example_of_the_docs_trains_a_model() -> None:
 def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def up(*names: str) -> dict[str, Any]:
+    def up(*names: str, options: tuple[str, ...] = ()) -> dict[str, Any]:
         Path("reef.toml").write_text(FILE + "".join(SITE.format(each) for each in names))
-        assert command("up", "reef.toml", "--detach") == 0
+        assert command("up", "reef.toml", "--detach", *options) == 0
         wait_until(lambda: all(status()["learners"][each]["merged_in"] for each in names))
         return status()
 
@@ -116,7 +121,9 @@ def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
 
     assert command("remove", "reef", "cat", "--revoke") == 0
     wait_until(lambda: "cat" not in status()["learners"])
-    again = up("ann", "cat")
+    assert command("up", "reef.toml", "--detach") == 0
+    assert not RunFolder(RUN).own_invite("cat").exists() and not (RUN / "up/here/cat").exists()
+    again = up("ann", "cat", options=("--reinvite", "cat"))
     assert again["learners"]["cat"]["process"] != later["learners"]["cat"]["process"]
     assert again["learners"]["ann"]["process"] == later["learners"]["ann"]["process"]
     in_model = again["learners"]["cat"]["in_model"]
@@ -129,7 +136,14 @@ def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
         assert command("down", "reef", "--out", "bad") == 1
     assert "4 tensors in bad are damaged" in capsys.readouterr().err
     assert RUN.exists() and not processes_of(RUN.absolute())
+
+    with monkeypatch.context() as no_files:
+        no_files.setattr(OutputFolder, "fetch", lambda *_: Path("no/such/folder").touch())
+        assert command("down", "reef") == command("down", "reef") == 1
+        assert not Path("reef-model-2").exists(), "a verified export is used again"
+        Path("reef-model/model.safetensors").write_text("but not after it has changed")
     assert command("down", "reef") == 0
+    assert load_file("reef-model-2/model.safetensors")
 
 
 def test_port_of_another_runs_syncer_is_named(
@@ -167,15 +181,13 @@ def test_numba_that_does_not_work_is_shown_for_the_site_and_the_syncer(
     assert error_of_model() < 0.1
 
 
-def test_files_of_the_user_survive_even_in_the_runs_folder() -> None:
+@pytest.mark.parametrize("store", [(), ("--at", "shared")])
+def test_strangers_files_survive_in_every_folder_of_a_run(store: tuple[str, ...]) -> None:
     up = ("up", "--name", "reef", "--dir", "runs/reef", "--steps", 20, "--site", "here")
-    saves = "import os; os.makedirs('runs/reef/logs/board', exist_ok=True)"
-    Path("train.py").write_text(saves + Path("train.py").read_text())
-    assert command(*up, "--", "python", "train.py") == 0
-    assert command("export", "reef", "--out", "runs/reef/model") == 0
+    assert command(*up, *store, "--", "python", "train.py") == 0
+    planted = plant_strangers(Path("runs")) | plant_strangers(Path("shared"))
     assert command("down", "reef") == 0
-    assert sorted(path.name for path in Path("runs/reef").iterdir()) == ["logs", "model"]
-    assert [path.name for path in Path("runs/reef/logs").iterdir()] == ["board"]
+    assert files_in(Path("runs")) | files_in(Path("shared")) == planted
     assert "here joined run" in Path("reef-output/here.log").read_text()
     page = Path("reef-output/page.html").read_text()
     outputs = json.loads(page.partition('id="outputs">')[2].partition("</script>")[0])
@@ -410,3 +422,35 @@ def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
     assert sorted(arguments.run_name for arguments in saved) == ["here", "here-2"]
     assert "may push: True" in Path("reef-output/here.log").read_text()
     assert "may push: False" in Path("reef-output/here-2.log").read_text()
+
+
+def test_site_that_is_too_small_gives_up_and_the_other_saves_the_model(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    loop = "loader = torch.utils.data.DataLoader(range(200))\nfor step in loader"
+    fails = "    if step == 3 and os.environ['ATOLL_NAME'] == 'here-2': raise MemoryError\n"
+    script = Path("train.py").read_text().replace("while True", loop)
+    Path("train.py").write_text(f"{script}{fails}torch.save(model.state_dict(), 'last.pt')")
+    up = ("up", "--name", "reef", "--site", "here", "--site", "here")
+    assert command(*up, "--", "python", "train.py") == 0
+    assert "has failed 3 times in a row" in " ".join(capsys.readouterr().err.split())
+    assert command("down", "reef") == 0
+    assert "here-2 didn't finish" in capsys.readouterr().out
+    torch.testing.assert_close(torch.load("last.pt"), load_file("reef-model/model.safetensors"))
+    assert error_of_model() < 0.1
+
+
+def test_syncer_stops_once_every_site_has_given_up_and_the_run_can_go_on() -> None:
+    fails = (
+        "    if (count := globals().get('count', 0) + 1) == 150 and os.path.exists('oom'): 1 / 0"
+    )
+    Path("train.py").write_text(Path("train.py").read_text() + fails)
+    Path("oom").touch()
+    file = FILE.replace("1_000_000", "600") + "max_alone_s = 8\n" + SITE.format("ann")
+    Path("reef.toml").write_text(file)
+    assert command("up", "reef.toml", "--detach") == 0
+    here = Here("here", "reef", RunFolder(RUN))
+    wait_until(lambda: {state.phase for state in here.states().values()} == {"failed"})
+    Path("oom").unlink()
+    assert command("up", "reef.toml") == command("down", "reef") == 0
+    assert error_of_model() < 0.1

@@ -45,7 +45,7 @@ from atoll.store import StoreError, listing
 from atoll.store.folder import FolderBlobs
 from atoll.store.interface import ANY, Blobs
 from atoll.store.log.entries import Revoked
-from atoll.store.log.identity import reserve
+from atoll.store.log.identity import RUN_ID
 from atoll.store.log.reader import read_run
 from atoll.syncer import allowance
 from atoll.syncer.api import handlers, mailbox
@@ -172,7 +172,7 @@ def reply_to(blobs: Blobs, pass_: Pass, place: Postbox, number: int = 1) -> Repl
 
 
 def test_invite_of_an_earlier_run_is_refused_with_the_reason(tmp_path: Path) -> None:
-    reserve(FolderBlobs(tmp_path / RUN), "another", RUN)
+    FolderBlobs(tmp_path / RUN).create(RUN_ID, b"another")
     with pytest.raises(JoinError, match="is from an earlier run") as refused:
         atoll.join(model_of(1), invite=f"{tmp_path}/{RUN}", name="site-a")
     assert not refused.value.retryable
@@ -193,11 +193,13 @@ def test_bad_files_are_removed_and_hurt_nobody_else(
             blobs.create(name, f"{guest.claim}\n{signature}\n".encode() + text)
         for body in (b"", b"rubbish", seal(guest, "another name", Letter())):
             blobs.create(next(names), body)
-        for name in (f"{IN}/x", f"{IN}/guest/x", f"{IN}/guest/\u00e9/1"):
+        strangers = {f"{IN}/x", f"{IN}/guest/x", f"{IN}/guest/\u00e9/1"}
+        for name in strangers:
             blobs.create(name, b"")
         with suppress(StoreError):  # some file systems refuse names that aren't UTF-8
             blobs.create(f"{IN}/guest/\udcff", b"")
-        until(lambda: not blobs.names(IN), "that they are gone")
+            strangers.add(f"{IN}/guest/\udcff")
+        until(lambda: set(blobs.names(IN)) == strangers, "that only the letters are gone")
         assert blobs.names(TO) == []
         post(blobs, guest, Letter(heard=10**10, frame="{"))
         with joined(tmp_path, "site-a") as learner:

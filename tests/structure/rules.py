@@ -7,6 +7,7 @@ Rules don't import the code, so they work for broken modules too.
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -305,3 +306,20 @@ def background_work(tree: ast.AST) -> Iterator[Complaint]:
         for name in map(_last_name, used):
             if name in STARTERS:
                 yield Complaint(node.lineno, f"use atoll.threads.{STARTERS[name]}, not {name}")
+
+
+DELETERS = {"unlink", "rmdir", "rmtree", "removedirs", "delete"}
+_SHELL_DELETES = re.compile(r"(^|[\s;&|(])(rm|rmdir|unlink) +[-\"'$./{]|\s-delete\b")
+
+
+def deleting(tree: ast.AST) -> Iterator[Complaint]:
+    """Files are deleted through `atoll.deleting`, which knows the names that are Atoll's."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute | ast.Name):
+            name, owner = _last_name(node), _last_name(getattr(node, "value", None))
+            is_run_folders = (name, owner) == ("delete", "folder")
+            is_method = isinstance(node, ast.Attribute) and name in DELETERS and not is_run_folders
+            if is_method or name == "rmtree" or (name, owner) == ("remove", "os"):
+                yield Complaint(node.lineno, f"use atoll.deleting, not {name}")
+        elif isinstance(node, ast.Constant) and _SHELL_DELETES.search(str(node.value)):
+            yield Complaint(node.lineno, "shell code that deletes belongs in atoll.deleting")

@@ -261,3 +261,12 @@ def test_shards_at_the_same_offset_are_not_tied() -> None:
         assert list(tensors_of(model)) == ["0.weight", "1.weight"]
     finally:
         dist.destroy_process_group()
+
+
+def test_scales_of_frozen_quantized_layers_stay_local_but_other_frozen_layers_still_count() -> None:
+    gptq, router = nn.Module(), nn.Linear(8, 4)
+    gptq.register_buffer("qweight", torch.zeros(2, 8, dtype=torch.int32))
+    gptq.register_buffer("weight_scale", torch.ones(1, 8))
+    router.register_buffer("balance", torch.zeros(4))
+    model = nn.Sequential(gptq, router, nn.BatchNorm1d(4)).requires_grad_(False)
+    assert list(tensors_of(model)) == ["1.balance", "2.running_mean", "2.running_var"]

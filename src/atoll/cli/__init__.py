@@ -31,6 +31,7 @@ from typing import Annotated, Any, Final
 
 import typer
 from rich.markup import escape
+from typer.core import TyperCommand
 
 from atoll import __version__
 from atoll.cli.output import print_json
@@ -131,6 +132,19 @@ def _report(arguments: list[str], error: Exception, message: str, fix: str) -> N
             print(f"  fix: {fix}", file=sys.stderr)
 
 
+class _WithUsersCommand(TyperCommand):
+    """Its arguments end with the user's own command, whose options aren't ours."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        has_dashes = "--" in args
+        try:
+            return super().parse_args(ctx, args)
+        except Exception as error:  # versions of typer keep this class in different places
+            if type(error).__name__ == "NoSuchOption" and not has_dashes:
+                vars(error)["message"] += " (if it is your command's, put -- before the command)"
+            raise
+
+
 def build_app(arguments: Sequence[str]) -> typer.Typer:
     """The typer application. It loads only the command that is in `arguments`."""
     app = typer.Typer(
@@ -148,7 +162,8 @@ def build_app(arguments: Sequence[str]) -> typer.Typer:
         for name, line in commands.items():
             function = load(name) if name == named else _not_loaded
             text = _help_of(function)
-            app.command(name, short_help=line, help=text, rich_help_panel=group)(function)
+            kind = _WithUsersCommand if name in ("up", "run") else TyperCommand
+            app.command(name, cls=kind, short_help=line, help=text, rich_help_panel=group)(function)
     return app
 
 

@@ -26,6 +26,7 @@ from rich.table import Table
 
 from atoll.cli.output import AsJson, page, print_json
 from atoll.core.settings import ProtocolSettings
+from atoll.deleting import delete_stored
 from atoll.merger.machine import free_disk_bytes, free_memory_bytes, nearest_existing
 from atoll.runs.costs import needs_per_gpu
 from atoll.store import StoreError
@@ -108,7 +109,7 @@ def examine_place(place: str) -> Finding:
                 began_s = time.perf_counter()
                 request()
                 times[what].append(time.perf_counter() - began_s)
-        blobs.delete(names)
+        delete_stored(blobs, names)
     except StoreError as error:
         return Finding("place", "fail", str(error))
     took = ", ".join(f"{what} {1000 * median(times_s):.0f} ms" for what, times_s in times.items())

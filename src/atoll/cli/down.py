@@ -35,6 +35,10 @@ def down(
         bool, typer.Option("--only-stop", help="End the run, but fetch and delete nothing.")
     ] = False,
     sites: Sites = None,
+    at: Annotated[
+        str,
+        typer.Option(metavar="STORE", help="Without the run's folder: its --at, if it has one."),
+    ] = "",
     directory: RunDir = None,
     as_json: AsJson = False,
 ) -> None:
@@ -42,8 +46,9 @@ def down(
 
     NAME-output gets the run's page, the logs, and what the command has written at each site.
     Nothing is deleted until all that is on this machine and verified. Files that aren't fetched,
-    such as optimizer states, stay on their machines, and you are told where. If a place can't be
-    reached, the exit code is 1, and you are told what may still cost money.
+    such as optimizer states or what doesn't fit here, stay on their machines, and you are told
+    where. If a place can't be reached, the exit code is 1, and you are told what may still cost
+    money.
 
     With --only-stop, an operator's invite will do in place of the run.
     """
@@ -55,7 +60,7 @@ def down(
             raise SettingsError("an invite can only end a run: add --only-stop, or pass its folder")
         stop_with_invite(Path(run), as_json)
         return
-    with launched_run(run, sites, directory) as found:
+    with launched_run(run, sites, directory, at) as found:
         if only_stop:
             stop(found, as_json)
         else:
@@ -63,17 +68,16 @@ def down(
 
 
 def launched_run(
-    run: str, sites: list[str] | None, directory: Path | None
+    run: str, sites: list[str] | None, directory: Path | None, at: str = ""
 ) -> AbstractContextManager[FoundRun]:
     """Find a run by its file, its name or its folder."""
-    name, known, store = run, list(sites or ()), ""
+    name, known = run, list(sites or ())
     folders = [directory] if directory else [folder_named(run).root, Path(run)]
     root = next((root for root in folders if RunFolder(root).invite.exists()), None)
     path = file_of_run(run, directory) if root is None or Path(run).is_file() else None
     if path is not None:
         file = read_sites(path, path.stem)
-        name = file.name
-        store = f"{checked_place(file.launch.at)}/{name}" if file.launch.at else ""
+        name, at = file.name, at or file.launch.at
         if not RunFolder(directory or folder_named(name).root).places.exists():
             known += [table.on for table in (file.syncer, *file.sites) if table.on]
     elif root == Path(run):
@@ -87,4 +91,4 @@ def launched_run(
     # A cluster's syncer may be on its login node.
     hosts = [engine_at(place, name, folder).syncer_on for place in known]
     known += [on for on in hosts if on != HERE]
-    return found_run(name, folder, known, store)
+    return found_run(name, folder, known, f"{checked_place(at)}/{name}" if at else "")

@@ -9,7 +9,7 @@ import typer
 from atoll.cli.down import launched_run
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
 from atoll.core.settings import SettingsError
-from atoll.launch.engines.calls import EngineError
+from atoll.launch.engines.calls import EngineError, printable
 
 
 def logs(
@@ -48,4 +48,4 @@ def logs(
         states = {name: {"on": on, "state": state.phase} for name, (on, state) in parts.items()}
         print_json({"command": "logs", "parts": states, "text": text})
     else:
-        print(text, end="")
+        print(printable(text), end="")

@@ -12,6 +12,7 @@ import typer
 from atoll.cli.output import AsJson, Operated, print_json
 from atoll.cli.watch import first_line, summary
 from atoll.core.settings import SettingsError
+from atoll.deleting import delete_file
 from atoll.protocol.invite import read_invite
 from atoll.runs.run_folder import RunFolder, invite_at
 from atoll.runs.watcher import (
@@ -80,10 +81,11 @@ def _revoke(run: Path, names: list[str], as_json: bool) -> None:
                 raise
         note = ""
         if is_site_of_up:
-            file.unlink()  # so that `atoll up` can write a new one
-            note = ". If you repeat `atoll up` with this site, it is invited again"
+            folder.revoked(name).touch()
+            delete_file(file)
+            note = f". `atoll up` now leaves it out, unless you add --reinvite {name}"
         elif is_own and file != folder.invite and file.exists():
-            file.unlink()  # so that `atoll invite` can write a new one
+            delete_file(file)  # so that `atoll invite` can write a new one
             note = f"; deleted {file}. Other invites aren't affected"
         elif "*" not in name and not file.exists():
             note = _note_on_rejoining(run, name)

@@ -61,6 +61,7 @@ def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bo
                 "model": str(teardown.model or ""),
                 "output": str(teardown.output or ""),
                 "kept": teardown.kept,
+                "cut_off": teardown.cut_off,
                 "why": "; ".join(teardown.problems),
                 "left": left,
                 "still_on": rented,
@@ -84,6 +85,8 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         )
     if teardown.output:
         print(f"the logs and other files are in {teardown.output}")
+    for name in teardown.cut_off:
+        print(f"  the command at {name} didn't finish, so its last files may be incomplete")
     for sentence in teardown.kept:
         print(sentence)
     for problem in teardown.problems:

@@ -8,7 +8,7 @@ import signal
 import sys
 import tomllib
 import webbrowser
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import takewhile
@@ -27,14 +27,16 @@ from atoll.core.settings import SettingsError
 from atoll.launch.advice import REPEAT
 from atoll.launch.down import WantedExport
 from atoll.launch.earlier_model import NOTE, last_fetched, note_new_start
+from atoll.launch.engines import kind_of
 from atoll.launch.experiment import experiment_of, saved_experiment
 from atoll.launch.found_run import found_run
 from atoll.launch.outputs import numbered
 from atoll.launch.up import Launch, LogLostError
+from atoll.node.part import Part, PartState
 from atoll.runs.progress import Progress
 from atoll.runs.run_file import dump
 from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
-from atoll.runs.sites import SYNCER, names_of, read_sites, sites_in
+from atoll.runs.sites import HERE, SYNCER, names_of, read_sites, sites_in
 
 MOST_CHANGES = 5
 """How many changes of an experiment are named."""
@@ -89,6 +91,10 @@ def up(
     is_new: Annotated[
         bool, typer.Option("--new", help="Take the run down, as `atoll down` does, and start anew.")
     ] = False,
+    reinvited: Annotated[
+        list[str] | None,
+        typer.Option("--reinvite", metavar="SITE", help="Take back a site that was revoked."),
+    ] = None,
     as_json: JsonLines = False,
     opens: Opens = False,
 ) -> None:
@@ -150,7 +156,7 @@ def up(
     if is_new and folder.invite.exists():
         _take_down_earlier(file.name, folder, WantedExport(), as_json)
     launch_run = partial(Launch, file, folder, text, detach, experiment=experiment, repeat=repeat)
-    launched = launch_run()
+    launched = launch_run(reinvited=reinvited or ())
     if folder.invite.exists():
         launched.continues = continues
     elif continues:
@@ -177,7 +183,13 @@ def _show(launched: Launch, as_json: bool, opens: bool) -> None:
         show_run(launched.run(), as_json, launched if opens else None)
     except KeyboardInterrupt:
         what = "goes on at the other sites" if launched.has_remote_parts else "is stopped"
-        warn(f"run {launched.file.name!r} {what}; {_next(launched)}")
+        if launched.has_ended:
+            warn(f"run {launched.file.name!r} is over. To fetch its model: {_down(launched)}")
+            _warn_of_cut_off(
+                name for name, part in launched.parts.items() if _is_tied(launched, part)
+            )
+        else:
+            warn(f"run {launched.file.name!r} {what}; {_next(launched)}")
         raise
 
 
@@ -186,7 +198,14 @@ def _print_result(launched: Launch, as_json: bool) -> None:
     if as_json:
         states = {name: state.phase for name, state in launched.states.items()}
         result = {"command": "up", "run": file.name, "over": launched.has_ended, "parts": states}
-        print_json(result | {"cost": status.get("cost", 0.0)})
+        print_json(result | {"cost": status.get("cost", 0.0), "was_over": launched.was_over})
+    elif launched.was_over:
+        _warn_of_cut_off(name for name, state in launched.states.items() if state.is_cut_off)
+        print(
+            f"run {file.name!r} was already over, so nothing was trained. To train again, as after "
+            "an edit, add --new. With a larger length, --continue trains its model on\n"
+            f"next: {_down(launched)}"
+        )
     elif launched.has_ended:
         how = headline(status) if status.get("phase") == "ended" else "is over"
         for warning in quality_warnings(status):
@@ -194,6 +213,21 @@ def _print_result(launched: Launch, as_json: bool) -> None:
         print(f"run {file.name!r} {how}\nnext: {_down(launched)}")
     else:
         print(f"run {file.name!r} is up; {_next(launched)}")
+
+
+def _is_tied(launched: Launch, part: Part) -> bool:
+    """Whether this is a site that was still running, and has been stopped with this command."""
+    state = launched.states.get(part.name, PartState("stopped"))
+    return part.table.on == HERE and not part.is_syncer and state.is_active
+
+
+def _warn_of_cut_off(sites: Iterable[str]) -> None:
+    names = ", ".join(sites)
+    if names:
+        warn(
+            f"the command didn't finish at {names}, so what it saves at its end is missing or "
+            "incomplete. `atoll down` still fetches the run's model"
+        )
 
 
 def _asked_to_continue(name: str, changes: list[str]) -> bool:
@@ -270,6 +304,7 @@ def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], g
     text = dump({"run": {"run": name, "budget_steps": steps}, "launch": launch})
     taken = [SYNCER]
     for place in places:
+        kind_of(place)  # a mistake in it would otherwise show as one in the site's name
         candidates = names_of(_name_for(place), len(taken) + 1)
         taken.append(next(candidate for candidate in candidates if candidate not in taken))
         site = {"name": taken[-1], "on": place} | ({"gpus": gpus} if gpus else {})

@@ -44,7 +44,7 @@ class SitePlan:
     rows: int = 0
     """How many rows its data has."""
     data: str = ""
-    """A digest of that number and of a few rows. Empty for a stream."""
+    """A digest of that number and of a few rows. Empty for a stream, or unreadable rows."""
     learning_rate: float = 0.0
     clipping: float = 0.0
     """The limit on the norm of the gradients."""

@@ -9,7 +9,9 @@ import random
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
+from datetime import date, timedelta
+from decimal import Decimal
+from pathlib import Path, PurePath
 from typing import Any
 
 import numpy as np
@@ -22,6 +24,10 @@ from atoll.protocol import site
 from atoll.protocol.invite import Invite, read_invite
 
 NUM_SAMPLED_ROWS = 16
+UNREADABLE = (
+    "can't tell whether the sites have the same data (%s). Each reads all of its rows in its own "
+    "order, and the run is as long as one site's config. If their data differs, set --steps"
+)
 log = logging.getLogger("atoll.learner")
 
 
@@ -96,7 +102,9 @@ def clipping_of(limit: float | None) -> float:
 
 
 def fingerprint(dataset: Any) -> tuple[int, str]:
-    """The number of rows, and a digest of a few of them. A stream has neither."""
+    """The number of rows, and a digest of a few of them. A stream has neither, and rows that we
+    can't read have no digest: two data sets of the same size would seem to be the same.
+    """
     if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
         return 0, ""
     num_rows = len(dataset)
@@ -110,8 +118,9 @@ def fingerprint(dataset: Any) -> tuple[int, str]:
         for index in range(0, num_rows, max(1, num_rows // NUM_SAMPLED_ROWS)):
             for piece in _bytes_of(dataset[index]):
                 digest.update(piece)
-    except (TypeError, KeyError, NotImplementedError):
-        pass  # only its own sampler knows how to ask for rows, so its size has to do
+    except (TypeError, KeyError, NotImplementedError) as error:
+        log.warning(UNREADABLE, error)  # or only its own sampler knows how to ask for rows
+        return num_rows, ""
     finally:
         random.setstate(before[0])
         np.random.set_state(before[1])
@@ -127,10 +136,16 @@ def _bytes_of(row: object) -> Iterator[bytes]:
             yield from _bytes_of(part)
     elif isinstance(row, torch.Tensor):
         yield row.detach().cpu().to_dense().float().numpy().tobytes()
-    elif isinstance(row, str | bytes | int | float):
+    elif isinstance(row, str | bytes | int | float | None):
         yield repr(row).encode()
     elif hasattr(row, "tobytes"):  # arrays and images
         yield row.tobytes()
+    elif hasattr(row, "__dataclass_fields__"):
+        yield from _bytes_of([getattr(row, name) for name in row.__dataclass_fields__])
+    elif isinstance(row, PurePath | date | timedelta | Decimal):
+        yield str(row).encode()
+    else:
+        raise TypeError(f"a row contains a {type(row).__name__}")
 
 
 def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:

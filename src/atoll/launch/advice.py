@@ -14,10 +14,10 @@ UNDER_UP = {
     r"start a new run with `atoll init FOLDER`": "start a new run with --new",
     r"--steps on the command line that creates it, or budget_steps in its run file": "add --steps",
     r"restart the (sites|syncer)": "{repeat}",
-    # `up` writes a new invite once `remove` has deleted the old one from the run's folder.
+    # `--reinvite` writes a new invite once `remove` has deleted the old one from the run's folder.
     r"ask for a new one: `atoll invite RUN NAME`[^.]*": (
-        "if it should come back, {repeat}. If it was revoked from another machine, first revoke "
-        "it on this one too"
+        "if it should come back, add --reinvite with its name. If it was revoked from another "
+        "machine, first revoke it on this one too"
     ),
     r"`atoll export`( or `atoll down`)?": "`atoll down`",
     r"check that `atoll syncer` is running there \(.*?\), and that": "check that",

@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
-from atoll.launch.earlier_model import RECEIPT, leave_note
+from atoll.launch.earlier_model import NOTE, RECEIPT, earlier_export, leave_note
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.experiment import saved_experiment
 from atoll.launch.found_run import FoundRun
@@ -28,11 +29,12 @@ from atoll.launch.parts import about, at_once
 from atoll.launch.site_news import SEARCHED_LINES, own_last_lines
 from atoll.launch.up import ANSWER_S, POLL_S
 from atoll.links import LinkError
+from atoll.node.part import PartState
 from atoll.observe.page import SiteOutput, saved
 from atoll.protocol import AccessError
 from atoll.protocol.invite import Invite
 from atoll.protocol.passes import Role
-from atoll.runs.run_folder import delete_stored_run, refuse_taken
+from atoll.runs.run_folder import refuse_taken
 from atoll.runs.sites import HERE, SYNCER
 from atoll.runs.watcher import (
     Poll,
@@ -43,11 +45,14 @@ from atoll.runs.watcher import (
     has_syncer,
 )
 from atoll.store import StoreError
+from atoll.store.log.identity import delete_run
 from atoll.store.log.reader import has_begun
 
+if TYPE_CHECKING:  # it imports torch
+    from atoll.runs.parameters import Parameters
+
 END_S = 600.0
-"""How long the last round may go without a merge, and how long the trainers may take to save.
-After that, the sites are stopped anyway."""
+"""How long the last round may go without a merge. After that, the sites are stopped anyway."""
 FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
 NO_SYNCER = Poll({}, "it isn't running")
 
@@ -104,6 +109,8 @@ class Teardown:
     """Why nothing was deleted."""
     kept: list[str] = field(default_factory=list)
     """Where the user's files are that were neither fetched nor deleted."""
+    cut_off: list[str] = field(default_factory=list)
+    """The sites whose commands have trained, but didn't finish. Their last files may be partial."""
 
     def __post_init__(self) -> None:
         self._stopped: set[tuple[str, str]] = set()
@@ -114,7 +121,8 @@ class Teardown:
     def check_out(self, out: Path) -> None:
         """Raise SettingsError if the model couldn't be saved there."""
         run = self.run
-        if run.syncer is not None or run.store or run.is_by_hand:
+        has_model = run.syncer is not None or run.store or run.is_by_hand
+        if has_model and not (out / NOTE).exists():  # an earlier `down` may have saved it there
             refuse_taken(out, "--out")
         if run.folder.root.resolve() in (out.resolve(), *out.resolve().parents):
             raise SettingsError(f"{run.folder.root} will be deleted: use another --out")
@@ -165,42 +173,45 @@ class Teardown:
         """Have the syncer merge the sites' remaining work. Returns its last status, if it runs."""
         run, poll = self.run, NO_SYNCER
         syncer = run.found.get(run.syncer_on, {}).get(SYNCER)
-        if syncer is None or syncer.phase != "running":
-            return poll
-        self.say("ending the run")
-        with suppress(EngineError, RefusedHereError):
-            with run.reaching(invite) as watcher:
+        if syncer is not None and syncer.phase == "running":
+            self.say("ending the run")
+            with suppress(EngineError, RefusedHereError), run.reaching(invite) as watcher:
                 poll = _await_end(watcher, self._is_pointless_to_wait)
-            if poll.status.get("phase") == ENDED:
+        with suppress(EngineError):
+            if poll.status.get("phase") == ENDED or (syncer and self._syncer_now().phase == "over"):
                 self._await_trainers()
         return poll
 
     def _is_pointless_to_wait(self, poll: Poll) -> bool:
         has_no_model = poll.status.get("phase") in ("starting", INITIAL)
-        return has_no_model or (poll.silent_s > 5 and not self._is_syncer_active())
+        return has_no_model or (poll.silent_s > 5 and not self._syncer_now().is_active)
 
-    def _is_syncer_active(self) -> bool:
-        return self.run.state_now(SYNCER, self.run.syncer_on).is_active
+    def _syncer_now(self) -> PartState:
+        return self.run.state_now(SYNCER, self.run.syncer_on)
 
     def _await_trainers(self) -> None:
-        """Let the trainers evaluate and save the final model.
+        """Let the trainers evaluate and save the final model, for as long as they get on with it.
 
-        The syncer stays until the sites that had joined are done. So once it has exited, a site
-        that still runs is only starting, and isn't worth waiting for.
+        Some engines can't tell that. But the syncer stays until the sites that had joined are done.
         """
         run, until_s = self.run, time.monotonic() + END_S
-        has_said = False
         sites = {name: on for name, (on, _) in run.parts().items() if name != SYNCER}
-        while time.monotonic() < until_s:
-            time.sleep(max(4 * POLL_S, run.places[run.syncer_on].poll_s))
-            running = [
-                name for name in sites if run.state_now(name, sites[name]).phase == "running"
-            ]
-            if not running or not self._is_syncer_active():
+        has_said = False
+        while True:
+            expects_sites = time.monotonic() < until_s and self._syncer_now().is_active
+            awaited = []
+            for name, on in sites.items():
+                with suppress(EngineError):  # that is no reason to cut the others off
+                    state = run.state_now(name, on)
+                    is_saving = state.node.stage == "running" and state.node.is_writing
+                    if state.phase == "running" and (is_saving or expects_sites):
+                        awaited.append(name)
+            if not awaited:
                 return
             if not has_said:
-                self.say(f"waiting for the trainers to finish: {', '.join(running)}")
+                self.say(f"waiting for {', '.join(awaited)} to finish. Ctrl-C cuts that short")
             has_said = True
+            time.sleep(max(4 * POLL_S, run.places[run.syncer_on].poll_s))
 
     def _end_by_hand(self, invite: Invite) -> None:
         """No engine can stop this run's syncer, but it exits by itself when the run has ended."""
@@ -282,7 +293,6 @@ class Teardown:
 
     def _fetch_model(self, output: OutputFolder, wanted: WantedExport) -> None:
         from atoll.launch.model_search import found_model  # deferred: torch takes seconds
-        from atoll.runs.export import write_verified
 
         run = self.run
         self._stopped.discard((SYNCER, run.syncer_on))  # the search may start it again
@@ -290,13 +300,7 @@ class Teardown:
             if found.parameters is None:
                 self.say("the run has no model to fetch")
             else:
-                free = (path for path in numbered(f"{run.name}-model") if not path.exists())
-                out = wanted.out or next(free)
-                self.say(f"fetching the model into {out}")
-                write_verified(out, found.parameters, wanted.base, wanted.partial)
-                receipt = leave_note(out, found.parameters)
-                output.save(RECEIPT, receipt)
-                self.model = out
+                self._export(found.parameters, output, wanted)
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             if found.past.status:
@@ -304,11 +308,28 @@ class Teardown:
         if run.folder.places.exists() and not self.problems:
             run.folder.was_fetched.touch()
 
+    def _export(self, parameters: Parameters, output: OutputFolder, wanted: WantedExport) -> None:
+        from atoll.runs.export import write_verified  # deferred: torch takes seconds
+
+        what = repr((parameters.versions, wanted.base, wanted.partial, wanted.fp32))
+        earlier = earlier_export(output.root / RECEIPT, what)
+        if earlier is not None and wanted.out in (None, earlier):
+            self.model = earlier
+            return
+        free = (path for path in numbered(f"{self.run.name}-model") if not path.exists())
+        out = wanted.out or next(free)
+        self.say(f"fetching the model into {out}")
+        write_verified(out, parameters, wanted.base, wanted.partial)
+        output.save(RECEIPT, leave_note(out, parameters, what))
+        self.model = out
+
     def _fetch_files(self, output: OutputFolder) -> None:
         for name, (on, _) in self.run.parts().items():
             if (name, on) in self._stopped:
                 with about(name, on):
                     self._nodes[name, on] = nodes_of(self.run.places[on], name)
+                    if self.run.state_now(name, on).is_cut_off:
+                        self.cut_off.append(name)
         output.fetch(list(self._nodes.values()))
 
     # ------------------------------------------------------------ delete
@@ -323,8 +344,8 @@ class Teardown:
             if (name, on) in self._stopped:
                 with run.noting(on):
                     self.kept += remove_part(run.places[on], name, self._nodes.get((name, on)))
-        if invite is not None and run.syncer_on not in run.left:
-            delete_stored_run(invite)
+        if invite is not None and invite.store and run.syncer_on not in run.left:
+            delete_run(invite.store, invite.run_id)
         if not run.left and run.folder.invite.exists():
             others = run.folder.delete()
             if others:

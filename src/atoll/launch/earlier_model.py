@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
 from atoll.core.settings import SettingsError
+from atoll.launch.engines.part_files import digest_of
 from atoll.protocol.model_files import ModelFiles
 from atoll.store.disk import write_whole
 
@@ -43,9 +45,13 @@ class Receipt(msgspec.Struct, frozen=True):
     run: str
     fetched_at: float
     folder: str
+    what: str = ""
+    """The model's versions, and the options of the export."""
+    digests: dict[str, str] = {}
+    """The digest of each file, as it was verified."""
 
 
-def leave_note(model: Path, parameters: Parameters) -> str:
+def leave_note(model: Path, parameters: Parameters, what: str) -> str:
     """Make it possible to continue from the export in this folder. Returns the receipt's text."""
     note = EarlierRun(
         run=parameters.run,
@@ -56,7 +62,22 @@ def leave_note(model: Path, parameters: Parameters) -> str:
         files=parameters.files,
     )
     write_whole(model / NOTE, msgspec.json.encode(note).decode())
-    return msgspec.json.encode(Receipt(note.run, note.fetched_at, str(model))).decode()
+    names = [str(path.relative_to(model)) for path in model.rglob("*") if path.is_file()]
+    digests = {name: digest_of(model / name) for name in names}
+    receipt = Receipt(note.run, note.fetched_at, str(model), what, digests)
+    return msgspec.json.encode(receipt).decode()
+
+
+def earlier_export(path: Path, what: str) -> Path | None:
+    """The folder in this receipt, if it has the same export, and all of its files are unchanged."""
+    with suppress(SettingsError, OSError):
+        receipt = _read(path, Receipt)
+        model, digests = Path(receipt.folder), receipt.digests
+        if receipt.what == what and all(
+            digest_of(model / name) == digests[name] for name in digests
+        ):
+            return model
+    return None
 
 
 def note_in(model: Path) -> EarlierRun:

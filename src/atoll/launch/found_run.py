@@ -1,7 +1,9 @@
 """Finds a run's parts at their places, for `atoll down`, `atoll logs` and `atoll export`.
 
-Any one place that has the syncer is enough to find the whole run, because the syncer's part lists
-the other places and holds the run's keys. A place that doesn't answer is noted, and isn't an error.
+Only places that the user has named are contacted: those that `atoll up` has recorded, or else those
+in the run file or on the command line. The syncer's part holds the run's keys, and lists its other
+places and its store. But another machine could have written anything there, so the user has to name
+these too. A place that doesn't answer is noted, and isn't an error.
 """
 
 from __future__ import annotations
@@ -9,16 +11,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
-from pathlib import Path
+from shlex import quote
 
 from atoll.core.settings import SettingsError
-from atoll.launch.engines.calls import EngineError
+from atoll.launch.engines.answers import operators_invite
+from atoll.launch.engines.calls import EngineError, printable
 from atoll.launch.parts import Places, at_once
 from atoll.launch.up import recorded_places
 from atoll.links.endpoint import find_invite
 from atoll.node.part import Part, PartState
-from atoll.protocol.invite import INVITE, Invite, invite_in
-from atoll.protocol.passes import ANYBODY, Role, Secret
+from atoll.protocol.invite import Invite
 from atoll.runs.run_folder import RunFolder, folders_here, invite_at
 from atoll.runs.sites import HERE, SYNCER
 from atoll.runs.watcher import Watcher
@@ -40,23 +42,22 @@ class FoundRun:
     def __post_init__(self) -> None:
         self.places = Places(self.name, self.folder)
         self._recorded = recorded_places(self.folder)
+        self._of_others: set[tuple[str, str]] = set()
+        """The names and places of parts that were found, but aren't this run's."""
         self.syncer_on = dict(self._recorded).get(SYNCER, "")
 
     def find(self, known: Iterable[str]) -> None:
-        """Look at these places, and at every other that the run may use."""
+        """Look at these places, and at those that `atoll up` has recorded."""
         self._ask_places([*known, *(on for _, on in self._recorded)])
-        for on in [on for on, parts in self.found.items() if SYNCER in parts]:
-            with self.noting(on):
-                self.syncer = self.syncer or self.places[on].read_syncer()
-                self.syncer_on = self.syncer_on or on
-        if self.syncer is not None:
-            if self.folder.run_id not in ("", self.syncer.run_id):
-                raise SettingsError(
-                    f"the run {self.name!r} on {self.syncer.table.on} isn't the one in "
-                    f"{self.folder.root}. To end it anyway, use --dir with a folder that is empty"
-                )
-            self.syncer_on = self.syncer.table.on
-            self._ask_places([self.syncer_on, *self.syncer.places])
+        self._find_syncer()
+        run_id = self.folder.run_id or (self.syncer.run_id if self.syncer else "")
+        recorded_at = {on for _, on in self._recorded}
+        for on, states in self.found.items():
+            for name, state in list(states.items()):
+                is_stranger = on in recorded_at and (name, on) not in self._recorded
+                if is_stranger or (run_id and state.is_of_other_run(run_id)):
+                    del states[name]
+                    self._of_others.add((name, on))
         if not (any(self.found.values()) or self.left or self.folder.invite.exists()):
             others = [folder.root.name for folder in folders_here()]
             where = " or on ".join([str(self.folder.root), *self.found])
@@ -64,6 +65,28 @@ class FoundRun:
             if others:
                 fix += f". The runs here are: {', '.join(others)}"
             raise SettingsError(f"there is no run {self.name!r} in {where}: {fix}")
+
+    def _find_syncer(self) -> None:
+        places = [on for on, parts in self.found.items() if SYNCER in parts]
+        if self.syncer_on:  # a site can't pose as the syncer
+            places = [on for on in places if on == self.syncer_on]
+        copies: dict[str, Part] = {}
+        for on in places:
+            with self.noting(on):
+                part = self.places[on].read_syncer()
+                if part is not None:
+                    copies[on] = part
+        if not copies:
+            return
+        # Places with one home folder all have a copy.
+        on = max(copies, key=lambda on: copies[on].table.on == on)
+        part = copies[on]
+        if self.folder.run_id not in ("", part.run_id):
+            raise SettingsError(
+                f"the run {self.name!r} on {on} isn't the one in {self.folder.root}. To end it "
+                "anyway, use --dir with a folder that is empty"
+            )
+        self.syncer, self.syncer_on = part, on
 
     def _ask_places(self, places: Iterable[str]) -> None:
         def ask(on: str) -> None:
@@ -85,14 +108,15 @@ class FoundRun:
         found: dict[str, tuple[str, PartState]] = {}
         for on, states in self.found.items():
             for name, state in states.items():
-                if name not in found or state.is_active or (name, on) in self._recorded:
+                if name not in found or state.is_active:
                     found[name] = (on, state)
         return found
 
     def names_at(self, on: str) -> list[str]:
         """The parts that are, or should be, at a place."""
         recorded = (name for name, place in self._recorded if place == on)
-        return list(dict.fromkeys([*self.found.get(on, ()), *recorded]))
+        names = dict.fromkeys([*self.found.get(on, ()), *recorded])
+        return [name for name in names if (name, on) not in self._of_others]
 
     def state_now(self, name: str, on: str) -> PartState:
         """Look at a part again. Raises EngineError."""
@@ -104,14 +128,26 @@ class FoundRun:
         return self.folder.invite.exists() and not self.folder.places.exists()
 
     def invite(self) -> Invite | None:
-        """The run's invite, as an operator if its secret can be found."""
+        """The run's invite, as an operator if its secret can be found. Raises SettingsError if the
+        syncer names places or a store that the user hasn't.
+        """
         if self.folder.invite.exists():
             return invite_at(self.folder.root)
-        if self.syncer is not None:
-            invite = invite_in(self.syncer.files[INVITE].encode(), Path(INVITE))
-            secret = Secret(self.syncer.files["keys/secret"])
-            return invite.with_pass(secret, ANYBODY, Role.OPERATOR)
-        return find_invite(self.store) if self.store else None
+        if self.syncer is None:
+            # Every site can write the store, and so the invite in it.
+            return replace(find_invite(self.store), store=self.store) if self.store else None
+        invite = operators_invite(self.syncer)
+        claimed = dict.fromkeys([self.syncer.table.on, *self.syncer.places])
+        unnamed = [on for on in claimed if on not in (HERE, *self.found, *self.left)]
+        options = [f"--site {quote(on)}" for on in unnamed]
+        if invite.store not in ("", self.store):
+            options.append(f"--at {quote(invite.store.rpartition('/')[0])}")
+        if options:
+            raise SettingsError(
+                f"the syncer on {self.syncer_on} says that the run also uses other places. If "
+                f"these are yours, add them to this command: {printable(' '.join(options))}"
+            )
+        return invite
 
     @contextmanager
     def reaching(self, invite: Invite) -> Iterator[Watcher]:

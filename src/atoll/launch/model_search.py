@@ -24,8 +24,9 @@ import msgspec
 
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import INITIAL
+from atoll.launch.engines.answers import PartFile
 from atoll.launch.engines.calls import EngineError, last_line
-from atoll.launch.engines.part_files import PartFile, PartFiles
+from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.found_run import FoundRun
 from atoll.launch.parts import about
 from atoll.launch.site_news import NUM_LINES
@@ -93,7 +94,8 @@ class ModelSearch:
             return
         if run.syncer is None and run.folder.was_fetched.exists():
             return  # an earlier `down` may have removed the syncer, and left a site that was away
-        why_not = self.log_error or "the run's log is gone"
+        where = run.syncer_on or run.folder.root
+        why_not = self.log_error or f"the run's log wasn't found on {where} (is its disk mounted?)"
         # Even a log without a model isn't proof: the syncer may have begun it on an empty disk.
         copies = sorted(self._copies(), key=lambda copy: copy.saved_s, reverse=True)
         has_seen_all = True
@@ -106,7 +108,7 @@ class ModelSearch:
                     has_seen_all = False
                 continue
             when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copy.saved_s))
-            self.say(f"the syncer has no model to give ({why_not})")
+            self.say(f"the syncer has no model to give: {why_not}")
             self.say(f"using the copy that {copy.site} saved at {when}")
             return
         if not has_seen_all:
@@ -144,6 +146,8 @@ class ModelSearch:
                 if self.may_restart:
                     self.say(f"{error}; reading its disk instead")
                 self._read_log(invite, self._download_log(nodes[0], invite))
+                if not self.has_read_log:
+                    raise EngineError(f"{error}. Its log is there, but can't be read") from error
         elif run.syncer_on in run.left:
             raise EngineError(run.left[run.syncer_on])
 
@@ -158,6 +162,8 @@ class ModelSearch:
 
     def _ask_syncer(self, syncer: Part, invite: Invite) -> None:
         engine = self.run.places[self.run.syncer_on]
+        if syncer.table.on != engine.on:
+            raise EngineError("its part.json is for another place")
         if self.may_restart:  # a syncer exits when its run has ended, unless it starts after that
             self.say("asking the syncer for the model")
             syncer = msgspec.structs.replace(syncer, keeps_serving=True)

@@ -6,42 +6,41 @@
         box-a.log
         box-a/out/...    what the command has written in its copy of the working folder
 
-Such a file is never just deleted. Either it is verified on this machine, or it is moved to a folder
-outside Atoll's, and the user is told where. These aren't fetched:
+Such a file is only deleted once its copy on this machine is verified. Otherwise it stays on its
+machine, and the user is told where. These aren't fetched:
 
 * Optimizer states.
 * Large files of all sites but one, because all have the same model.
 * Large files in checkpoints, except in the best one, or else the newest.
+* What doesn't fit on this machine's disk, or would replace a different file here.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
-import shutil
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
 from itertools import count
 from pathlib import Path, PurePosixPath
 
-from atoll.core.settings import SettingsError
+from atoll.deleting import delete_file
 from atoll.launch.engines import Engine
-from atoll.launch.engines.part_files import PartFile, PartFiles
-from atoll.launch.engines.shell import COPIED, SET_UP
+from atoll.launch.engines.answers import PartFile
+from atoll.launch.engines.calls import printable
+from atoll.launch.engines.part_files import PartFiles, spare_bytes
 from atoll.launch.parts import about
-from atoll.launch.work import ENVIRONMENTS, ORIGIN
-from atoll.node.part import PART, SCRIPT, SECRETS, WORK
-from atoll.node.state import STATE
-from atoll.runs.sites import SYNCER
+from atoll.launch.work import ORIGIN
+from atoll.store.disk import write_whole
 
 LARGE_BYTES = 20 * 10**6
+BLOCK_BYTES = 4096
+"""What a file takes on a disk beyond its size, at most."""
 LOG_LINES = 10**6
 """How much of a log is saved if the engine has no file for it."""
-LOG, WORKING_FOLDER = PurePosixPath("log"), "work"
-OURS = (SCRIPT, PART, SECRETS, WORK, COPIED, SET_UP, STATE, "log", "stamp", "ended", "learners")
-"""What Atoll puts into a site's folder, besides `node-HOST`."""
+LOG, WORKING_FOLDER = PurePosixPath("log"), PurePosixPath("work")
 OPTIMIZER_STATE = re.compile(
     r"(.*/)?(optimizer[^/]*\.(pt|bin)|optimizer_\d+/.*|.*optim_states\.pt)"
 )
@@ -57,62 +56,45 @@ class Node:
     label: str
     on: str
     files: PartFiles
-    listed: list[PartFile]
+    written: dict[PartFile, PurePosixPath]
+    """The log and the command's files, each with its path in the output folder."""
     fetched: set[PartFile] = field(default_factory=set)
-
-    @cached_property
-    def written(self) -> dict[PartFile, PurePosixPath]:
-        """The command's files, each with its path at home."""
-        if self.label == SYNCER:
-            return {}
-        environments = {file.path.parent for file in self.listed if file.path.name in ENVIRONMENTS}
-        found = {}
-        for file in self.listed:
-            first, *rest = file.path.parts
-            if first in OURS or first.startswith("node-") or "__pycache__" in rest:
-                continue
-            if not environments.isdisjoint(file.path.parents):
-                continue
-            if first != WORKING_FOLDER:  # as with --output_dir ../out
-                found[file] = "outside" / file.path
-            elif not _is_from_here(file, Path(*rest)):
-                found[file] = PurePosixPath(*rest)
-        return found
 
 
 def nodes_of(engine: Engine, name: str) -> list[Node]:
     """A stopped part's folders, if the engine can read them. Raises EngineError."""
     nodes: list[Node] = []
-    for number, files in enumerate(engine.files(name), start=1):
-        listed = files.listed()
-        if all(listed != node.listed for node in nodes):  # nodes may share their disk
-            nodes.append(Node(f"{name}.{number}" if nodes else name, engine.on, files, listed))
+    for files in engine.files(name):
+        label, own = f"{name}.{len(nodes) + 1}" if nodes else name, files.own()
+        results = [file for file in files.listed() if file.path not in own]
+        if all(results != list(node.written) for node in nodes):  # nodes may share their disk
+            written = {file: _path_at_home(label, file.path) for file in results}
+            nodes.append(Node(label, engine.on, files, written))
     return nodes
 
 
-def _is_from_here(file: PartFile, original: Path) -> bool:
-    """Whether a repeated `atoll up` has only copied this file there."""
-    with suppress(OSError):
-        stat = original.stat()
-        return stat.st_size == file.num_bytes and int(stat.st_mtime) == int(file.modified_s)
-    return False
+def _path_at_home(label: str, path: PurePosixPath) -> PurePosixPath:
+    if path == LOG:
+        return PurePosixPath(f"{label}.log")
+    if WORKING_FOLDER in path.parents:
+        return label / path.relative_to(WORKING_FOLDER)
+    return PurePosixPath(label, "outside", path)  # as with --output_dir ../out
 
 
 def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) -> list[str]:
     """Remove a stopped part, except for the command's files that weren't fetched. Returns a
     sentence for each folder that has such files. Raises EngineError.
     """
-    if nodes is None:
-        nodes = nodes_of(engine, name)
+    if nodes is None:  # nothing was to be fetched
+        for files in engine.files(name):
+            files.delete_fetched([LOG])
+    for node in nodes or ():
+        node.files.delete_fetched(file.path for file in node.fetched)
     sentences = []
-    for node in nodes:
-        left = {file: path for file, path in node.written.items() if file not in node.fetched}
-        if left:
-            folder = node.files.move_away(left, f"{engine.run}-{node.label}")
-            largest = left[max(left, key=lambda file: file.num_bytes)]
-            what = f"{len(left)} files, such as {largest}" if len(left) > 1 else largest
-            sentences.append(f"left {what} ({_size(left)}) in {folder} on {node.on}")
-    engine.remove(name)
+    for folder, left in engine.remove(name):
+        largest = printable(str(max(left, key=lambda file: file.num_bytes).path))
+        what = f"{len(left)} files, such as {largest}" if len(left) > 1 else largest
+        sentences.append(f"left {what} ({_size(left)}) in {folder} on {engine.on}")
     return sentences
 
 
@@ -136,27 +118,26 @@ class OutputFolder:
         """Save a file of ours, such as a log, unless it is empty."""
         if text:
             self._create()
-            (self.root / name).write_text(text, encoding="utf-8")
+            write_whole(self.root / name, text)
 
     def fetch(self, parts: Sequence[Sequence[Node]]) -> None:
-        """Download the parts' logs and files. Raises EngineError, SettingsError and OSError."""
+        """Download the parts' logs and files. Raises EngineError and OSError."""
         nodes = [node for of_part in parts for node in of_part]
         for node in nodes:
-            log_name = PurePosixPath(f"{node.label}.log")
-            small = {file: log_name for file in node.listed if file.path == LOG}
-            for file, path in node.written.items():
-                if file.num_bytes < LARGE_BYTES and not OPTIMIZER_STATE.fullmatch(str(path)):
-                    small[file] = node.label / path
-            self._download(node, small)
+            logs = [file for file in node.written if file.path == LOG]
+            for file in logs:  # an earlier `down` may have fetched its beginning
+                delete_file(self.root / node.written[file])
+            self._download(node, logs)
+        for node in nodes:
+            self._download(node, [file for file in _results(node) if file.num_bytes < LARGE_BYTES])
         # The site that wrote a large file last has come the furthest.
         main_site = max(parts, key=_last_large_write_s, default=())
-        wanted = self._wanted_checkpoints(main_site)
+        wanted = {None, *self._wanted_checkpoints(main_site)}
         for node in main_site:
-            large = {}
-            for file, path in _large_files(node).items():
-                if _checkpoint_of(path) in (None, *wanted):
-                    large[file] = node.label / path
-            self._download(node, large)
+            large = _large_files(node)
+            self._download(
+                node, [file for file in large if _checkpoint_of(node.written[file]) in wanted]
+            )
 
     def _wanted_checkpoints(self, nodes: Sequence[Node]) -> set[PurePosixPath]:
         """In each folder with checkpoints, the one that the trainer calls best, or the newest."""
@@ -170,25 +151,34 @@ class OutputFolder:
                 continue
             newest[checkpoint.parent] = checkpoint
             if path.name == TRAINER_STATE and file in node.fetched:
-                with suppress(ValueError, TypeError, KeyError):  # it may have no best checkpoint
-                    state = json.loads((self.root / node.label / path).read_bytes())
+                with suppress(ValueError, TypeError, KeyError, RecursionError):  # it may name none
+                    state = json.loads((self.root / path).read_bytes())
                     name = PurePosixPath(state["best_model_checkpoint"]).name
                     best[checkpoint.parent] = checkpoint.with_name(name)
         return set((newest | best).values())
 
-    def _download(self, node: Node, paths: Mapping[PartFile, PurePosixPath]) -> None:
-        if not paths:
+    def _download(self, node: Node, files: Sequence[PartFile]) -> None:
+        """Download as many of these files as fit, the smallest first."""
+        if not files:
             return
         self._create()
-        targets = {file: self.root / path for file, path in paths.items()}
-        new = [file for file, target in targets.items() if not target.exists()]
-        if sum(file.num_bytes for file in new) > shutil.disk_usage(self.root).free:
-            raise SettingsError(f"{self.root} has no room for {_size(new)} from {node.label}")
-        if sum(file.num_bytes for file in new) >= LARGE_BYTES:
-            self._say(f"fetching {_size(new)} from {node.label}")
+        targets = {file: self.root / node.written[file] for file in files}
+        new = [file for file in files if not os.path.lexists(targets[file])]
+        room_bytes, left = spare_bytes(self.root), set()
+        for file in sorted(new, key=lambda file: file.num_bytes):
+            room_bytes -= file.num_bytes + BLOCK_BYTES
+            if room_bytes < 0:
+                left.add(file)
+                del targets[file]
+        if left:
+            self._say(
+                f"{self.root} has no room for {_size(left)} from {node.label}, which stay there"
+            )
+        coming = set(new) - left
+        if sum(file.num_bytes for file in coming) >= LARGE_BYTES:
+            self._say(f"fetching {_size(coming)} from {node.label}")
         with about(node.label, node.on):
-            node.files.download(targets)
-        node.fetched.update(targets)
+            node.fetched |= node.files.download(targets)
 
 
 def numbered(stem: str) -> Iterable[Path]:
@@ -196,12 +186,14 @@ def numbered(stem: str) -> Iterable[Path]:
     return (Path(stem if number == 1 else f"{stem}-{number}") for number in count(1))
 
 
-def _large_files(node: Node) -> dict[PartFile, PurePosixPath]:
-    return {
-        file: path
-        for file, path in node.written.items()
-        if file.num_bytes >= LARGE_BYTES and not OPTIMIZER_STATE.fullmatch(str(path))
-    }
+def _results(node: Node) -> list[PartFile]:
+    """The command's files, without optimizer states."""
+    files = (file for file in node.written if file.path != LOG)
+    return [file for file in files if not OPTIMIZER_STATE.fullmatch(str(file.path))]
+
+
+def _large_files(node: Node) -> list[PartFile]:
+    return [file for file in _results(node) if file.num_bytes >= LARGE_BYTES]
 
 
 def _last_large_write_s(nodes: Sequence[Node]) -> float:
@@ -209,7 +201,8 @@ def _last_large_write_s(nodes: Sequence[Node]) -> float:
 
 
 def _checkpoint_of(path: PurePosixPath) -> PurePosixPath | None:
-    return next((folder for folder in path.parents if CHECKPOINT.fullmatch(folder.name)), None)
+    folders = path.parents[:-2]  # without the site's own, which may be called step-1
+    return next((folder for folder in folders if CHECKPOINT.fullmatch(folder.name)), None)
 
 
 def _size(files: Collection[PartFile]) -> str:

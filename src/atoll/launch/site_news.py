@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 
+from atoll.launch.engines.calls import printable
 from atoll.node.state import NodeState
 from atoll.node.supervisor import STARTING_AGAIN
 
@@ -21,13 +22,12 @@ CHAINED = "The above exception was the direct cause of the following exception:"
 _FATAL_SIGNAL = re.compile(r"SIG(KILL|SEGV|ABRT|BUS|ILL)\b")
 """Not SIGTERM: with that, a launcher stops the processes that are left."""
 _OURS = re.compile(r"^atoll: |\batoll [A-Z]+: |\b[A-Z]+[ :]atoll[.: ]| has ended on \S+ with code ")
-_CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f]")
 
 
 def shown_lines(log: str) -> list[str]:
     """The lines as a terminal would have left them, without colours and empty lines."""
     lines = (line.rstrip("\r").rpartition("\r")[2] for line in log.split("\n"))
-    plain = (_CONTROL.sub("", line).rstrip() for line in lines)
+    plain = (printable(line).rstrip() for line in lines)
     return [line for line in plain if line]
 
 

@@ -27,11 +27,12 @@ import msgspec
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
+from atoll.deleting import delete_file
 from atoll.launch import parts as making
 from atoll.launch.advice import REPEAT, under_up
 from atoll.launch.earlier_model import note_in
 from atoll.launch.engines import USE_BUCKET, Engine
-from atoll.launch.engines.calls import EngineError, last_line
+from atoll.launch.engines.calls import EngineError, last_line, printable
 from atoll.launch.engines.here import Here
 from atoll.launch.experiment import Experiment
 from atoll.launch.outputs import remove_part
@@ -39,7 +40,7 @@ from atoll.launch.parts import Places, about, at_once
 from atoll.launch.site_news import SEARCHED_LINES, SiteNews, crash_in, latest_line, own_last_lines
 from atoll.launch.work import pack_work
 from atoll.node.part import Part, PartState, syncers_store
-from atoll.observe.health import DEGRADED, HEALTHY, STOPPED
+from atoll.observe.health import DEGRADED, ENDING, HEALTHY, STOPPED
 from atoll.protocol.addresses import Address, parse_address
 from atoll.protocol.invite import Invite, read_invite
 from atoll.protocol.tls import make_certificate, write_credentials
@@ -49,7 +50,6 @@ from atoll.runs.run_folder import (
     LOOPBACK,
     RUNS,
     RunFolder,
-    delete_stored_run,
     free_port,
     invite_at,
     refuse_taken,
@@ -65,8 +65,10 @@ from atoll.runs.watcher import (
     ask_to_stop,
     has_syncer,
     page_address,
+    tell_given_up,
 )
 from atoll.store.disk import write_whole
+from atoll.store.log.identity import delete_run
 from atoll.store.log.reader import LOG, has_begun
 from atoll.store.places import checked_place, is_bucket
 from atoll.syncer.settings import SyncerSettings
@@ -83,6 +85,11 @@ CUT_OFF_S = 10.0
 SILENT_S = 60.0
 """How long a place may fail to answer before `up` no longer waits for its sites."""
 SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
+ALREADY_UP = (
+    "is already up, so nothing was started. If you have changed something that it should use, add "
+    "--continue or --new"
+)
+LOOPS_ENDED = "the training loops have ended, and the sites are finishing"
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
 
 
@@ -130,6 +137,8 @@ class Launch:
     """Whether to train on with a changed experiment, even if the run has ended."""
     earlier_model: Path | None = None
     """For a new run: the fetched model that it goes on from."""
+    reinvited: Collection[str] = ()
+    """Revoked sites that the user wants back."""
     repeat: str = REPEAT
     """How to tell the user to run `up` again, without starting the run's sites anew."""
     progress: Progress = field(default_factory=Progress)
@@ -137,6 +146,8 @@ class Launch:
     parts: dict[str, Part] = field(default_factory=dict)
     states: dict[str, PartState] = field(default_factory=dict)
     page: str = ""
+    was_over: bool = False
+    """Whether the run had ended before this command, which therefore trains nothing."""
 
     def __post_init__(self) -> None:
         self.places = Places(self.file.name, self.folder)
@@ -159,7 +170,8 @@ class Launch:
     def say(self, name: str, what: str, output: str = "") -> None:
         """Add an incident."""
         at_s = time.monotonic() - self.began_s
-        self.progress.incidents.append(Incident(at_s, name, under_up(what, self.repeat), output))
+        what = printable(under_up(what, self.repeat))  # it may quote another machine
+        self.progress.incidents.append(Incident(at_s, name, what, output))
 
     def render(self) -> str:
         """What would be started. This contacts nothing."""
@@ -276,6 +288,7 @@ class Launch:
 
     def _start(self) -> Iterator[Progress]:
         run, parts = self._settings_and_parts()
+        parts = self._without_revoked(parts)
         secrets = making.secrets_of(self.file)
         digest = self.experiment.digest if self.experiment else ""
         for part in parts:
@@ -294,6 +307,7 @@ class Launch:
         due = [part for part in self.parts.values() if not self._is_current(part)]
         syncer = self.parts[SYNCER]
         if syncer not in due and self.states[SYNCER].phase == "over":
+            self.was_over = True
             return
         if due:
             yield self._doing(f"copying and setting up: {_names(due)}")
@@ -308,17 +322,35 @@ class Launch:
             self._restart(syncer)
         yield from self._await_syncer()
         if self.has_ended and not self.continues:
+            self.was_over = True
             if syncer in due:  # it would go on serving the model
                 self.places[syncer.table.on].stop(SYNCER)
             return
         yield from self._send_earlier_model()
         self._forget_old_sites()
         sites = [part for part in due if part is not syncer]
+        if self._watcher and self.progress.status.get("is_abandoned"):
+            for part in sites:  # or the syncer may stop while they start
+                with suppress(RefusedHereError):  # this one hadn't given up
+                    ask_to_retire(self._watcher.invite, part.name)
         at_once(self._probe, sites)
         at_once(self._restart, sites)
         if not due:
             self._poll(1)  # a site may just have been removed
-            self.say("run", "is already up: nothing had to be started")
+            self.say("run", ALREADY_UP)
+
+    def _without_revoked(self, parts: list[Part]) -> list[Part]:
+        """A revoked site gets no invite, secrets or code. It is removed like a dropped one."""
+        for name in self.reinvited:
+            if name not in [site.name for site in self.file.sites]:
+                raise SettingsError(f"--reinvite {name}: the run has no site with that name")
+            delete_file(self.folder.revoked(name))
+        revoked = [part.name for part in parts if self.folder.revoked(part.name).exists()]
+        if len(revoked) == len(self.file.sites):
+            raise SettingsError("all sites are revoked: add one, or pass --reinvite SITE")
+        for name in revoked:
+            self.say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
+        return [part for part in parts if part.name not in revoked]
 
     def _send_earlier_model(self) -> Iterator[Progress]:
         """No site may start before this is done, or the run would begin with that site's model."""
@@ -335,7 +367,7 @@ class Launch:
             self.progress.last_lines[SYNCER] = f"has received {share:.0%} of {model.name}"
             yield self.progress
         self.progress.last_lines.clear()
-        self.folder.earlier_model.unlink()
+        delete_file(self.folder.earlier_model)
 
     def _pack_work(self) -> bytes:
         tables = [part.table for part in self.parts.values()]
@@ -353,8 +385,7 @@ class Launch:
         with about(_names(parts), on):
             self.parts.update({part.name: part for part in engine.check(parts)})
             found = engine.states()
-            run_ids = {state.stamp.partition("-")[0] for state in found.values()}
-            if run_ids - {"", self.folder.run_id}:
+            if any(state.is_of_other_run(self.folder.run_id) for state in found.values()):
                 raise EngineError(
                     f"a run named {self.file.name!r} is already up there, but its folder isn't "
                     f"{self.folder.root}: pass that with --dir, use another name, or end that run "
@@ -384,7 +415,7 @@ class Launch:
             invite = read_invite(folder.invite)
             folder.replace_invite(replace(invite, addresses=tuple(addresses), ca_pem=pem))
         folder.places.parent.mkdir(exist_ok=True)
-        folder.was_fetched.unlink(missing_ok=True)
+        delete_file(folder.was_fetched)
         if self.earlier_model is not None:
             write_whole(folder.earlier_model, str(self.earlier_model.absolute()))
         if folder.root.parent == RUNS:
@@ -407,8 +438,10 @@ class Launch:
                 continue
             yield self._doing(f"removing {name}")
             try:
-                self.places[on].stop(name)
-                self._remove(name, on)
+                state = self.places[on].states().get(name, PartState("stopped"))
+                if not state.is_of_other_run(self.folder.run_id):
+                    self.places[on].stop(name)
+                    self._remove(name, on)
                 self.states.pop(name, None)
                 self.say(name, f"is removed from {on}")
             except EngineError as error:
@@ -432,7 +465,7 @@ class Launch:
                     ask_to_revoke(self._watcher.invite, name, read_invite(path).pass_.issued_ms)
                 with suppress(RefusedHereError):
                     ask_to_retire(self._watcher.invite, name)
-                path.unlink()
+                delete_file(path)
 
     def _is_current(self, part: Part) -> bool:
         state = self.states.get(part.name)
@@ -541,6 +574,10 @@ class Launch:
                 if has_stepped or state.phase in ("waiting", "over") or self._is_silent(name):
                     new.remove(name)
                     self.progress.last_lines.pop(name, None)
+                elif state.is_cut_off and self._has_site_left():  # the others can go on
+                    new.remove(name)
+                    self.progress.last_lines.pop(name, None)
+                    self._tend_site(name, PartState("running"))
                 elif self.parts[name].table.on in answered:
                     if state.node.stage != "unreachable":
                         reached_s[name] = time.monotonic()
@@ -553,6 +590,10 @@ class Launch:
             yield self.progress
             time.sleep(POLL_S)
         self.progress.last_lines.clear()
+
+    def _has_site_left(self) -> bool:
+        sites = [state for name, state in self.states.items() if name != SYNCER]
+        return any(state.is_active or state.phase == "over" for state in sites)
 
     def _log_of(self, name: str, num_lines: int = SEARCHED_LINES) -> str:
         with suppress(EngineError):
@@ -600,7 +641,8 @@ class Launch:
             if has_model or not all(done):
                 self.say("run", f"is stopped: {self.repeat}, or `atoll down {self.file.name}`")
             else:
-                delete_stored_run(invite_at(self.folder.invite))
+                if self._store:
+                    delete_run(self._store, self.folder.run_id)
                 self.folder.delete()
         yield self.progress
 
@@ -692,6 +734,8 @@ class Launch:
             error = self._failure(name)
             advice = "" if self.has_ended else f". To start it again, {self.repeat}"
             self.say("site", f"{error}{advice}", error.output)
+            if self._watcher and name in self.progress.status.get("missing", ()):
+                tell_given_up(self._watcher.invite, name)  # it can't say so if its setup has failed
         # A node that is setting up may just be unable to report, as on SkyPilot.
         is_late = state.phase == "waiting" or state.node.stage in ("starting", "restarting")
         on = self.parts[name].table.on
@@ -723,8 +767,12 @@ class Launch:
         status, had_ended = self._watcher.poll().status, self.has_ended
         missing = set(status.get("missing", ()))
         is_our_doing = bool(missing) and missing.issubset(starting)
+        have_loops_ended = status.get("is_deserted") and not status.get("is_abandoned")
+        are_finishing = have_loops_ended and status["phase"] == TRAINING and self._has_site_left()
         if is_our_doing:
             status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
+        elif are_finishing:  # the syncer doesn't know that their commands are still running
+            status["health"] |= {"state": ENDING, "why": LOOPS_ENDED}
         elif "health" in status:
             status["health"]["why"] = under_up(status["health"]["why"], self.repeat)
         self.progress.status = status or self.progress.status
@@ -733,7 +781,7 @@ class Launch:
             self._polled_s.clear()  # sites that are starting get stopped, so see which still are
         for at, kind, who, what in status.get("events", ()):
             is_about_run = not who
-            is_expected = who in starting or (is_about_run and is_our_doing)
+            is_expected = who in starting or (is_about_run and (is_our_doing or have_loops_ended))
             if at > self._last_event_at and kind in SHOWN_EVENTS and not is_expected:
                 if kind == "restarted":
                     self.say(SYNCER, what.removeprefix("the syncer "))

@@ -7,7 +7,6 @@ So are `.env` files and what `atoll down` has fetched, unless a command or the s
 
 from __future__ import annotations
 
-import hashlib
 import io
 import os
 import re
@@ -60,18 +59,6 @@ def pack_work(folder: Path, commands: str = "") -> PackedWork:
         for path in sorted(sizes):
             tar.add(folder / path, str(path), recursive=False, filter=_without_owner)
     return PackedWork(packed.getvalue(), withheld)
-
-
-def digests_in(packed: bytes) -> bytes:
-    """The packed files as `sha256sum` lists them, except for names that it would escape."""
-    lines = []
-    with tarfile.open(fileobj=io.BytesIO(packed)) as tar:
-        for entry in tar:
-            if entry.isfile() and entry.name.isprintable() and "\\" not in entry.name:
-                file = tar.extractfile(entry)
-                assert file is not None
-                lines.append(f"{hashlib.sha256(file.read()).hexdigest()}  {entry.name}\n")
-    return os.fsencode("".join(lines))
 
 
 def pack_private(files: Mapping[str, bytes]) -> bytes:

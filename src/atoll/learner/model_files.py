@@ -7,22 +7,35 @@ has no files, so that its export doesn't look like one of theirs.
 from __future__ import annotations
 
 import json
+import logging
 import re
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
 from atoll.learner.island.weights import modules_of
-from atoll.protocol.model_files import Dtype, ModelFiles, is_hub_name, is_sentence_layer
+from atoll.protocol.model_files import (
+    MAX_FILES,
+    MODEL_FILES_BYTES,
+    Dtype,
+    ModelFiles,
+    is_hub_name,
+    is_sentence_layer,
+    model_files_in,
+)
 from atoll.tensors.describe import describe, place_of
 
 _HALF_DTYPES: Mapping[torch.dtype, Dtype] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}
 _IN_HUB_CACHE = re.compile(r"/models--([^/]+)/snapshots/\w+/?\Z")
+
+log = logging.getLogger("atoll.learner")
 
 
 def files_of(
@@ -33,7 +46,19 @@ def files_of(
     `tensors` are the tensors to merge, under the names that the run uses.
     """
     dtypes = {name: _HALF_DTYPES.get(tensor.dtype, "float32") for name, tensor in tensors.items()}
-    return replace(_library_files(model, tensors, tokenizer), dtypes=dtypes)
+    files = ModelFiles()
+    with _optional("its library's files, and only has the weights"):
+        files = _library_files(model, tensors, tokenizer)
+    return replace(files, dtypes=dtypes)
+
+
+@contextmanager
+def _optional(what: str) -> Iterator[None]:
+    """Training needs none of these files, so nothing that goes wrong with them may stop it."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001  # the edge of other libraries, which raise anything
+        log.warning("the exported model will lack %s: %s", what, error)
 
 
 def _library_files(
@@ -56,13 +81,15 @@ def _library_files(
             inside, tokenizer = inside[0].auto_model, getattr(inside[0], "processor", tokenizer)
         stored[""] = _save_configs(inside, made)
         if tokenizer is not None:
-            tokenizer.save_pretrained(made)
+            with _optional("the tokenizer"):
+                tokenizer.save_pretrained(made)
         found = [path for path in made.rglob("*") if path.suffix in (".json", ".txt", ".jinja")]
         texts = {
             path.relative_to(made).as_posix(): path.read_text(encoding="utf-8")
             for path in found
             if path.parent == made or path.parent.name in stored
         }
+    texts = _accepted(texts)
     places: dict[int, tuple[str, str]] = {}
     for folder, state in stored.items():
         for name, tensor in state.items():
@@ -75,6 +102,21 @@ def _library_files(
     names = {name: theirs for name, (_, theirs) in placed.items() if theirs != name}
     folders = {name: folder for name, (folder, _) in placed.items() if folder}
     return ModelFiles(texts, names, folders, _hub_name(getattr(inside, "name_or_path", "")))
+
+
+def _accepted(texts: Mapping[str, str]) -> dict[str, str]:
+    """The files that a syncer will take. It would turn away a site that sends any other."""
+    accepted: dict[str, str] = {}
+    room_bytes = MODEL_FILES_BYTES * 3 // 4  # the rest is for the names of tensors
+    for name in sorted(texts, key=lambda name: len(texts[name]))[:MAX_FILES]:
+        with _optional(name):
+            body = msgspec.json.encode(ModelFiles({name: texts[name]}))
+            if len(body) > room_bytes:
+                raise ValueError("it is too large")
+            model_files_in(body)
+            accepted[name] = texts[name]
+            room_bytes -= len(body)
+    return accepted
 
 
 def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
@@ -95,7 +137,9 @@ def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
         model.config.architectures = [type(model).__name__.removeprefix("FSDP")]
         model.config.save_pretrained(made)
         if getattr(model, "generation_config", None) is not None:
-            model.generation_config.save_pretrained(made)
+            # `save_pretrained` refuses settings that older models have, such as an unused `top_p`.
+            with _optional("its settings for generating"):
+                model.generation_config.to_json_file(made / "generation_config.json")
     return stored
 
 

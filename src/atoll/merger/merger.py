@@ -21,6 +21,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from atoll.deleting import delete_stored
 from atoll.merger import MergerFailed
 from atoll.merger.orders import (
     FULL,
@@ -195,7 +196,7 @@ class Merger:
             if tile_digest(body) == digests[tile.number]:
                 with suppress(ValueError):  # a malformed tile counts as missing
                     self.keep(upload, tile.number, as_uint8(body), is_protected=True)
-            self.blobs.delete([name])  # also a bad file, so that its name is free again
+            delete_stored(self.blobs, [name])  # also a bad file, so that its name is free again
 
         with _failures():
             if files:

@@ -23,6 +23,7 @@ from atoll.merger import MergerFailed, MergerLost, machine
 from atoll.merger.orders import STORE, Assignment, Failure
 from atoll.merger.process import MAX_CALLS
 from atoll.store.interface import Blobs
+from atoll.store.listing import own_names
 from atoll.store.log.reader import LOG
 from atoll.store.places import store_at
 
@@ -42,7 +43,7 @@ class _Actor:
         os.environ.update(keys | dict(os.environ))  # the machine's own come first
         blobs, self._store = store_at(assignment.store), assignment.store
         # Ask by name first, because a network disk may give an old listing.
-        self._sees_run = bool(blobs.get(last_entry) or blobs.names(LOG, last_entry))
+        self._sees_run = bool(blobs.get(last_entry) or own_names(blobs, LOG, last_entry))
         state_bytes = int(machine.STATE_SHARE * machine.memory_bytes())
         self._merger = Merger(replace(assignment, state_bytes=state_bytes), blobs)
 
@@ -143,7 +144,7 @@ def start_actors(assignment: Assignment, blobs: Blobs) -> list[MergerActor]:
     # It reserves no CPUs, so that it can't be left waiting. Don't run other work on these machines.
     kind = ray.remote(num_cpus=0, max_concurrency=MAX_CALLS)(_Actor)
     keys = {name: value for name, value in os.environ.items() if name.startswith(BUCKET_KEYS)}
-    actors, last_entry = [], blobs.names(LOG)[-1]
+    actors, last_entry = [], own_names(blobs, LOG)[-1]
     for number, node in enumerate(sorted(nodes, key=lambda node: node["NodeID"])):
         threads = max(assignment.num_threads, int(node["Resources"]["CPU"]))
         own = replace(

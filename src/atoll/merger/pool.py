@@ -21,6 +21,7 @@ from math import fsum
 from pathlib import Path
 from typing import Any
 
+from atoll.deleting import delete_stored
 from atoll.merger import MergerFailed, MergerLost, machine
 from atoll.merger.orders import (
     Assignment,
@@ -196,7 +197,7 @@ class MergerPool:
         """Delete the files of a version that will never be in the log. They may fill the disk."""
         num_tiles = len(self._layout.tiles[place_of(name)[0]])
         with suppress(StoreError):
-            self._options.blobs.delete(files_of(name, num_tiles, len(self.mergers)))
+            delete_stored(self._options.blobs, files_of(name, num_tiles, len(self.mergers)))
 
     def _write(self, name: str, chain: Chain, method: str, *args: object) -> Stored:
         try:

@@ -2,7 +2,8 @@
 
 The invite is only completed here, because a tunnel's port isn't known earlier. The command starts
 once the syncer answers. A site whose syncer stays silent ends after `max_alone_s`: nobody may be
-left to end it, and it costs money. So does one that is still loading when the run ends.
+left to end it, and it costs money. So does one that is still loading when the run ends, and one
+whose command hangs after the end. A site that gives up tells the run, so that nobody waits for it.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ import shlex
 import signal
 import socket
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING
-from atoll.node.part import CAN_MOVE, PART, Part
+from atoll.node.part import CAN_MOVE, COPY_NOTES, PART, Part
 from atoll.node.restarts import Restarts
 from atoll.node.site_job import SiteJob
 from atoll.node.state import StateFile
@@ -31,14 +32,18 @@ from atoll.protocol.invite import invite_in, text_of
 from atoll.protocol.private import replace_private
 from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.runs.sites import HERE
-from atoll.runs.watcher import Poll, RefusedHereError, Watcher
+from atoll.runs.watcher import Poll, RefusedHereError, Watcher, tell_given_up
 from atoll.store.log import OtherRun
 from atoll.threads import exit_on_crash, new_thread
 
 PROBE_S = 5.0
 """How long a site tries before it says so. A tunnel gets the time to try each route as well."""
+MOST_NOTES = 5
 POLL_S, LOADING_POLL_S = 10.0, 2.0
 """A site that is still loading asks more often, because the syncer exits soon after the end."""
+SAVING_S = 3600.0
+"""After the run's end, a command gets this long in any case, and then for as long as it writes."""
+HUNG = "the command was stopped: it had gone quiet without exiting, long after the run's end"
 
 log = logging.getLogger("atoll.run")
 
@@ -76,6 +81,9 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         if poll.status["phase"] == ENDED and not (part.continues and poll.answers):
             return ExitReason(0, "the run is over")
         log.info("the syncer answers")
+        with suppress(FileNotFoundError):
+            notes = (home / COPY_NOTES).read_text(errors="replace").splitlines()[:MOST_NOTES]
+            report.update(warnings=tuple(f"this site {note}" for note in notes))
         if part.continues and poll.status["phase"] in (FINISHING, ENDED):
             os.environ[site.MUST_TRAIN] = "1"
 
@@ -91,40 +99,46 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         stopped_by_us: list[ExitReason] = []
 
         def stop_if_needless() -> None:
-            reason = _await_reason_to_stop(part, watcher, report)
-            if reason:
-                stopped_by_us.append(reason)
-                os.kill(os.getpid(), signal.SIGTERM)
+            stopped_by_us.append(_await_reason_to_stop(part, watcher, report))
+            os.kill(os.getpid(), signal.SIGTERM)
 
         new_thread("alone", stop_if_needless, on_crash=exit_on_crash).start()
         reason = Supervisor(job, restarts, report).run()
-        return stopped_by_us[0] if stopped_by_us else reason
+        if stopped_by_us:
+            return stopped_by_us[0]
+        if reason.code == site.MISTAKE:
+            tell_given_up(invite, part.name)
+        return reason
 
 
 def _is_alone(part: Part, poll: Poll) -> bool:
     return 0 < part.max_alone_s < poll.silent_s
 
 
-def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> ExitReason | None:
-    """Wait until the site only costs money, and say why. None if it will end by itself."""
+def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> ExitReason:
+    """Wait until the site only costs money, and say why."""
     usual_pause_s = min(POLL_S, part.max_alone_s / 4) if part.max_alone_s else POLL_S
-    try:
-        while True:
+    going_s = time.monotonic()
+    while True:
+        try:
             poll = watcher.poll()
-            if _is_alone(part, poll):
-                break
+        except (RefusedHereError, OtherRun) as error:
+            return ExitReason(site.MISTAKE, str(error))
+        is_loading = report.state.stage != "running"
+        if poll.status.get("phase") == ENDED:
             # After `atoll up --continue`, the site's new config may make the run longer.
             may_reopen = part.continues and not report.state.has_stepped
-            is_loading = report.state.stage != "running"
-            if poll.status.get("phase") == ENDED and is_loading and not may_reopen:
+            if is_loading and not may_reopen:
                 return ExitReason(0, "the run has ended before this site could join")
-            time.sleep(LOADING_POLL_S if is_loading else usual_pause_s)
-    except (RefusedHereError, OtherRun) as error:
-        return ExitReason(site.MISTAKE, str(error))
-    if poll.status.get("phase") == ENDED:
-        return None  # the command is saving its model
-    why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
-    return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
+            ended_for_s = max(time.monotonic() - going_s, poll.silent_s)
+            if ended_for_s > SAVING_S and not report.state.is_writing:
+                return ExitReason(site.MISTAKE, HUNG)
+        elif _is_alone(part, poll):
+            why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
+            return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
+        else:
+            going_s = time.monotonic()
+        time.sleep(LOADING_POLL_S if is_loading else usual_pause_s)
 
 
 def _fix(part: Part) -> str:

@@ -24,12 +24,15 @@ import msgspec
 from msgspec.structs import replace
 
 from atoll import __version__
+from atoll.deleting import UNPACK_WORK
 from atoll.node.restarts import HEALTHY_S
 from atoll.node.state import NodeState
 from atoll.protocol.site import MISTAKE, UNDER_UP
 from atoll.runs.sites import SYNCER, SiteTable
 
 SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"
+COPY_NOTES = "copy-notes"
+"""Says which files of the working folder the site had written itself (`deleting.UNPACK_WORK`)."""
 CAN_MOVE = "ATOLL_CAN_MOVE"
 """An engine sets this to 1 if it restarts a part that has exited with 1, perhaps elsewhere."""
 STOP_S = 45
@@ -149,6 +152,15 @@ class PartState(NamedTuple):
         """Whether it runs, or will run without our help."""
         return self.phase in ("waiting", "running")
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the command has trained, and then crashed or was stopped before it finished."""
+        return self.node.has_stepped and self.phase in ("failed", "stopped")
+
+    def is_of_other_run(self, run_id: str) -> bool:
+        """Whether the part belongs to another run, which only has the same name."""
+        return self.stamp.partition("-")[0] not in ("", run_id)
+
     @staticmethod
     def after(code: str, stamp: str) -> PartState:
         """The state of a part whose script has exited with this code, which may be unknown."""
@@ -177,6 +189,7 @@ def script_of(part: Part) -> str:
         checks.append(_COMMAND.format(program=shlex.quote(shlex.split(table.command)[0])))
     return _SCRIPT.format(
         part=part,
+        unpack=UNPACK_WORK,
         exports="\n".join(exports),
         setup=table.setup.strip() or ": no setup",
         checks="".join(checks),
@@ -222,11 +235,12 @@ if [ "$atoll_mode" = tied ]; then
     atoll_watcher=$!
 fi
 exec </dev/null
-[ "$atoll_mode" = check ] || [ "$atoll_mode" = probe ] || rm -f "$atoll_home/state.json"
+[ "$atoll_mode" = check ] || [ "$atoll_mode" = probe ] || : >"$atoll_home/state.json"
 
 if [ -z "$ATOLL_IN_PLACE" ]; then
-    mkdir -p "$atoll_home/work" && cd "$atoll_home/work" || finish 2
-    if [ -s ../work.tgz ]; then tar -xzf ../work.tgz && rm ../work.tgz || finish 2; fi
+    cd "$atoll_home" || finish 2
+    [ ! -s work.tgz ] || ({unpack}) || refuse "can't unpack the working folder: see above"
+    mkdir -p work && cd work || finish 2
 fi
 . "$atoll_home/secrets.sh"
 {exports}
@@ -236,6 +250,8 @@ set -e
 {setup}
 set +eu
 trap - EXIT
+# Whatever is newer than this mark is a result. The times of files have steps of up to 10 ms.
+[ -e "$atoll_home/set-up" ] || {{ touch "$atoll_home/set-up"; sleep 0.02; }}
 {checks}\
 [ "$atoll_mode" = check ] && exit 0
 [ "$atoll_mode" = probe ] && exec {atoll} part --probe "$atoll_home/part.json"

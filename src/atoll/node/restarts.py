@@ -1,7 +1,9 @@
 """The one rule for restarts, for the syncer and for every site.
 
 A command that has failed is started again. The pause doubles each time, up to a minute. A command
-that has run well for `HEALTHY_S` starts with a clean record. Otherwise it is given up:
+that has got somewhere, and has run for `HEALTHY_S`, starts with a clean record. Time alone isn't
+enough: a site may compile for minutes, and then run out of memory in its second step, every time.
+Any other command is given up:
 
     after                          if                                     exit code
     3 failures in a row            it has never worked, by its own fault  2
@@ -32,6 +34,8 @@ class FailedStart:
 
     worked_s: float = 0.0
     """How long it took part in the run."""
+    has_progressed: bool = False
+    """Whether it has done the run any good: see "trained" in `protocol/site.py`."""
     is_outage: bool = False
     """Whether something that it needs was away. That says nothing about the command."""
     was_killed: bool = False
@@ -44,6 +48,7 @@ class Restarts:
     may_move: bool
     """Whether a scheduler would start it on another node."""
     healthy_s: float = HEALTHY_S
+    """With 0, every start counts as healthy."""
     num_failures: int = 0
     """How many in a row."""
     pause_s: float = 0.0
@@ -54,7 +59,8 @@ class Restarts:
 
     def failed(self, now_s: float, failure: FailedStart) -> None:
         """Decide what happens next."""
-        is_healthy = failure.worked_s >= self.healthy_s
+        has_worked = failure.has_progressed and failure.worked_s >= self.healthy_s
+        is_healthy = has_worked or not self.healthy_s
         if is_healthy or self.num_failures == 0:
             self.num_failures, self._failing_since_s = 0, now_s
         self.num_failures += 1

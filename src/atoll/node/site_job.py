@@ -14,6 +14,7 @@ from pathlib import Path
 from atoll.core.reasons import ENDED
 from atoll.core.settings import LEAVE_S
 from atoll.core.syncer.state import FINISHING
+from atoll.deleting import delete_file
 from atoll.integrations.auto import boot
 from atoll.node.supervisor import Attempt, CommandLine, ExitReason
 from atoll.observe.page.history import HELD_OUT
@@ -106,8 +107,12 @@ class SiteJob:
         """See `Job`."""
         log.info("the command has joined the run")  # some trainers hide the learner's log
         with suppress(OSError):
-            self._over_file.unlink()  # the budget may have been raised
+            delete_file(self._over_file)  # the budget may have been raised
         announce_final_loss(self.invite, self.name)
+
+    def has_progressed(self, attempt: Attempt) -> bool:
+        """See `Job`."""
+        return attempt.has("trained")
 
     def is_outage(self, attempt: Attempt) -> bool:
         """See `Job`."""

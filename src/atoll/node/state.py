@@ -27,6 +27,8 @@ class NodeState(msgspec.Struct, frozen=True):
     """Whether the command has taken a step. The run's status may say so many seconds later."""
     num_crashes: int = 0
     """How often the command has failed by itself: not by a signal, or for lack of a syncer."""
+    is_writing: bool = False
+    """Whether the command has written or sent anything lately (`supervisor.IDLE_S`)."""
     warnings: tuple[str, ...] = ()
     """What Atoll has warned of inside the command."""
 
@@ -35,7 +37,7 @@ def node_state_in(text: str) -> NodeState:
     """Read the file. A node that hasn't written one yet is still setting up."""
     try:
         return msgspec.json.decode(text, type=NodeState)
-    except msgspec.DecodeError:
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
         return NodeState()
 
 

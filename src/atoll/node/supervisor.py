@@ -28,6 +28,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+import psutil
+
+from atoll.node.activity import OutputWatch, family_of
 from atoll.node.restarts import FailedStart, Restarts
 from atoll.node.state import StateFile
 from atoll.protocol import site
@@ -39,6 +42,8 @@ EXIT_S = 3.0
 POLL_S = 0.1
 WARNINGS_S, MOST_WARNINGS = 2.0, 20
 """How often to look for new warnings while the command trains, and how many to pass on."""
+IDLE_S, ACTIVITY_S = 600.0, 10.0
+"""After how long without any output a command counts as idle, and how often to check that."""
 STARTING_AGAIN = "starting it again"
 MAY_BE_OVER = "If the run has ended meanwhile, there is nothing left to do for this site"
 
@@ -126,6 +131,9 @@ class Job(Protocol):
     def ended(self, attempt: Attempt) -> ExitReason | None:
         """Its processes are gone. Returns None if that was a failure."""
 
+    def has_progressed(self, attempt: Attempt) -> bool:
+        """See `FailedStart.has_progressed`."""
+
     def is_outage(self, attempt: Attempt) -> bool:
         """See `FailedStart.is_outage`."""
 
@@ -170,6 +178,7 @@ class Supervisor:
         restarts = self._restarts
         failure = FailedStart(
             worked_s=attempt.worked_s,
+            has_progressed=self._job.has_progressed(attempt),
             is_outage=self._job.is_outage(attempt),
             was_killed=attempt.status is not None and attempt.status < 0,
         )
@@ -191,7 +200,7 @@ class Supervisor:
     def _attempt(self, command: CommandLine) -> Attempt:
         """Run the command once. None of its processes outlives this call for long."""
         attempt = Attempt()
-        self._report.update(stage="starting")
+        self._report.update(stage="starting", is_writing=True)
         with tempfile.NamedTemporaryFile(prefix="atoll-run-") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             events = Path(file.name)
@@ -236,12 +245,15 @@ class Supervisor:
         """Wait until the command exits, has to be stopped, or takes too long to begin."""
         began_s, remind_s = time.monotonic(), REMIND_S
         joined_s, read_s = None, 0.0
+        output = OutputWatch(process.pid, began_s)
         while not self._is_stopping and process.poll() is None:
             time.sleep(POLL_S)
             took_s = time.monotonic() - began_s
             if joined_s is None or took_s > read_s + WARNINGS_S:
                 self._read(events, attempt)
                 read_s = took_s
+            if time.monotonic() > output.checked_s + ACTIVITY_S:
+                self._report.update(is_writing=output.idle_s(time.monotonic()) < IDLE_S)
             if joined_s is not None:
                 attempt.worked_s = time.monotonic() - joined_s
             elif attempt.has("joined"):
@@ -261,9 +273,13 @@ class Supervisor:
 
 def _end(process: subprocess.Popen[bytes]) -> None:
     """End what is left of the command's processes."""
+    family = family_of(process.pid) if process.returncode is None else []
     with suppress(ProcessLookupError, PermissionError, subprocess.TimeoutExpired):
         os.killpg(process.pid, signal.SIGTERM)  # launchers pass this on to their own groups
         process.wait(EXIT_S)
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
+    for member in family:  # a launcher's workers may hang, in groups of their own
+        with suppress(psutil.Error):
+            member.kill()
     process.wait()

@@ -16,6 +16,7 @@ from atoll.node.part import STOP_S, Part, syncers_folder
 from atoll.node.restarts import Restarts
 from atoll.node.state import StateFile
 from atoll.node.supervisor import EXIT_S, STOPPED, Attempt, CommandLine, ExitReason, Supervisor
+from atoll.observe.page.history import load_history
 from atoll.observe.status import load_status
 from atoll.protocol import site
 from atoll.protocol.private import replace_private
@@ -42,7 +43,7 @@ def keep_syncer(part: Part, home: Path) -> ExitReason:
     folder.begin(parse(tomllib.loads(part.settings)))
     job = SyncerJob(part, folder)
     if part.max_alone_s and not part.keeps_serving:
-        new_thread("after-end", job.stop_after_end, on_crash=exit_on_crash).start()
+        new_thread("needless", job.stop_if_needless, on_crash=exit_on_crash).start()
     # Another node would rarely help: it needs no GPU, and mostly fails because its store is away.
     restarts = Restarts(may_move=False, healthy_s=part.healthy_s)
     return Supervisor(job, restarts, StateFile(home)).run()
@@ -67,6 +68,10 @@ class SyncerJob:
     def joined(self) -> None:
         """See `Job`. The syncer logs that itself."""
 
+    def has_progressed(self, attempt: Attempt) -> bool:
+        """See `Job`. It only has to answer."""
+        return attempt.has("joined")
+
     def is_outage(self, attempt: Attempt) -> bool:
         """See `Job`. Its errors are temporary unless they say otherwise."""
         return True
@@ -82,16 +87,25 @@ class SyncerJob:
         has_not_failed = attempt.status == 0 or attempt.is_stopped
         if has_not_failed and not self.part.keeps_serving and self._has_run_ended():
             return ExitReason(0, "the run is over")
+        if attempt.is_stopped and self._is_abandoned():
+            return ExitReason(site.MISTAKE, "every site has given up: repeat `atoll up` to go on")
         return STOPPED if attempt.is_stopped else None
 
-    def stop_after_end(self) -> None:
-        """A syncer that is restarted after the run's end would serve the model forever."""
-        going_s = time.monotonic()
-        while time.monotonic() - going_s < self.part.max_alone_s:
-            time.sleep(POLL_S)
-            if not self._has_run_ended():
-                going_s = time.monotonic()
+    def stop_if_needless(self) -> None:
+        """Otherwise a syncer would stay for ever if it was restarted after the run's end, or if
+        every site has given up.
+        """
+        needed_s = time.monotonic()
+        while time.monotonic() - needed_s < self.part.max_alone_s:
+            time.sleep(min(POLL_S, self.part.max_alone_s / 4))
+            if not (self._has_run_ended() or self._is_abandoned()):
+                needed_s = time.monotonic()
         os.kill(os.getpid(), signal.SIGTERM)
+
+    def _is_abandoned(self) -> bool:
+        with suppress(StoreError):
+            return load_history(self.folder.blobs()).status.get("is_abandoned", False)
+        return False
 
     def _has_run_ended(self) -> bool:
         with suppress(StoreError):

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from atoll.deleting import delete_file
 from atoll.protocol import AccessError
 
 OWNER_ONLY = 0o600
@@ -30,14 +31,14 @@ def write_private(path: Path, data: bytes) -> None:
             file.flush()
             os.fsync(fd)
     except OSError as error:
-        path.unlink()  # otherwise the next try would find that it already exists
+        delete_file(path)  # otherwise the next try would find that it already exists
         raise AccessError(f"can't write {path}: {error.strerror}") from error
 
 
 def replace_private(path: Path, data: bytes) -> None:
     """Like `write_private`, but replace the file if it exists. Readers never see half of it."""
     new = path.with_name(f"{path.name}.new")
-    new.unlink(missing_ok=True)  # left behind by a crash
+    delete_file(new)  # left behind by a crash
     write_private(new, data)
     new.replace(path)
 

@@ -43,6 +43,7 @@ Kind = Literal[
     "joining",
     "joined",
     "stepped",  # it has taken its first step
+    "trained",  # it has taken some steps, and the run has begun to merge them, or is away
     "unreachable",
     "mistake",
     "warning",

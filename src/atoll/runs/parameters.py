@@ -33,6 +33,7 @@ from atoll.runs.run_folder import RunFolder, invite_at
 from atoll.runs.watcher import fetch_status, store_of
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
+from atoll.store.listing import own_names
 from atoll.store.log import LogDamaged, TileDamaged
 from atoll.store.log.chain import VERSIONS, Chain
 from atoll.store.log.reader import read_run, read_run_in
@@ -143,7 +144,7 @@ def snapshots_of(folder: RunFolder) -> list[KeptSnapshot]:
     name, retention = settings.run.run, settings.retention
     try:
         blobs, run = read_run_in(folder.place, name)
-        files = {file.rpartition(".")[0] for file in blobs.names(VERSIONS)}
+        files = {file.rpartition(".")[0] for file in own_names(blobs, VERSIONS)}
         kept = () if run.snapshot is None else run.snapshot.kept
         whole = [snapshot for snapshot in kept if _has_model(blobs, snapshot.entry, files)]
     except StoreError as error:

@@ -19,15 +19,16 @@ from __future__ import annotations
 import fcntl
 import os
 import secrets
-import shutil
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from atoll.core.settings import BUDGET_KEYS, SettingsError
+from atoll.deleting import IN_RUN_FOLDER, delete_file, delete_if_empty, delete_own
 from atoll.links import LinkError
 from atoll.links.endpoint import find_invite
 from atoll.protocol import AccessError
@@ -52,9 +53,9 @@ from atoll.runs.run_file import (
 )
 from atoll.store.disk import Disk
 from atoll.store.interface import Blobs
-from atoll.store.log.identity import check_run, delete_run, reserve
+from atoll.store.log.identity import check_run, reserve
 from atoll.store.log.reader import blobs_of, has_begun
-from atoll.store.places import address_of, remove_empty_folders, store_at
+from atoll.store.places import address_of, store_at
 from atoll.syncer.settings import SyncerSettings
 
 if TYPE_CHECKING:
@@ -66,11 +67,6 @@ RUN_MAY_CHANGE = ("data", "shares", "max_held_s")
 """The same for [run]."""
 LOOPBACK = "127.0.0.1"
 RUNS = Path(".atoll", "runs")
-OWN_FILES = (
-    *("keys", "state", "tapes", "learners", "up", "logs/*.log"),
-    *("run.toml", "report.json", "page.html", "published.jsonl", "*.invite"),
-)
-"""What Atoll writes in a run's folder. The invite is last, so that deleting can be repeated."""
 
 
 class FolderBusyError(ValueError):
@@ -137,6 +133,11 @@ class RunFolder:
     def claims(self) -> Path:
         """The folder in which the sites on this machine note where they write."""
         return self.root / "up" / "claims"
+
+    @property
+    def chosen_folders(self) -> Path:
+        """Where `atoll up` notes the parts that have a `folder` of their own on their machines."""
+        return self.root / "up" / "folders"
 
     @property
     def earlier_model(self) -> Path:
@@ -217,6 +218,10 @@ class RunFolder:
         """The invite that `atoll up` has made for a site."""
         return self.of_learner(learner) / "run.invite"
 
+    def revoked(self, learner: str) -> Path:
+        """A file that exists while `atoll up` must not invite a site again."""
+        return self.of_learner(learner) / "revoked"
+
     def log(self, name: str) -> Path:
         """The log file for a process's output."""
         return self.root / "logs" / f"{name}.log"
@@ -240,18 +245,17 @@ class RunFolder:
         certificate is valid for all of them. A run in a `store` has no addresses. It reserves
         that store, and its invite is also written there. Nothing is overwritten.
         """
-        self.secret.parent.mkdir(parents=True, exist_ok=True)
-        ca_pem = ""
-        if has_tls:
-            made = make_certificate(run, list(dict.fromkeys(address.host for address in addresses)))
-            write_credentials(made, self.certificate, self.certificate_key)
-            ca_pem = made.certificate_pem
+        hosts = list(dict.fromkeys(address.host for address in addresses))
+        made = make_certificate(run, hosts) if has_tls else None
         secret = new_secret()
-        invite = invite_to(run, addresses, ca_pem, secret, store)
-        if store:
+        invite = invite_to(run, addresses, made.certificate_pem if made else "", secret, store)
+        if store:  # first, so that a refusal leaves nothing here
             blobs = store_at(store)
             reserve(blobs, invite.run_id, store)
             blobs.create(INVITE, text_of(invite))
+        self.secret.parent.mkdir(parents=True, exist_ok=True)
+        if made:
+            write_credentials(made, self.certificate, self.certificate_key)
         write_private(self.secret, secret.reveal().encode())
         write_invite(self.invite, invite)
         return invite
@@ -309,7 +313,7 @@ class RunFolder:
         protocol = replace(kept.protocol, **needs)
         changed = replace(kept, service=service, run=run, protocol=protocol)
         if is_longer:
-            self.report.unlink(missing_ok=True)  # the run continues, so the report is outdated
+            delete_file(self.report)  # the run continues, so the report is outdated
         if changed != kept:
             self.begin(changed)
         return changed
@@ -353,46 +357,34 @@ class RunFolder:
         try:
             yield
         finally:
-            _remove_if_empty(new_folders)
+            delete_if_empty(*new_folders)
             os.close(descriptor)
 
     def delete(self) -> list[str]:
         """Delete what Atoll has written here. Returns the names of whatever else there is."""
-        (self.root / run_file_name(read_invite(self.invite).run)).unlink(missing_ok=True)
+        invite = read_invite(self.invite)
+        delete_file(self.run_file)
         if self.root.parent == RUNS:  # anywhere else, it is the user's
-            (self.root / ".gitignore").unlink(missing_ok=True)
-        for pattern in OWN_FILES:
-            for path in self.root.glob(pattern):
-                if path.is_dir() and not path.is_symlink():
-                    shutil.rmtree(path)
-                else:
-                    path.unlink()
-        _remove_if_empty([self.root / "logs"])
+            delete_file(self.root / ".gitignore")
+        for name in ("syncer", *(path.name for path in self.root.glob("learners/*"))):
+            delete_file(self.log(name))
+        for path in set(self.root.glob("*.invite")) - {self.invite}:
+            with suppress(AccessError, OSError):
+                if read_invite(path).run_id == invite.run_id:
+                    delete_file(path)
+        delete_own(self.root, IN_RUN_FOLDER)
+        delete_file(self.invite)  # last, so that deleting can be repeated
+        delete_if_empty(self.root / "logs")
         others = sorted(path.name for path in self.root.iterdir())
-        _remove_if_empty([self.root])
+        delete_if_empty(self.root)
         if self.root.parent == RUNS:
-            _remove_if_empty([RUNS, RUNS.parent])
+            delete_if_empty(RUNS, RUNS.parent)
         return others
-
-
-def delete_stored_run(invite: Invite) -> None:
-    """Delete a run from its bucket or shared folder, if it has one. Raises OtherRun."""
-    if invite.store:
-        blobs = store_at(invite.store)
-        check_run(blobs, invite.run_id)
-        delete_run(blobs)
-        remove_empty_folders(invite.store)
 
 
 def run_file_name(run: str) -> str:
     """What a run's file is called in its folder. The name `run.toml` is taken."""
     return f"{run}.toml" if run != "run" else "my-run.toml"
-
-
-def _remove_if_empty(folders: Sequence[Path]) -> None:
-    for folder in folders:
-        with suppress(OSError):
-            folder.rmdir()
 
 
 def folder_named(name: str) -> RunFolder:
@@ -478,11 +470,12 @@ def whole_folder(path: Path, option: str) -> Iterator[Path]:
     disk, place = Disk(), Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
     try:
         place.parent.mkdir(parents=True, exist_ok=True)
-        temporary = place.with_name(f".{place.name}-{secrets.token_hex(4)}")
-        temporary.mkdir()
+        drafts = TemporaryDirectory(prefix=f".{place.name}-", dir=place.parent)
     except OSError as error:
         raise SettingsError(f"can't write next to {path}: {error.strerror}") from error
-    try:
+    with drafts:
+        temporary = Path(drafts.name, place.name)
+        temporary.mkdir()
         yield temporary
         for written in (*temporary.rglob("*"), temporary):
             if written.is_dir():
@@ -491,7 +484,4 @@ def whole_folder(path: Path, option: str) -> Iterator[Path]:
                 disk.fsync_file(written)
         refuse_taken(path, option)
         temporary.rename(place)
-    except BaseException:
-        shutil.rmtree(temporary, ignore_errors=True)
-        raise
     disk.fsync_dir(place.parent)

@@ -23,7 +23,7 @@ from atoll.syncer.settings import SyncerSettings, from_table
 
 SYNCER, HERE = "syncer", "here"
 TABLES = ("launch", SYNCER, "site")
-_NAME = re.compile(r"(?=.{1,40}\Z)[A-Za-z0-9]+([_-][A-Za-z0-9]+)*")
+is_site_name = re.compile(r"(?=.{1,40}\Z)[A-Za-z0-9]+([_-][A-Za-z0-9]+)*").fullmatch
 _GPUS = re.compile(r"([\w.-]+:)?[0-9]+")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -80,7 +80,7 @@ class SiteTable:
     """Only for the syncer on Kubernetes: the size of its volume."""
 
     def __post_init__(self) -> None:
-        if not _NAME.fullmatch(self.name):
+        if not is_site_name(self.name):
             raise SettingsError(
                 f"name = {self.name!r}: use up to 40 letters and digits, with - or _ between them"
             )

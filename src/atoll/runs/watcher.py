@@ -28,6 +28,7 @@ from atoll.protocol.constants import (
     DONE,
     EVALUATION,
     FINAL_LOSS,
+    GIVEN_UP,
     HISTORY,
     RETIRE,
     REVOKE,
@@ -228,6 +229,12 @@ def tell_done(invite: Invite, site: str) -> None:
     """Say that a site's command has finished. If no other site is left, that ends the run."""
     with suppress(ValueError):  # `atoll up` and `atoll down` end such a run too
         _ask(invite, "POST", f"{ROOT}/{invite.run}/{DONE}?site={site}", STOP_S)
+
+
+def tell_given_up(invite: Invite, site: str) -> None:
+    """Say that a site won't be started again, so that those that have finished don't wait."""
+    with suppress(ValueError, StoreError):  # the run stops waiting for a missing site by itself
+        _ask(invite, "POST", f"{ROOT}/{invite.run}/{GIVEN_UP}?site={site}", STOP_S)
 
 
 def ask_to_stop(invite: Invite) -> None:

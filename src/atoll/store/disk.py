@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from atoll.deleting import delete_file
 from atoll.store import DiskFailed, DiskFull
 
 Buffer = bytes | bytearray | memoryview
@@ -135,7 +136,7 @@ def write_whole(path: Path, text: str) -> None:
         new.replace(path)
     except OSError:
         with suppress(OSError):
-            new.unlink(missing_ok=True)
+            delete_file(new)
         raise
     Disk().fsync_dir(path.parent)
 

@@ -20,6 +20,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from atoll.deleting import delete_stored
 from atoll.store import UnsuitableStore
 from atoll.store.disk import Disk, disk_errors, read_errors, write_file
 from atoll.store.interface import ANY, Body
@@ -86,7 +87,7 @@ class FolderBlobs:
 
     def remove_leftovers(self) -> None:
         """Delete temporary files left by killed processes. Only the run's owner may do this."""
-        self.delete(self.names(TEMPORARY))
+        delete_stored(self, self.names(TEMPORARY))
 
     def _link(self, temporary: Path, path: Path) -> bool:
         try:

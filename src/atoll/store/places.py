@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import re
 import secrets
-from contextlib import suppress
 from pathlib import Path
 
+from atoll.deleting import delete_stored
 from atoll.store import LateListing, UnsuitableStore
 from atoll.store.bucket import SCHEMES, BucketBlobs
-from atoll.store.disk import Disk
-from atoll.store.folder import FolderBlobs
+from atoll.store.disk import Disk, read_errors
+from atoll.store.folder import TEMPORARY, FolderBlobs
 from atoll.store.interface import Blobs
 from atoll.threads import thread_pool
 
@@ -45,13 +44,14 @@ def store_at(address: str, disk: Disk | None = None) -> Blobs:
     return BucketBlobs(address) if is_bucket(address) else FolderBlobs(Path(address), disk)
 
 
-def remove_empty_folders(address: str) -> None:
-    """After a run was deleted from a shared folder. A bucket has no folders."""
-    if is_bucket(address):
-        return
-    for folder, _, _ in os.walk(address, topdown=False):
-        with suppress(OSError):  # it isn't empty
-            Path(folder).rmdir()
+def is_empty(blobs: Blobs) -> bool:
+    """Whether a store holds nothing. In a folder, links and other folders count too."""
+    if isinstance(blobs, FolderBlobs):
+        with read_errors(blobs.root):
+            # Atoll's own drafts may be left from a crash, before the first file got its name.
+            names = [path.name for path in blobs.root.iterdir()] if blobs.root.exists() else []
+            return names in ([], [TEMPORARY])
+    return not blobs.names("", most=1)
 
 
 def copy_folder(folder: Path, address: str) -> None:
@@ -78,7 +78,7 @@ def check_store(blobs: Blobs) -> None:
         wins = list(pool.map(lambda body: blobs.create(name, body), bodies))
     wins.append(blobs.create(name, b"once more"))
     is_listed = name in blobs.names("probe")
-    blobs.delete([name])
+    delete_stored(blobs, [name])
     if sum(wins) != 1:
         raise UnsuitableStore(
             f"this store let {sum(wins)} writers create the same file, so two syncers could damage "

@@ -26,6 +26,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from rich.filesize import decimal
 
+from atoll.deleting import delete_stored
 from atoll.merger import MergerFailed
 from atoll.merger.orders import FULL
 from atoll.merger.pool import MergerPool
@@ -328,7 +329,8 @@ class Snapshots:
         for names in folders.values():
             with suppress(StoreError):  # a guest's odd file name mustn't affect the others
                 self._left_s |= {name: before.get(name, now_s) for name in names}
-                self._blobs.delete(name for name in names if self._left_s[name] < now_s - LEFT_S)
+                old = [name for name in names if self._left_s[name] < now_s - LEFT_S]
+                delete_stored(self._blobs, old)
 
     # ------------------------------------------------------------ on the control thread again
 

@@ -8,7 +8,7 @@ use. The model isn't changed.
 * Frozen parameters (`requires_grad=False`) aren't merged, but their hashes are compared. For
   quantized ones only the names are compared, because their values depend on the library.
 * Persistent floating-point buffers are averaged, without the outer optimizer. All other buffers
-  stay local.
+  stay local, and so do the scales of frozen quantized layers, which never change.
 """
 
 from __future__ import annotations
@@ -157,9 +157,21 @@ def _floating_persistent_buffers(model: nn.Module) -> Iterator[tuple[str, Tensor
     # torch has no public way to ask which buffers are persistent
     for prefix, module in model.named_modules():
         local = module._non_persistent_buffers_set  # noqa: SLF001
+        if _is_frozen_and_quantized(module):
+            continue
         for name, buffer in module.named_buffers(recurse=False):
             if name not in local and buffer.is_floating_point():
                 yield f"{prefix}.{name}" if prefix else name, buffer
+
+
+def _is_frozen_and_quantized(layer: nn.Module) -> bool:
+    """GPTQ and AWQ layers have the buffers `qweight` and `scales`, others an 8-bit weight."""
+    own = dict([*layer.named_parameters(recurse=False), *layer.named_buffers(recurse=False)])
+    if any(tensor.requires_grad for tensor in own.values()):
+        return False
+    weights = [tensor for name, tensor in own.items() if "weight" in name and tensor.ndim > 1]
+    is_packed = any(is_quantized(weight) or not weight.is_floating_point() for weight in weights)
+    return is_packed or "scales" in own
 
 
 def _replaced_by_peft(model: nn.Module) -> tuple[str, ...]:

@@ -53,6 +53,22 @@ def test_learner_is_missing_if_it_fails_but_not_if_it_finishes() -> None:
     assert syncer.core.state.missing["c"].why == why
 
 
+def test_site_that_has_given_up_is_missed_but_not_waited_for() -> None:
+    syncer = run_of("a", "b", "c")
+    lose_for_good(syncer, "b", "a", "c")
+    syncer.leave("a")
+    syncer(ev.GaveUp("c"))
+    state = syncer.core.state
+    assert not state.is_deserted() and state.is_deserted(patience_s=LEASE_S)
+    syncer(ev.GaveUp("b"))
+    syncer.crash()
+    state = syncer.core.state
+    assert sorted(missing(syncer)) == ["b", "c"] and state.is_deserted()
+    assert state.is_abandoned(M=3) and not state.is_abandoned(M=4), "one may be in a queue"
+    syncer.join("b", "repaired")
+    assert not state.is_deserted()
+
+
 def test_only_missing_or_away_sites_can_be_retired() -> None:
     syncer = run_of("a", "b", "c")
     lose_for_good(syncer, "b", "a", "c")
@@ -162,8 +178,8 @@ def test_status_explains_how_to_continue_after_all_learners_left() -> None:
 def test_run_is_deserted_once_all_sites_have_left_on_purpose(data: str, is_done: bool) -> None:
     syncer = HandSyncer("a", "b", run={"data": data})
     syncer.leave("a")
-    assert not syncer.core.state.is_deserted
+    assert not syncer.core.state.is_deserted()
     syncer.say("b", leaving="its reason", is_done=is_done)
-    assert syncer.core.state.is_deserted == is_done
+    assert syncer.core.state.is_deserted() == is_done
     syncer.crash()
-    assert syncer.core.state.is_deserted == is_done
+    assert syncer.core.state.is_deserted() == is_done

@@ -16,13 +16,13 @@ from atoll.store.log.writer import begin_run, take_over
 def test_moved_run_continues_in_its_new_place_and_the_old_syncer_stops() -> None:
     old, new, heard = MemoryBlobs(), MemoryBlobs(), list[tuple[int, int]]()
     owner = begin_run(old, "reef", {"P": 2})
-    old.create("f/00/1", b"bytes")
+    old.create("f/00/00000001-0001-000001.step.0000", b"bytes")
     old.create("in/site-a/0/1", b"a letter")
     move_run(old, new, "s3://runs/reef", lambda done, of: heard.append((done, of)))
     with pytest.raises(Fenced):
         owner.append([])
     assert moved_to(read_run(old)) == "s3://runs/reef"
-    assert new.get("f/00/1") == b"bytes" and new.names("in") == []
+    assert new.get("f/00/00000001-0001-000001.step.0000") == b"bytes" and new.names("in") == []
     assert heard[-1] == (len(heard), len(heard))
     following = take_over(new, read_run(new))
     following.append([Stopped(has_ended=False)])
@@ -48,7 +48,7 @@ def test_run_can_be_moved_while_its_syncer_writes() -> None:
 def test_interrupted_move_can_be_repeated() -> None:
     old, new = MemoryBlobs(), MemoryBlobs()
     begin_run(old, "reef", {})
-    old.create("f/00/1", b"bytes")
+    old.create("f/00/00000001-0001-000001.step.0000", b"bytes")
 
     def breaks(done: int, _: int) -> None:
         raise KeyboardInterrupt

@@ -195,16 +195,20 @@ class LearnerCore:
         is_arriving = any(
             holding.fetching >= 0 and holding.fetch_began_s < state.end_at_s for holding in missing
         )
-        if state.now_s >= state.end_at_s and not is_arriving:
+        if state.now_s >= state.end_at_s and (state.is_too_slow or not is_arriving):
+            why = f"nothing has arrived for {LAST_VERSIONS_S:.0f} s"
+            if state.is_too_slow:
+                why = "its link is too slow"
             text = (
                 f"the run is over, but this site doesn't have its final model: {len(missing)} of "
-                f"{len(state.holdings)} fragments are out of date, and nothing has arrived for "
-                f"{LAST_VERSIONS_S:.0f} s. Get the model with `atoll export` or `atoll down`"
+                f"{len(state.holdings)} fragments are out of date, and {why}. Get the model with "
+                "`atoll export` or `atoll down`"
             )
             self._leave(text, NO_FINAL_MODEL, failed=True)
 
     def _download_moved(self) -> None:
-        if self.state.ended_why:
+        """A site that was too slow to count gets no more time: it could download for hours."""
+        if self.state.ended_why and not self.state.is_too_slow:
             self.state.end_at_s = self.state.now_s + LAST_VERSIONS_S
 
     def next_deadline_s(self) -> float:
@@ -464,6 +468,8 @@ class LearnerCore:
             for fragment in news.fragments
         )
         has_rounds = news.phase not in (INITIAL, FINISHING, ENDED)
+        if has_rounds:
+            state.is_too_slow = news.is_too_slow
         could_count = has_rounds and state.phase == TRAINING and not state.busy
         if was_merged or not news.is_too_slow or not could_count:
             state.uncounted_since_s = NEVER

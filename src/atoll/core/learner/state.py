@@ -180,6 +180,8 @@ class LearnerState:
     """What the run multiplies the learning rate by."""
     warning: str = ""
     """What the syncer last found wrong with this learner's work."""
+    is_too_slow: bool = False
+    """Whether rounds don't wait for its link, or didn't until the run began to end."""
     uncounted_since_s: float = NEVER
     """Since when it has trained with a link that is too slow, and had nothing merged."""
     non_finite_cuts: int = 0

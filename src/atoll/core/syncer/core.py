@@ -177,6 +177,8 @@ class SyncerCore:
                 self._restarted(event)
             case ev.RetireAsked():
                 self._members.retire(event.learner)
+            case ev.GaveUp():
+                self._members.gave_up(event.learner)
             case ev.StopAsked():
                 self._phases.stop(event.why)
             case ev.Tick():

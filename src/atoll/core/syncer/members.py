@@ -34,7 +34,16 @@ from atoll.core.syncer.leases import lease_size
 from atoll.core.syncer.phases import Phases
 from atoll.core.syncer.roster import AWAY, LEFT, Member
 from atoll.core.syncer.rounds import Rounds
-from atoll.core.syncer.state import FINISHING, LOST, LOST_LINK, TRAINING, Record, Rival, remember
+from atoll.core.syncer.state import (
+    FINISHING,
+    GAVE_UP,
+    LOST,
+    LOST_LINK,
+    TRAINING,
+    Record,
+    Rival,
+    remember,
+)
 
 BEATS_OF_LIFE = 3
 """A process that is silent for this many beats is dead, even if its connection looks alive."""
@@ -123,7 +132,7 @@ class Members:
         may_lengthen = self.state.phase != ENDED or self._has_grown(name, plan)
         if plan.steps and may_lengthen:
             fields["sets_length"] = "yes"
-        if plan.rows and plan.step_rows:
+        if plan.data and plan.step_rows:
             fields["lease_items"] = str(lease_size(plan, self.settings.M))
             if self.run.share_skipped:  # the earlier run has read the first rows
                 steps = self.run.share_skipped * (self.run.budget_steps or plan.steps)
@@ -386,6 +395,16 @@ class Members:
             if member is not None:
                 self._depart(member, LOST, why, member.since_s, missing=why)
             self.out.record("retired", {"learner": name}, Reason("retired", why), wait=True)
+
+    def gave_up(self, name: str) -> None:
+        """A site stays missing, but isn't expected back."""
+        state, member = self.state, self.state.roster.present(name)
+        if state.phase == ENDED:
+            return
+        if member is not None:
+            self._depart(member, LOST, GAVE_UP, state.now_s, missing=GAVE_UP)
+        fields = {"learner": name, "since_s": str(state.now_s)}
+        self.out.record("gave_up", fields, Reason("gave_up", GAVE_UP), wait=False)
 
     def _end(self, member: Member, code: str, why: str) -> Reason:
         """End a life. Its work is dropped, unless the learner left on purpose."""

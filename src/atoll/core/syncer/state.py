@@ -4,7 +4,7 @@ The state consists of plain values that can be saved and restored. Records chang
 `apply`, in numerical order. The same code runs live and after a restart.
 
 Kinds of records: `incarnation` (a life began, and ended the one before it), `departed` (a life
-ended), `retired` (a missing site isn't expected back), `grant` and `done` (leases), `phase`,
+ended), `retired` and `gave_up` (a site won't be back), `grant` and `done` (leases), `phase`,
 `unlike` (see `shares.py`), `back_off` (see `scaling.py`). When a life ends, its leases are freed
 without records of their own. `Rounds` handles the records of merges.
 
@@ -65,7 +65,18 @@ RIVALRY_S = 60.0
 """How long the status mentions a process after it was last refused."""
 REMEMBERED = 4096
 """How many former processes to remember."""
-RECORDS = ("incarnation", "departed", "retired", "grant", "done", "phase", "unlike", "back_off")
+GAVE_UP = "its command has failed for good"
+RECORDS = (
+    "incarnation",
+    "departed",
+    "retired",
+    "gave_up",
+    "grant",
+    "done",
+    "phase",
+    "unlike",
+    "back_off",
+)
 """The kinds of records that `SyncerState.apply` knows."""
 
 
@@ -201,7 +212,7 @@ class Missing:
     since_s: float
     why: str
     is_done: bool = False
-    """Whether it left because its loop had ended. Then only its data is missed."""
+    """Whether its loop has ended, or it has given up. Then only its data is missed."""
 
 
 @dataclass(slots=True)
@@ -341,12 +352,22 @@ class SyncerState:
         """The most steps that the links have needed for a recent round of any fragment."""
         return max(fragment.paced_steps for fragment in self.fragments)
 
-    @property
-    def is_deserted(self) -> bool:
-        """Whether no trusted site is training, or will come back to train."""
+    def is_deserted(self, patience_s: float = NEVER) -> bool:
+        """Whether no trusted site is training, or may come back to train. One that has been missing
+        for `patience_s` isn't expected any more.
+        """
         present = [member.name for member in self.roster.everybody()]
-        expected = [name for name, missing in self.missing.items() if not missing.is_done]
+        expected = [
+            name
+            for name, missing in self.missing.items()
+            if not missing.is_done and self.now_s - missing.since_s < patience_s
+        ]
         return all(name in self.guests for name in (*present, *expected))
+
+    def is_abandoned(self, M: int) -> bool:
+        """Whether sites have given up, and no other is left, not even one that is still queued."""
+        has_failed = any(missing.why == GAVE_UP for missing in self.missing.values())
+        return has_failed and self.is_deserted() and len({*self.processes, *self.missing}) >= M
 
     def disagreement(self) -> str:
         """How the configs of the learners differ; empty if they don't."""
@@ -431,6 +452,9 @@ class SyncerState:
                 self._end_life(fields)
             case "retired":
                 self.missing.pop(fields["learner"], None)
+            case "gave_up":
+                absence = Missing(float(fields["since_s"]), GAVE_UP, is_done=True)
+                remember(self.missing, fields["learner"], absence)
             case "grant":
                 number, turn, stream = (int(fields[key]) for key in ("lease", "turn", "stream"))
                 piece = DataPiece(turn, stream, int(fields["stop"]), fields["start"])

@@ -28,6 +28,9 @@ class CoreStatus(TypedDict, total=False):
     waiting: str
     pause: str
     remark: str
+    is_deserted: bool
+    is_abandoned: bool
+    """See `SyncerState`."""
     registered: int
     live: int
     busy: int
@@ -88,6 +91,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "waiting": waiting,
         "pause": pause,
         "remark": remark,
+        "is_deserted": bool(state.processes) and state.is_deserted(),
+        "is_abandoned": state.is_abandoned(settings.M),
         "period": max(settings.H, state.paced_steps),
         "pace": pace,
         "registered": len(roster.everybody()),

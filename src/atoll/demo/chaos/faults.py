@@ -14,12 +14,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from atoll.deleting import delete_file
 from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.kinds import KINDS, SYNCER
 from atoll.demo.chaos.network import WHOLE, Links
 from atoll.demo.chaos.orders import DISK_FULL, clock_order, lie_order, pid_of
 from atoll.demo.chaos.proxy import Shape
 from atoll.store.folder import TEMPORARY, FolderBlobs
+from atoll.store.listing import own_names
 from atoll.store.log import LogDamaged
 from atoll.store.log.reader import LOG
 from atoll.store.log.snapshots import SNAPSHOTS, read_snapshot
@@ -121,11 +123,11 @@ class Targets:
         if fault.kind in SHAPES:
             self.links.shape([self.link_of[fault.who]])
         elif fault.kind == "disk_full":
-            (self.orders / DISK_FULL).unlink(missing_ok=True)
+            delete_file(self.orders / DISK_FULL)
         elif KINDS[fault.kind].group == "clock":
-            clock_order(self.orders, fault.who).unlink(missing_ok=True)
+            delete_file(clock_order(self.orders, fault.who))
         elif KINDS[fault.kind].group == "lie":
-            lie_order(self.orders, fault.who).unlink(missing_ok=True)
+            delete_file(lie_order(self.orders, fault.who))
         elif fault.who in self._frozen:
             _send(self._frozen.pop(fault.who), signal.SIGCONT)
             self._tell_frozen()
@@ -134,10 +136,10 @@ class Targets:
         """End all faults, so that the processes can be stopped normally."""
         for name in list(self._frozen):
             _send(self._frozen.pop(name), signal.SIGCONT)
-        (self.orders / DISK_FULL).unlink(missing_ok=True)
+        delete_file(self.orders / DISK_FULL)
         for name in (SYNCER, *self.link_of):
-            clock_order(self.orders, name).unlink(missing_ok=True)
-            lie_order(self.orders, name).unlink(missing_ok=True)
+            delete_file(clock_order(self.orders, name))
+            delete_file(lie_order(self.orders, name))
         self.links.shape(list(self.link_of.values()))
 
     def _tell_frozen(self) -> None:
@@ -155,14 +157,14 @@ def tear_log(run_dir: Path) -> str:
     if newest is None:
         return "the log is empty, so there is nothing to damage"
     half = newest.read_bytes()[: newest.stat().st_size // 2]
-    (run_dir / TEMPORARY / "torn-by-chaos").write_bytes(half)
+    (run_dir / TEMPORARY / "00000000-0").write_bytes(half)
     return f"{len(half)} bytes of an entry after {newest.name}"
 
 
 def tear_snapshot(run_dir: Path) -> str:
     """Truncate the newest snapshot to half its size, if it and the previous one are intact."""
     blobs = FolderBlobs(run_dir)
-    last_two = blobs.names(SNAPSHOTS)[-2:]
+    last_two = own_names(blobs, SNAPSHOTS)[-2:]
     if len(last_two) < 2 or not all(_is_whole(blobs, name) for name in last_two):
         return "no damage: there weren't two intact snapshots"
     newest = run_dir / last_two[-1]

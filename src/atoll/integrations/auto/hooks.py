@@ -95,7 +95,10 @@ def separate_arguments(module: ModuleType) -> None:
 
 def separate_pushes(module: ModuleType) -> None:
     """Let only one site push models and tokenizers."""
-    own_files.keep_off_hub(module.PushToHubMixin)
+    for owner in list(vars(module).values()):
+        is_defined_here = isinstance(owner, type) and owner.__module__ == module.__name__
+        if is_defined_here and "push_to_hub" in vars(owner):
+            own_files.keep_off_hub(owner)
 
 
 def join_transformers(module: ModuleType) -> None:
@@ -104,6 +107,7 @@ def join_transformers(module: ModuleType) -> None:
     def add_callback(trainer: Any) -> None:
         from atoll.integrations.transformers import AtollCallback, continue_curves
 
+        own_files.say_if_moved(str(trainer.args.output_dir))
         continue_curves(trainer, os.environ[site.CURVE])
         if _takes_over(trainer.callback_handler.callbacks, AtollCallback):
             trainer.add_callback(AtollCallback())
@@ -122,6 +126,7 @@ def join_lightning(module: ModuleType) -> None:
         for saver in trainer.checkpoint_callbacks:
             if getattr(saver, "dirpath", None):  # otherwise each site gets a new version's folder
                 saver.dirpath = own_files.own_folder(str(saver.dirpath))
+                own_files.say_if_moved(saver.dirpath)
         if _takes_over(trainer.callbacks, AtollCallback):
             trainer.callbacks.insert(0, AtollCallback())
 

@@ -28,6 +28,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from atoll.core.reasons import ENDED
+from atoll.integrations.auto.own_files import warn_if_shared
 from atoll.integrations.auto.script_loop import ScriptLoop
 from atoll.learner import Learner, join
 from atoll.learner.errors import TrainingOver
@@ -95,6 +96,9 @@ class LastLines:
         @wraps(save)
         def save_final(*args: Any, **options: Any) -> None:
             self._before_use()
+            file = args[1] if len(args) > 1 else options.get("f")
+            if isinstance(file, str | os.PathLike):  # torch doesn't open it with Python's `open`
+                warn_if_shared(file)
             save(*args, **options)
 
         torch.save = save_final

@@ -20,10 +20,20 @@ from typing import Any
 
 from atoll.protocol import site
 
+RESULTS = (".json", ".yaml", ".yml", ".csv", ".pt", ".pth", ".bin", ".ckpt", ".pkl")
 WRITE_S = 5.0
 """A file that changes later than this after a command has opened it was edited by the user."""
 
+SHARED_FILE = (
+    "%s also writes %s, so the two may overwrite each other's results. Give each site its own "
+    "output folder, with {site} in the command"
+)
+
 log = logging.getLogger("atoll.learner")
+_moved: dict[str, str] = {}
+"""What to say about each folder that `own_folder` has chosen."""
+_shared: list[Path] = []
+"""The file that was warned of. One is enough."""
 
 
 def own_folder(wanted: str) -> str:
@@ -31,16 +41,25 @@ def own_folder(wanted: str) -> str:
     if site.CLAIMS not in os.environ or "://" in wanted:
         return wanted
     name, path = os.environ[site.NAME], Path(wanted).expanduser().resolve()
-    claim = _claim_on(path, Path(os.environ[site.CLAIMS]))
-    with suppress(FileExistsError):
-        claim.symlink_to(name)  # a link is created together with its content
-    owner = str(claim.readlink())
+    owner = _first_to_claim(_claim_on(path, Path(os.environ[site.CLAIMS])))
     if owner == name:
         return wanted
     # Beside the working folder would be outside the user's project.
     own = path / name if path == Path.cwd() else path.with_name(f"{path.name}-{name}")
-    log.warning("%s: writing to %s, because %s writes to %s", name, own, owner, wanted)
+    _moved[str(own)] = f"{name}: writing to {own}, because {owner} writes to {wanted}"
     return str(own)
+
+
+def say_if_moved(folder: str) -> None:
+    """Call this for a folder that is really used. Some libraries make arguments that they don't."""
+    if folder in _moved:
+        log.warning("%s", _moved.pop(folder))
+
+
+def _first_to_claim(claim: Path) -> str:
+    with suppress(FileExistsError):
+        claim.symlink_to(os.environ[site.NAME])  # a link is created together with its content
+    return str(claim.readlink())
 
 
 def _claim_on(path: Path, claims: Path) -> Path:
@@ -48,18 +67,36 @@ def _claim_on(path: Path, claims: Path) -> Path:
 
 
 def note_written_files() -> None:
-    """From now on, note when this process opens a JSON or YAML file for writing."""
+    """From now on, note the files that this process opens for writing."""
 
     def note(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             name = str(arguments[0])
-            if name.endswith((".json", ".yaml", ".yml")):
-                with suppress(OSError):  # an error here would fail the script's own call
+            with suppress(OSError):  # an error here would fail the script's own call
+                if name.endswith((".json", ".yaml", ".yml")):
                     _claim_on(Path(name), claims).touch()
+                if name.endswith(RESULTS):
+                    warn_if_shared(name)
 
     if site.CLAIMS in os.environ:
         claims = Path(os.environ[site.CLAIMS])
         sys.addaudithook(note)
+
+
+def warn_if_shared(file: str | os.PathLike[str]) -> None:
+    """This process is about to write a result. Warn if another site has written the same file."""
+    if site.CLAIMS not in os.environ:
+        return
+    path = Path(file).resolve()
+    # Caches are shared on purpose. Like Atoll's own folders, they are hidden, or elsewhere.
+    roots = [Path.cwd(), *(Path(word).resolve() for word in sys.argv if word.startswith("/"))]
+    below = [path.relative_to(root) for root in roots if path.is_relative_to(root)]
+    if not below or any(part.startswith(".") for part in below[0].parts):
+        return
+    owner = _first_to_claim(_claim_on(path, Path(os.environ[site.CLAIMS])).with_suffix(".wrote"))
+    if owner != os.environ[site.NAME] and not _shared:
+        _shared.append(path)
+        log.warning(SHARED_FILE, owner, file)
 
 
 def is_result(path: Path, claims: Path) -> bool:

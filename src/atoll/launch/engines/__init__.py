@@ -26,6 +26,7 @@ from typing import ClassVar
 import msgspec
 
 from atoll.core.settings import SettingsError
+from atoll.launch.engines.answers import Leftover, checked_states, syncer_in
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.engines.part_files import PartFiles
 from atoll.node.part import Part, PartState, SshTunnel
@@ -79,9 +80,13 @@ class Engine(ABC):
     def start(self, part: Part) -> None:
         """Start a prepared part that isn't active."""
 
-    @abstractmethod
     def states(self) -> dict[str, PartState]:
-        """The run's parts here, by name, including those that are only prepared."""
+        """The parts here with the run's name, including those that are only prepared."""
+        return checked_states(self.unchecked_states())
+
+    @abstractmethod
+    def unchecked_states(self) -> dict[str, PartState]:
+        """The same, as the place reports them."""
 
     @abstractmethod
     def logs(self, name: str, num_lines: int) -> str:
@@ -96,8 +101,8 @@ class Engine(ABC):
         """Tell a part to stop, and wait until it has. Its files stay."""
 
     @abstractmethod
-    def remove(self, name: str) -> None:
-        """Remove everything that is left of a stopped part. Use `outputs.remove_part` instead."""
+    def remove(self, name: str) -> list[Leftover]:
+        """Remove what Atoll has made for a stopped part, and return where other files are left."""
 
     # ------------------------------------------------------------ hosting the syncer
 
@@ -108,6 +113,11 @@ class Engine(ABC):
 
     def read_syncer(self) -> Part | None:
         """The syncer as it was prepared, if the engine can read that back."""
+        raw = self.unchecked_syncer()
+        return syncer_in(raw, self.run) if raw else None
+
+    def unchecked_syncer(self) -> bytes | None:
+        """The syncer's `part.json`, if there is one."""
         return None
 
     def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
@@ -122,14 +132,22 @@ class Engine(ABC):
         """Let go of connections."""
 
 
-def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
-    """The engine for a place. This doesn't contact it. Raises SettingsError."""
+def kind_of(on: str) -> str:
+    """Such as "ssh". Raises SettingsError unless this is a place."""
     kind, separator, _ = on.partition("://")
+    if not separator and kind not in ENGINES:
+        raise SettingsError(f"{on!r} isn't a place: for a machine with SSH, write ssh://{on}")
     if kind not in ENGINES or bool(separator) == (kind == "here"):
         raise SettingsError(
             f"{on!r} isn't a place: write here, ssh://me@box, slurm://me@login/PARTITION, "
             "k8s://CONTEXT/NAMESPACE, ray://HEAD or sky://CLOUD/REGION"
         )
+    return kind
+
+
+def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
+    """The engine for a place. This doesn't contact it. Raises SettingsError."""
+    kind = kind_of(on)
     module = importlib.import_module(f"{__name__}.{kind}")
     engine: Engine = getattr(module, ENGINES[kind])(on, run, folder)
     return engine

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 from collections.abc import Sequence
 
 CALL_S = 120.0
 """The time limit of a call that neither copies nor sets up anything."""
+_CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class EngineError(ValueError):
@@ -16,8 +18,13 @@ class EngineError(ValueError):
     retryable = False
 
     def __init__(self, message: str, output: str = "") -> None:
-        super().__init__(message)
-        self.output = output
+        super().__init__(printable(message))
+        self.output = printable(output)
+
+
+def printable(text: str) -> str:
+    """Text from another machine, without the codes that would give orders to a terminal."""
+    return _CONTROL.sub("", text)
 
 
 def call(

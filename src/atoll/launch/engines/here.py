@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -18,9 +17,11 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
+from atoll.deleting import IN_PART, delete_file, delete_own
 from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
+from atoll.launch.engines.answers import Leftover
 from atoll.launch.engines.calls import EngineError, call, last_line
-from atoll.node.part import PART, SCRIPT, STOP_S, Part, PartState, part_in, script_of
+from atoll.node.part import PART, SCRIPT, STOP_S, Part, PartState, script_of
 from atoll.node.state import STATE, node_state_in
 from atoll.protocol.addresses import Address
 from atoll.protocol.private import replace_private
@@ -77,8 +78,8 @@ class Here(Engine):
         self._forget(part.name)
         with (home / "lock").open("w") as lock, log.open("ab") as out:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            (home / "ended").unlink(missing_ok=True)
-            (home / STATE).unlink(missing_ok=True)
+            delete_file(home / "ended")
+            delete_file(home / STATE)
             (home / "stamp").write_text(part.stamp)
             # In a session of its own, so that Ctrl-C doesn't end the syncer before the sites.
             process = subprocess.Popen(
@@ -102,9 +103,10 @@ class Here(Engine):
         ours = {"PATH": path, "ATOLL_IN_PLACE": "1", CLAIMS: str(self.folder.claims.absolute())}
         return {**shared, **os.environ, **ours}
 
-    def states(self) -> dict[str, PartState]:
+    def unchecked_states(self) -> dict[str, PartState]:
         found = {}
-        for home in self._parts.glob("*"):
+        for script in self._parts.glob(f"*/{SCRIPT}"):
+            home = script.parent
             is_running, stamp = self._is_running(home.name), _text(home / "stamp")
             ended = PartState.after(_text(home / "ended").strip(), stamp)
             state = PartState("running", stamp) if is_running else ended
@@ -154,12 +156,12 @@ class Here(Engine):
         for name in list(self._tied):
             self._forget(name)
 
-    def remove(self, name: str) -> None:
-        shutil.rmtree(self._parts / name, ignore_errors=True)
+    def remove(self, name: str) -> list[Leftover]:
+        delete_own(self._parts / name, IN_PART)
+        return []  # `RunFolder.delete` reports other files
 
-    def read_syncer(self) -> Part | None:
-        text = _text(self._parts / SYNCER / PART)
-        return part_in(text) if text else None
+    def unchecked_syncer(self) -> bytes | None:
+        return _text(self._parts / SYNCER / PART).encode()
 
     def way_in(self, port: int, site: Engine) -> Address:
         return Address(LOOPBACK if site is self else socket.gethostname(), port)

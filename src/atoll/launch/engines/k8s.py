@@ -15,8 +15,9 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from atoll.launch.engines import USE_BUCKET, Engine, label_of
+from atoll.launch.engines.answers import Leftover
 from atoll.launch.engines.calls import EngineError, call, last_line
-from atoll.node.part import PART, SCRIPT, STOP_S, Part, PartState, SshTunnel, part_in
+from atoll.node.part import PART, SCRIPT, STOP_S, Part, PartState, SshTunnel
 from atoll.node.state import STATE, NodeState, node_state_in
 from atoll.node.tunnel import Forward
 from atoll.protocol.addresses import Address
@@ -235,7 +236,7 @@ class Kubernetes(Engine):
     def start(self, part: Part) -> None:
         self._apply([self._job(part)])
 
-    def states(self) -> dict[str, PartState]:
+    def unchecked_states(self) -> dict[str, PartState]:
         items = self._get("services,jobs,pods", f"--selector=atoll/run={label_of(self.run)}")
         found = {}
         for owner in items:  # Services come first, so a part's Job replaces its Service
@@ -277,17 +278,18 @@ class Kubernetes(Engine):
         if live:
             call([*self._kubectl, "wait", "--for=delete", f"--timeout={STOP_S + 15}s", *live])
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str) -> list[Leftover]:
         self._call("delete", "pods", self._selector(name), "--force", "--grace-period=0")
         self._call("delete", "secrets,persistentvolumeclaims,services", self._selector(name))
+        return []
 
     # ------------------------------------------------------------ hosting the syncer
 
-    def read_syncer(self) -> Part | None:
+    def unchecked_syncer(self) -> bytes | None:
         text = self._call(
             "get", "secret", self._name(SYNCER), "--ignore-not-found", "--output=json"
         )
-        return part_in(base64.b64decode(json.loads(text)["data"][PART])) if text else None
+        return base64.b64decode(json.loads(text)["data"][PART]) if text else None
 
     def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
         if not isinstance(site, Kubernetes) or site.context != self.context:

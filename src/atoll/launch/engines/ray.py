@@ -17,9 +17,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import Any
 
 from atoll import threads
+from atoll.deleting import DELETE_LISTED, DELETE_PART
 from atoll.launch.engines import Engine, ray_actors
+from atoll.launch.engines.answers import Leftover, leftovers_in
 from atoll.launch.engines.calls import CALL_S, EngineError, last_line
-from atoll.node.part import PART, STOP_S, Part, PartState, part_in, script_of
+from atoll.launch.engines.shell import folders_of
+from atoll.node.part import PART, STOP_S, Part, PartState, script_of
 from atoll.node.state import node_state_in
 from atoll.node.tunnel import CONNECT_S
 from atoll.protocol.addresses import Address
@@ -155,7 +158,7 @@ class Ray(Engine):
     def start(self, part: Part) -> None:
         self._ask(part.name, "start", self._bundles(part), part.stamp)
 
-    def states(self) -> dict[str, PartState]:
+    def unchecked_states(self) -> dict[str, PartState]:
         with self._ray() as ray:
             names = ray.util.list_named_actors()
         found = {}
@@ -173,27 +176,29 @@ class Ray(Engine):
     def stop(self, name: str) -> None:
         self._ask(name, "stop")
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str) -> list[Leftover]:
         nodes = self._nodes()
         with self._ray() as ray:
             from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
 
-            remove = ray.remote(ray_actors.remove_folder)
-            tasks = [
-                remove.options(
-                    num_cpus=0, scheduling_strategy=On(node["NodeID"], soft=True)
-                ).remote(self.run, name)
-                for node in nodes
-            ]
-            ray.get(tasks, timeout=5 * CALL_S)
+            bash = ray.remote(ray_actors.run_bash)
+            code = f"""{folders_of(self.run, name)}
+                printf %s "$part/log" | {DELETE_LISTED}
+                {DELETE_PART}"""
+            left = []
+            for node in nodes:  # in turn, because they may share a home folder
+                there = bash.options(num_cpus=0, scheduling_strategy=On(node["NodeID"], soft=True))
+                for folder, files in leftovers_in(ray.get(there.remote(code), timeout=5 * CALL_S)):
+                    left.append(Leftover(f"{node['NodeManagerAddress']}:{folder}", files))
             with suppress(ValueError):  # it is gone already
                 ray.kill(ray.get_actor(name))
+        return left
 
     # ------------------------------------------------------------ hosting the syncer
 
-    def read_syncer(self) -> Part | None:
-        raw = self._ask(SYNCER, "read", PART)
-        return part_in(raw) if raw else None
+    def unchecked_syncer(self) -> bytes | None:
+        raw: bytes | None = self._ask(SYNCER, "read", PART)
+        return raw
 
     def way_in(self, port: int, site: Engine) -> Address:
         if self._host and site is not self:

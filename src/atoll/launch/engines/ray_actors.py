@@ -8,7 +8,6 @@ If one of them fails or is lost, it starts over, with whichever nodes there are 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import threading
 import time
@@ -28,13 +27,9 @@ def folder_of(run: str, name: str) -> Path:
     return Path.home() / ".atoll" / run / name
 
 
-def remove_folder(run: str, name: str) -> None:
-    """Remove a part's folder from this node, and the folders around it if they are empty."""
-    home = folder_of(run, name)
-    shutil.rmtree(home, ignore_errors=True)
-    with suppress(OSError):
-        home.parent.rmdir()
-        home.parent.parent.rmdir()
+def run_bash(code: str) -> bytes:
+    """Run code on this node, and return what it has printed."""
+    return subprocess.run(["bash", "-c", code], stdout=subprocess.PIPE, check=True).stdout
 
 
 class NodeActor:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from shlex import quote
 
+from atoll.deleting import DELETE_LISTED
+
 NETWORK_S = 20
 """At boot, the setup command may need a network that isn't up yet."""
 _NAMES = """\
@@ -41,7 +43,7 @@ elif [ -e "/var/lib/systemd/linger/$(id -un)" ]; then
 fi
 """
 REMOVE_AT_BOOT = f"""{_NAMES}\
-rm -f "$again" "$units/$unit" "$units/default.target.wants/$unit"
+printf '%s\\0' "$again" "$units/$unit" "$units/default.target.wants/$unit" | {DELETE_LISTED}
 if crontab -l 2>/dev/null | grep -qF "$mark"; then
     set_cron_line '' || {{ echo "can't remove '$mark' from the crontab" >&2; exit 1; }}
 fi

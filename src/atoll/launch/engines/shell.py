@@ -15,41 +15,37 @@ from tempfile import TemporaryFile
 from typing import IO
 
 from atoll.core.settings import SettingsError
+from atoll.deleting import DELETE_PART
+from atoll.launch.engines.answers import Leftover, folders_in, leftovers_in
 from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
-from atoll.launch.work import digests_in, pack_private
-from atoll.node.part import PART, WORK, Part, PartState, part_in
-from atoll.node.state import STATE, node_state_in
+from atoll.launch.work import pack_private
+from atoll.node.part import PART, Part, PartState
+from atoll.node.state import STATE
 from atoll.node.tunnel import SSH
+from atoll.runs.run_folder import RunFolder
 from atoll.runs.sites import SYNCER
+from atoll.store.disk import write_whole
 
 READ_CODE = 'IFS= read -rd "" code; eval "$code"'
 BEGIN = "--- atoll ---"
 """What comes before this line was printed by the user's login scripts."""
 SSH_FAILED = 255
-SET_UP = "set-up"
-"""An empty file in a part's folder. Whatever is older was copied there or made by the setup."""
-COPIED, COPYING = "copied", "copying"
-"""The digests of the files in the last copy of the working folder, and in a new one."""
-# A repeated copy has to repeat what the user has done at home, and nothing else. Say that a trial
-# at home has left best.pt, and the site has since written its own: that one stays.
-_UNPACK_WORK = rf"""export LC_ALL=C
-    mkdir -p "$part/work" && cd "$part/work" && touch ../{COPIED} || exit
-    names() {{ cut -c67-; }}  # what follows the digest
-    found=$(names <../{COPIED} | xargs -rd '\n' sha256sum -- 2>/dev/null)
-    untouched=$(grep -xFf ../{COPIED} <<<"$found")
-    grep -vxFf ../{COPYING} <<<"$untouched" | names | xargs -rd '\n' rm -f --
-    grep -vxFf ../{COPIED} <<<"$found" | names >../written
-    grep -xFf ../{COPIED} ../{COPYING} | names | grep -xFf ../written >../spared
-    tar -xzf ../{WORK} --anchored --no-wildcards -X ../spared || exit
-    mv ../{COPYING} ../{COPIED} && rm ../{WORK} ../written ../spared"""
+LONGEST_BYTES = 1 << 28
+"""The limit for a listing: some millions of files."""
 _LOGIN = re.compile(r"(?P<login>([\w.][\w.@-]*@)?\w[\w.-]*)(:(?P<port>[0-9]{1,5}))?")
+
+
+def folders_of(run: str, name: str) -> str:
+    """Code that sets `$run` and `$part`."""
+    return f"run=$HOME/.atoll/{quote(run)}; part=$run/{quote(name)}"
 
 
 class Shell:
     """`login` is [USER@]HOST[:PORT], or empty for this machine."""
 
-    def __init__(self, login: str, run: str) -> None:
-        self.login, self._run = login, run
+    def __init__(self, login: str, run: str, folder: RunFolder) -> None:
+        self.login, self._run, self._folder = login, run, folder
+        self._notes = folder.chosen_folders / f"at-{login}"
         self.to: list[str] = []
         """The arguments that tell ssh where to go."""
         if login:
@@ -66,9 +62,17 @@ class Shell:
         self._check(done.returncode if has_begun else SSH_FAILED, output, done.stderr)
         return output
 
+    def read(self, code: str, name: str) -> bytes:
+        """Like `run`, for output that isn't text."""
+        with self.stream(code, name) as output:
+            said = output.read(LONGEST_BYTES)
+            if output.read(1):
+                raise EngineError("its list of files is too long: move some of them away")
+        return said
+
     @contextmanager
     def stream(self, code: str, name: str, data: bytes = b"") -> Iterator[IO[bytes]]:
-        """Like `run`, for output that is large or isn't text. Errors are raised after the block."""
+        """Like `run`, for output that is large. Errors are raised after the block."""
         # Pipes would block the code while we only read its output.
         with TemporaryFile() as given, TemporaryFile() as errors:
             given.write(self._input(code, name, data))
@@ -90,8 +94,24 @@ class Shell:
         return remote if self.to else ["bash", "-c", READ_CODE]
 
     def _input(self, code: str, name: str, data: bytes) -> bytes:
-        folders = f"run=$HOME/.atoll/{quote(self._run)}; part=$run/{quote(name)}"
-        return f"echo; echo {quote(BEGIN)}; {folders}\n{code}\0".encode() + data
+        lines = [f"echo; echo {quote(BEGIN)}", folders_of(self._run, name), *self._relink(), code]
+        return "\n".join(lines).encode() + b"\0" + data
+
+    def _relink(self) -> Iterator[str]:
+        """Code that restores the links to the parts that have a `folder` of their own. A rented
+        machine may come back with an empty home, while that volume is intact.
+        """
+        for note in self._notes.glob("*.folder"):
+            link = f'"$run"/{quote(note.stem)}'
+            first, second = self._homes(note.read_text(encoding="utf-8"), note.stem)
+            yield f"""[ -e {link} ] || (cd; for home in {first} {second}; do
+                grep -qs ^{self._folder.run_id}- "$home/stamp" || continue
+                mkdir -pm 700 "$run" && ln -sfn "$(realpath "$home")" {link}; done)"""
+
+    def _homes(self, chosen: str, name: str) -> tuple[str, str]:
+        """A part's folder within the chosen one, and the one to use if another run has that."""
+        home = f"{chosen.removeprefix('~/')}/atoll-{self._run}-{name}"
+        return quote(home), quote(f"{home}-{self._folder.run_id}")
 
     def _check(self, exit_code: int, output: str, errors: str) -> None:
         if exit_code == SSH_FAILED:
@@ -107,17 +127,20 @@ class Shell:
         """Copy a part's files, and run its setup."""
         make = 'mkdir -p "$run" "$part"'
         if part.table.folder:  # with a link, so that it is found without knowing the folder
-            real = quote(f"{part.table.folder.removeprefix('~/')}/atoll-{part.run}-{part.name}")
-            make = f'mkdir -p "$run" {real}; [ -e "$part" ] || ln -sfn "$(realpath {real})" "$part"'
-        unpack = f'cd; umask 077; {make}; chmod 700 "$part"; tar -xmf - --no-same-owner -C "$part"'
-        files, unpack_work = part.to_files(work), "true"
-        if work is not None:
-            files[COPYING], unpack_work = digests_in(work), _UNPACK_WORK
-        code = f"""(set -e; {unpack}); [ $? = 0 ] || exit
-            ({unpack_work}) || exit
-            bash "$part/start.sh" check; code=$?
-            [ -e "$part/stamp" ] || touch "$part/{SET_UP}"; exit $code"""
-        self.run(code, part.name, pack_private(files), is_slow=True)
+            self._notes.mkdir(parents=True, exist_ok=True)
+            write_whole(self._notes / f"{part.name}.folder", part.table.folder)
+            first, second = self._homes(part.table.folder, part.name)
+            make = f"""if [ ! -e "$part" ]; then
+                home={first}; mkdir -p "$run" "$(dirname "$home")"
+                mkdir "$home" 2>/dev/null || {{ home={second}; mkdir -p "$home"; }}
+                ln -sfn "$(realpath "$home")" "$part"; fi"""
+        code = f"""(set -e; cd; umask 077; {make}
+            [ -s "$part/stamp" ] || echo {part.run_id}- >"$part/stamp"
+            grep -q ^{part.run_id}- "$part/stamp" ||
+                {{ echo "$part belongs to another run: use another name" >&2; false; }}
+            chmod 700 "$part"; tar -xmf - --no-same-owner -C "$part"); [ $? = 0 ] || exit
+            bash "$part/start.sh" check"""
+        self.run(code, part.name, pack_private(part.to_files(work)), is_slow=True)
 
     def probe(self, name: str) -> None:
         """Check that a site reaches the syncer from this machine."""
@@ -125,29 +148,21 @@ class Shell:
 
     def folders(self, is_running: str = "false") -> dict[str, PartState]:
         """The parts that have a folder. `is_running` is code that tests `$part`."""
-        code = f"""for part in "$run"/*; do [ -d "$part" ] || continue
-            ended=$({is_running} && echo running || cat "$part/ended" 2>/dev/null)
-            node=$(cat "$part/{STATE}" 2>/dev/null)
-            echo "${{part##*/}}|$(cat "$part/stamp" 2>/dev/null)|$ended|$node"; done"""
-        found = {}
-        for line in self.run(code).split("\n")[:-1]:
-            name, stamp, end, node = line.split("|", 3)
-            state = PartState("running", stamp) if end == "running" else PartState.after(end, stamp)
-            found[name] = state._replace(node=node_state_in(node))
-        return found
+        code = f"""field() {{ head -c 100000 "$part/$1" 2>/dev/null | tr -d '\\0'; }}
+            for part in "$run"/*; do [ -e "$part/stamp" ] || [ -e "$part/{PART}" ] || continue
+            ended=$({is_running} && echo running || field ended)
+            printf '%s\\0' "${{part##*/}}" "$(field stamp)" "$ended" "$(field {STATE})"; done"""
+        return folders_in(self.run(code))
 
     def logs(self, name: str, num_lines: int) -> str:
         """The end of a part's log."""
         return self.run(f'[ ! -e "$part/log" ] || tail -n {num_lines} "$part/log"', name)
 
-    def read_syncer(self) -> Part | None:
-        """The syncer, if it was prepared here."""
-        text = self.run(f'[ ! -e "$part/{PART}" ] || cat "$part/{PART}"', SYNCER)
-        return part_in(text) if text else None
+    def read_syncer(self) -> bytes:
+        """The syncer's `part.json`; empty if it wasn't prepared here."""
+        return self.read(f'[ ! -e "$part/{PART}" ] || cat "$part/{PART}"', SYNCER)
 
-    def remove(self, name: str) -> None:
-        """Remove a part's folder, and the folders around it if they are empty."""
-        assert name, "without a name, this would remove the whole run"
-        code = """[ ! -L "$part" ] || rm -rf "$(readlink "$part")"; rm -rf "$part" || exit
-            rmdir "$run" "$HOME/.atoll" 2>/dev/null; true"""
-        self.run(code, name, is_slow=True)
+    def remove(self, name: str) -> list[Leftover]:
+        """Delete what Atoll has made for a part, and return where other files are left."""
+        assert name, "without a name, this would move the whole run"
+        return leftovers_in(self.read(DELETE_PART, name))

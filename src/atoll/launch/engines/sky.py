@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from atoll.launch.engines import Engine, label_of
+from atoll.launch.engines.answers import Leftover
 from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
 from atoll.node.part import Part, PartState, script_of
 from atoll.protocol.private import replace_private
@@ -117,7 +118,7 @@ class Sky(Engine):
         ours.sort(key=lambda job: job["job_id"])
         return {job["job_name"].split(".")[2]: job for job in ours}
 
-    def states(self) -> dict[str, PartState]:
+    def unchecked_states(self) -> dict[str, PartState]:
         found = {}
         for name, job in self._jobs().items():
             status, stamp = job["status"], job["job_name"].rpartition(".")[2]
@@ -153,5 +154,6 @@ class Sky(Engine):
                 self._sky("jobs", "cancel", "--yes", str(job["job_id"]))
             time.sleep(self.poll_s / 3)
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str) -> list[Leftover]:
         """SkyPilot removes a job's machines and files when the job ends."""
+        return []

@@ -6,10 +6,12 @@ it after a preemption. `scancel` ends it for good.
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Sequence
 
 from atoll.launch.engines import Engine
+from atoll.launch.engines.answers import Leftover
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.shell import Shell
@@ -34,8 +36,8 @@ trap 'told=stop' TERM
 wait $pid
 while [ -n "$told" ] && kill -0 $pid 2>/dev/null; do wait $pid; done
 case $told,$(cat ended 2>/dev/null) in
-stop,* | *,0 | *,2) exit "$(cat ended 2>/dev/null || echo 75)" ;;
-*) rm -f ended; scontrol requeue "$SLURM_JOB_ID" ;;
+stop,* | *,0 | *,2) exit "$(grep -s . ended || echo 75)" ;;
+*) : >ended; scontrol requeue "$SLURM_JOB_ID" ;;
 esac
 """
 QUEUE = 'squeue --noheader --user "$(id -un)"'
@@ -50,7 +52,7 @@ class Slurm(Engine):
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
         login, _, self._partition = self.target.partition("/")
-        self._shell = Shell(login, run)
+        self._shell = Shell(login, run, folder)
 
     def _job_name(self, name: str) -> str:
         return f"atoll:{self.run}:{name}"
@@ -104,13 +106,13 @@ class Slurm(Engine):
         # sbatch would store this machine's environment, with the secrets, in Slurm's files.
         code = f"""[ -z "$({QUEUE} --name {self._job_name(part.name)})" ] || exit 0
             unset -v ATOLL_PART {" ".join(part.secrets)}
-            cd "$part" && rm -f ended {STATE} && echo {part.stamp} >stamp && sbatch"""
+            cd "$part" && : >ended >{STATE} && echo {part.stamp} >stamp && sbatch"""
         self._shell.run(code, part.name, self._job(part).encode())
 
-    def states(self) -> dict[str, PartState]:
+    def unchecked_states(self) -> dict[str, PartState]:
         queue = self._shell.run(f"{QUEUE} --format '%T|%r|%j'")
         found = self._shell.folders()
-        for state, why, job in (line.split("|", 2) for line in queue.splitlines()):
+        for state, why, job in re.findall(r"(?m)^(\w+)\|([^|\n]*)\|(.*)$", queue):
             name = job.removeprefix(self._job_name(""))
             if name != job:
                 _, stamp, _, node = found.get(name, PartState("stopped"))
@@ -136,13 +138,13 @@ class Slurm(Engine):
             done"""
         self._shell.run(code)
 
-    def remove(self, name: str) -> None:
-        self._shell.remove(name)
+    def remove(self, name: str) -> list[Leftover]:
+        return self._shell.remove(name)
 
     @property
     def syncer_on(self) -> str:
         """The login node, because a job has a time limit and no fixed address."""
         return f"ssh://{self._shell.login}" if self._shell.login else HERE
 
-    def read_syncer(self) -> Part | None:
+    def unchecked_syncer(self) -> bytes | None:
         return self._shell.read_syncer()

@@ -6,12 +6,15 @@ their parent was killed. After a reboot, cron or systemd starts it again (`reboo
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
+from pathlib import Path
 from shlex import quote
+from tempfile import NamedTemporaryFile
 
 from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
+from atoll.launch.engines.answers import Leftover, host_keys_in, server_in
 from atoll.launch.engines.calls import EngineError, call
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.reboot import REMOVE_AT_BOOT, add_at_boot
@@ -38,7 +41,7 @@ class Ssh(Engine):
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
-        self._nodes = [Shell(login or "?", run) for login in self.target.split(",")]
+        self._nodes = [Shell(login or "?", run, folder) for login in self.target.split(",")]
         self._first = self._nodes[0]
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
@@ -73,12 +76,12 @@ class Ssh(Engine):
         for rank, node in enumerate(self._nodes):
             where = f"NODE_RANK={rank} MASTER_ADDR={quote(master)}" if master else ""
             start = f"""[ -z "$({MAIN})" ] || exit 0
-                cd "$part" && rm -f ended {STATE} && echo {part.stamp} >stamp || exit
+                cd "$part" && : >ended >{STATE} && echo {part.stamp} >stamp || exit
                 ATOLL_PART=$part {where} setsid bash "$part/start.sh" >>log 2>&1 </dev/null &"""
             wait = f'while kill -0 $! 2>/dev/null && [ -z "$({MAIN})" ]; do sleep 0.1; done'
             node.run("\n".join([add_at_boot(start), start, wait]), part.name)
 
-    def states(self) -> dict[str, PartState]:
+    def unchecked_states(self) -> dict[str, PartState]:
         found: dict[str, PartState] = {}
         for node in self._nodes:
             for name, state in node.folders(f'[ -n "$({MAIN})" ]').items():
@@ -101,13 +104,12 @@ class Ssh(Engine):
             for node in self._nodes:
                 node.run(code, name)
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str) -> list[Leftover]:
         if name == SYNCER:
             ending = quote(f" {self._comment}$".replace(".", r"\."))
             delete = f"sed -i --follow-symlinks /{ending}/d {KEYS}"
             self._first.run(f"! grep -qs {ending} {KEYS} || {delete}")
-        for node in self._nodes:
-            node.remove(name)
+        return [left for node in self._nodes for left in node.remove(name)]
 
     # ------------------------------------------------------------ hosting the syncer
 
@@ -115,14 +117,13 @@ class Ssh(Engine):
     def syncer_on(self) -> str:
         return f"ssh://{self._first.login}"
 
-    def read_syncer(self) -> Part | None:
+    def unchecked_syncer(self) -> bytes | None:
         return self._first.read_syncer()
 
     @cached_property
     def _server(self) -> tuple[str, int]:
         """The first machine's address and SSH port, as it sees them itself."""
-        *_, host, port = self._first.run('echo "$SSH_CONNECTION"').split()
-        return host, int(port)
+        return server_in(self._first.run('echo "$SSH_CONNECTION"'))
 
     @cached_property
     def _tunnel(self) -> SshTunnel:
@@ -130,8 +131,24 @@ class Ssh(Engine):
         mine = dict(line.partition(" ")[::2] for line in known)
         # A site in the same private network may only know the machine's own address.
         routes = dict.fromkeys([(mine["hostname"], int(mine["port"])), self._server])
-        keys = self._first.run("cat /etc/ssh/ssh_host_*_key.pub 2>/dev/null; true")
-        return SshTunnel(mine["user"], tuple(routes), keys)
+        # The first route may lead through a gateway with keys of its own.
+        keys = host_keys_in(self._first.run("cat /etc/ssh/ssh_host_*_key.pub 2>/dev/null; true"))
+        keys |= self._accepted_keys(mine)
+        return SshTunnel(mine["user"], tuple(routes), "\n".join(sorted(keys)))
+
+    def _accepted_keys(self, config: Mapping[str, str]) -> set[str]:
+        """The host keys that the user's own `ssh` accepts. `config` is what `ssh -G` says."""
+        host, port = config["hostname"], config["port"]
+        name = config.get("hostkeyalias") or (host if port == "22" else f"[{host}]:{port}")
+        own = config.get("userknownhostsfile", "")
+        with NamedTemporaryFile() as new:
+            # ssh adds a new key to the first file. The user's may be /dev/null.
+            call([*SSH, f"-oUserKnownHostsFile={new.name} {own}", *self._first.to, "true"])
+            files = f"{new.name} {own} {config.get('globalknownhostsfile', '')}".split()
+            finds = (
+                ["ssh-keygen", "-F", name, "-f", str(Path(file).expanduser())] for file in files
+            )
+            return host_keys_in("".join(call(find).stdout for find in finds))
 
     def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
         return Address(LOOPBACK, port) if site.on == self.on else self._tunnel

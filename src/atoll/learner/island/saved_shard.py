@@ -28,6 +28,7 @@ import msgspec
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from atoll.deleting import IN_MODEL_COPY, delete_file, delete_own
 from atoll.learner.island.division import Box, Division
 from atoll.protocol.model_files import ModelFiles
 from atoll.store.disk import write_whole
@@ -171,7 +172,8 @@ class SavedShard:
         if self._folder is None:
             return
         if not keeps:
-            shutil.rmtree(self._folder, ignore_errors=True)
+            with suppress(OSError):
+                delete_own(self._folder, IN_MODEL_COPY)
             return
         if self._thread.is_alive():
             self._thread.join()
@@ -196,7 +198,7 @@ class SavedShard:
             self._has_warned = True
         finally:
             with suppress(OSError):
-                new.unlink(missing_ok=True)
+                delete_file(new)
 
     def _write(self, new: Path, fragment: int, version: Version) -> None:
         if self._current[fragment] is not version:

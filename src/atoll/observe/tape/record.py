@@ -19,6 +19,7 @@ import msgspec
 
 from atoll import __version__
 from atoll.core.effects import Effect
+from atoll.deleting import delete_file
 from atoll.observe.tape.format import END, ENTRY, HEADER, STATE, Header, frame, tape_files
 from atoll.protocol.records import RecordError, kind_of, pack
 
@@ -82,7 +83,7 @@ class TapeWriter:
         for _, path in reversed(files):
             left_bytes -= path.stat().st_size
             if left_bytes < 0:
-                path.unlink()
+                delete_file(path)
 
     def _end(self) -> None:
         self._buffer += frame(END, b"")

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from atoll.deleting import delete_stored
 from atoll.store import DiskFailed
 from atoll.store.interface import Blobs, Body
+from atoll.store.listing import own_names
 from atoll.store.log.entries import number_in
 
 STATUS, HISTORY, MODEL_FILES, RUN_FILE = "status", "history", "model-files", "run-file"
@@ -18,10 +20,10 @@ STATUS, HISTORY, MODEL_FILES, RUN_FILE = "status", "history", "model-files", "ru
 
 def save(blobs: Blobs, name: str, body: Body) -> None:
     """Write a new version of a document. Raises `StoreError`."""
-    older = blobs.names(f"doc/{name}")
+    older = own_names(blobs, f"doc/{name}")
     number = number_in(older[-1]) + 1 if older else 1
     blobs.create(f"doc/{name}/{number:012d}", body)
-    blobs.delete(older)
+    delete_stored(blobs, older)
 
 
 def load(blobs: Blobs, name: str) -> bytes:
@@ -31,7 +33,7 @@ def load(blobs: Blobs, name: str) -> bytes:
     """
     with suppress(DiskFailed):
         for _ in range(2):  # retry once: the file may have just been replaced and deleted
-            names = blobs.names(f"doc/{name}")
+            names = own_names(blobs, f"doc/{name}")
             body = blobs.get(names[-1]) if names else None
             if body is not None:
                 return body

@@ -7,22 +7,37 @@ run. The store therefore holds the ID of its run, in a file that everybody may r
 
 from __future__ import annotations
 
+from pathlib import Path
+
+from atoll.deleting import IN_STORE, delete_own, delete_stored
 from atoll.store.interface import Blobs
 from atoll.store.log import OtherRun, RunExists
+from atoll.store.places import is_bucket, is_empty, store_at
 
 RUN_ID = "run-id"
 
 
 def reserve(blobs: Blobs, run_id: str, place: str) -> None:
-    """Reserve a store for a run. It is safe to repeat this. Raises RunExists."""
+    """Reserve an empty store for a run. It is safe to repeat this. Raises RunExists."""
+    if blobs.get(RUN_ID) is None and not is_empty(blobs):
+        raise RunExists(
+            f"{place} isn't empty, and a run needs a folder of its own: give the run another name, "
+            "or keep it in another place"
+        )
     if not blobs.create(RUN_ID, run_id.encode()) and blobs.get(RUN_ID) != run_id.encode():
         raise RunExists(f"{place} belongs to another run: use another name or location")
 
 
-def delete_run(blobs: Blobs) -> None:
-    """Delete all files of a run."""
-    blobs.delete(name for name in blobs.names("") if name != RUN_ID)
-    blobs.delete([RUN_ID])  # last, since it keeps the name taken
+def delete_run(place: str, run_id: str) -> None:
+    """Delete a run's files from its store, and nothing else. Raises OtherRun."""
+    blobs = store_at(place)
+    check_run(blobs, run_id)
+    if blobs.get(RUN_ID) is None:
+        return  # it is deleted already, so whatever is there now isn't ours
+    delete_stored(blobs, (name for name in blobs.names("") if name != RUN_ID))
+    delete_stored(blobs, [RUN_ID])  # last, since it keeps the name taken
+    if not is_bucket(place):
+        delete_own(Path(place), IN_STORE)  # the empty folders
 
 
 def check_run(blobs: Blobs, run_id: str) -> None:

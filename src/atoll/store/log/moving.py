@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from atoll.store.interface import Blobs
+from atoll.store.listing import own_names
 from atoll.store.log import RunExists
 from atoll.store.log.chain import VERSIONS
 from atoll.store.log.entries import Moved
@@ -32,11 +33,11 @@ def move_run(source: Blobs, target: Blobs, place: str, say: Callable[[int, int],
     of files copied so far and the total.
     """
     if moved_to(read_run(source)) != place:
-        if target.names(LOG):
+        if own_names(target, LOG):
             raise RunExists(f"{place} already contains a run: use another location")
         take_from_syncer(source).append([Moved(place)])
     folders = (VERSIONS, SNAPSHOTS, "doc", LOG)  # log last, so no syncer starts there too early
-    names = [name for folder in folders for name in source.names(folder)]
+    names = [name for folder in folders for name in own_names(source, folder)]
 
     def copy(name: str) -> None:
         body = source.get(name)

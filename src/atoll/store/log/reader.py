@@ -13,6 +13,7 @@ import msgspec
 from atoll.store import LateListing
 from atoll.store.disk import Disk
 from atoll.store.interface import Blobs
+from atoll.store.listing import own_names
 from atoll.store.log import LogDamaged, OtherVersion, RunNotFound
 from atoll.store.log.entries import (
     Begun,
@@ -64,7 +65,7 @@ class Cursor:
         """Read all entries up to the real end of the log. Raises `Trimmed` or `LogDamaged`."""
         while True:
             yield from iter(self.read, None)
-            later = self.blobs.names(LOG, after=entry_name(self.number))
+            later = own_names(self.blobs, LOG, after=entry_name(self.number))
             if not later:
                 return
             name = entry_name(self.number + 1)
@@ -73,7 +74,7 @@ class Cursor:
 
     def _refuse(self, name: str, reason: str) -> None:
         """Raise `LogDamaged`, or `Trimmed` if a newer snapshot explains it."""
-        newest = self.blobs.names(SNAPSHOTS)
+        newest = own_names(self.blobs, SNAPSHOTS)
         if newest and number_in(newest[-1]) > self.number:
             raise Trimmed
         raise LogDamaged(name, reason)
@@ -144,7 +145,7 @@ def _read(blobs: Blobs) -> Recovered:
     notes = []
     if damage is not None:
         notes.append(f"{damage.what}; using an older one and the log instead")
-    if not entries and not blobs.names(LOG):  # retention never deletes the first entry
+    if not entries and not own_names(blobs, LOG):  # retention never deletes the first entry
         lost = "Later merges and revocations are lost, and running sites must be restarted"
         notes.append(f"the log is missing; continuing from snapshot {end.number}. {lost}")
     return Recovered(snapshot, entries, end, owners, tuple(notes))
@@ -167,7 +168,7 @@ def _newest_snapshot(blobs: Blobs) -> tuple[Snapshot | None, LogDamaged | None]:
     The log is kept from the second-newest snapshot onwards, so a run survives one damaged snapshot.
     """
     damage: LogDamaged | None = None
-    for name in reversed(blobs.names(SNAPSHOTS)):
+    for name in reversed(own_names(blobs, SNAPSHOTS)):
         try:
             snapshot = read_snapshot(blobs, name)
         except LogDamaged as error:
@@ -189,20 +190,20 @@ def blobs_of(root: Path | str, run: str, disk: Disk | None = None) -> Blobs:
 
 def has_begun(blobs: Blobs) -> bool:
     """Whether the run has started."""
-    return bool(blobs.names(LOG) or blobs.names(SNAPSHOTS))
+    return bool(own_names(blobs, LOG) or own_names(blobs, SNAPSHOTS))
 
 
 def is_being_written(blobs: Blobs, within_s: float) -> bool:
     """Whether the log gets a new entry within this time. This needs no clock that agrees with the
     syncer's. Raises LateListing if the store hides entries that exist.
     """
-    last = max(map(number_in, blobs.names(LOG)), default=0)
+    last = max(map(number_in, own_names(blobs, LOG)), default=0)
     until_s = time.monotonic() + within_s
     while blobs.get(entry_name(last + 1)) is None:
         if not last or time.monotonic() > until_s:
             return False
         time.sleep(blobs.poll_s)
-    if not blobs.names(LOG, after=entry_name(last)):
+    if not own_names(blobs, LOG, after=entry_name(last)):
         raise LateListing
     return True
 

@@ -17,8 +17,10 @@ from dataclasses import dataclass
 
 import msgspec
 
+from atoll.deleting import delete_stored
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
+from atoll.store.listing import own_names
 from atoll.store.log import LogDamaged
 from atoll.store.log.chain import VERSIONS, Chain, place_of
 from atoll.store.log.entries import entry_name, number_in
@@ -106,15 +108,15 @@ def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
     either.
     """
     stays = {snapshot_name(kept.entry) for kept in newest.kept}
-    old = [name for name in blobs.names(SNAPSHOTS) if number_in(name) < newest.entry]
+    old = [name for name in own_names(blobs, SNAPSHOTS) if number_in(name) < newest.entry]
     unneeded = [name for name in old if name not in stays]
     oldest = _oldest_to_recover_from(blobs, newest)
     if oldest is not None:
         owners = {entry_name(number) for number in newest.owners}
-        entries = [name for name in blobs.names(LOG) if number_in(name) <= oldest.entry]
+        entries = [name for name in own_names(blobs, LOG) if number_in(name) <= oldest.entry]
         unneeded += [name for name in entries if name not in owners]
         unneeded += _old_versions(blobs, newest, oldest)
-    blobs.delete(unneeded)
+    delete_stored(blobs, unneeded)
 
 
 def _oldest_to_recover_from(blobs: Blobs, newest: Snapshot) -> Snapshot | None:
@@ -140,11 +142,8 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
         used |= {stored.name for stored in (chain.full, *chain.increments)}
     since = {fragment: chain.version for fragment, chain in oldest.chains.items()}
     found = []
-    for name in blobs.names(VERSIONS):
-        try:
-            fragment, version = place_of(name)
-        except ValueError:  # not ours, such as `.nfs0001` or `.DS_Store`
-            continue
+    for name in own_names(blobs, VERSIONS):
+        fragment, version = place_of(name)
         # Not `<=`: the run's next owner may be making a full copy of exactly that version.
         if version < since.get(fragment, 0) and name.rpartition(".")[0] not in used:
             found.append(name)
@@ -163,5 +162,5 @@ def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
     spared = [newest.kept[-1], *with_full_copy[-1:]]
     kept = tuple(candidate for candidate in newest.kept if candidate.mark or candidate in spared)
     newest = msgspec.structs.replace(newest, kept=kept)
-    blobs.delete(_old_versions(blobs, newest, newest))
+    delete_stored(blobs, _old_versions(blobs, newest, newest))
     return newest

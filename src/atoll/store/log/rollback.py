@@ -17,6 +17,7 @@ from torch import Tensor
 from atoll.core.effects import Merge
 from atoll.core.reasons import Reason
 from atoll.core.syncer.state import SyncerState
+from atoll.deleting import delete_stored
 from atoll.protocol.records import unpack
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
@@ -82,6 +83,6 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
             facts.append(NewVersion(merge, stored))
     except BaseException:
         with suppress(StoreError):  # they may have filled the disk, and then the run would stall
-            blobs.delete(written)
+            delete_stored(blobs, written)
         raise
     return facts

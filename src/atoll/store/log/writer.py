@@ -11,6 +11,7 @@ import msgspec
 
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
+from atoll.store.listing import own_names
 from atoll.store.log import Fenced, RunExists
 from atoll.store.log.entries import (
     Begun,
@@ -86,8 +87,8 @@ def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer
     writer = Writer(blobs, this_process(is_rollback), run.end, owners)
     writer.append([])
     # That number may have been free only because its entry was deleted while we were frozen.
-    later = blobs.names(LOG, after=entry_name(writer.number))
-    snapshots = blobs.names(SNAPSHOTS)
+    later = own_names(blobs, LOG, after=entry_name(writer.number))
+    snapshots = own_names(blobs, SNAPSHOTS)
     if later or (snapshots and number_in(snapshots[-1]) > run.end.number):
         raise Fenced("another process has written to the log since this one read it")
     return writer

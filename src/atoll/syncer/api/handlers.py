@@ -32,6 +32,7 @@ from atoll.protocol.constants import (
     DONE,
     EVALUATION,
     FINAL_LOSS,
+    GIVEN_UP,
     HISTORY,
     LAYOUT,
     LAYOUT_BYTES,
@@ -64,6 +65,8 @@ USUAL_S, PENALTY = 0.5, 10
 """If a large body takes more than `USUAL_S` of CPU time, its sender has to wait `PENALTY` times the
 excess before it may send another."""
 SMALL_BYTES = 1 << 16
+ABSENT_S = 3600.0
+"""Sites that have finished don't wait for one that has been missing for this long."""
 NUM_POLLS = 100
 """A request for the history polls this many times for updates before giving up."""
 
@@ -90,6 +93,7 @@ class Handlers:
         self._control = driver.context.control
         self._files = SavedFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
+        self._has_site_finished = False
         self._collecting: Future[Status] | None = None
         self._next_s: dict[tuple[str, str], float] = {}
         """By path and sender: when the next large body is allowed; infinite during an upload."""
@@ -119,6 +123,7 @@ class Handlers:
             Command("PUT", f"{root}/{FINAL_LOSS}", self.expect_final_loss),
             Command("POST", f"{root}/{FINAL_LOSS}", self.final_loss),
             Command("POST", f"{root}/{DONE}", self.done),
+            Command("POST", f"{root}/{GIVEN_UP}", self.given_up),
         ]
 
     async def health(self, _: web.Request) -> web.Response:
@@ -232,12 +237,21 @@ class Handlers:
     async def done(self, call: Call) -> Result:
         """The command of `?site=` has finished. End the run if nobody else will train."""
         self._history.finish(_trusted_site(call), None)
+        self._has_site_finished = True
+        await self._control.answer(self._stop_if_deserted)
+        return Result(202)
+
+    async def given_up(self, call: Call) -> Result:
+        """`?site=` has failed for good. End the run if the other sites have finished."""
+        name = _trusted_site(call)
+        self._history.finish(name, None)
+        await self._control.answer(self._driver.open_run().tell, ev.GaveUp(name))
         await self._control.answer(self._stop_if_deserted)
         return Result(202)
 
     def _stop_if_deserted(self) -> None:
         run = self._driver.run
-        if run is not None and run.state.is_deserted:
+        if run is not None and self._has_site_finished and run.state.is_deserted(ABSENT_S):
             self._driver.stop_run(ALL_FINISHED)
 
     # ------------------------------------------------------------ layout

@@ -27,6 +27,7 @@ from typing import Any, TypeVar
 from urllib.parse import parse_qsl
 
 from atoll.core.syncer.state import LOST_LINK
+from atoll.deleting import delete_stored
 from atoll.protocol import WireError
 from atoll.protocol.constants import CONTROL, ROOT, is_order
 from atoll.protocol.letters import (
@@ -183,7 +184,7 @@ class SyncerMailbox:
         if place in self.senders:
             names += self.senders[place].read_replies()
         with self.surviving(f"delete messages in {IN}/{folder}"):
-            await self.in_thread(folder, self.store.delete, names)
+            await self.in_thread(folder, delete_stored, self.store, names)
         self.folders[folder].reading.remove(place)
 
     async def _read(self, place: Postbox, number: int, name: str) -> None:
@@ -226,7 +227,7 @@ class SyncerMailbox:
             with self.surviving("delete old replies"):
                 names = await self.in_thread(OWN, self.store.names, TO)
                 left = {name for name in names if not self._is_for_a_sender(name)}
-                await self.in_thread(OWN, self.store.delete, before & left)
+                await self.in_thread(OWN, delete_stored, self.store, before & left)
                 before = left
             await asyncio.sleep(SWEEP_S)
 

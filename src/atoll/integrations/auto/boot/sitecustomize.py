@@ -23,6 +23,10 @@ HOOKS = {
     "torch": "watch_optimizers",
     "transformers.training_args": "separate_arguments",
     "transformers.utils.hub": "separate_pushes",
+    "huggingface_hub.hub_mixin": "separate_pushes",
+    "diffusers.utils.hub_utils": "separate_pushes",
+    "sentence_transformers.base.model": "separate_pushes",
+    "sentence_transformers.SentenceTransformer": "separate_pushes",  # older versions
     "transformers.trainer": "join_transformers",
     "lightning.pytorch.trainer.trainer": "join_lightning",
     "pytorch_lightning.trainer.trainer": "join_lightning",

@@ -1,0 +1,48 @@
+"""What sites that share a working folder are told about each other's files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+
+import pytest
+
+from atoll.integrations.auto import hooks, own_files
+from atoll.protocol import site
+
+
+@pytest.fixture(autouse=True)
+def shared_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(site.CLAIMS, str(tmp_path))
+    monkeypatch.setattr(own_files, "_shared", [])
+
+
+def test_sites_that_write_the_same_result_are_warned_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in ("ann", "ann", "bob"):
+        monkeypatch.setenv(site.NAME, name)
+        for file in (".cache/config.json", "/hub/config.json", f"{name}.pt", "last.pt", "best.pt"):
+            own_files.warn_if_shared(file)
+    assert [record.args for record in caplog.records] == [("ann", "last.pt")]
+
+
+def test_output_folder_is_only_mentioned_if_it_is_used(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in ("ann", "bob"):
+        monkeypatch.setenv(site.NAME, name)
+        for folder in ("unused", "out"):
+            arguments = SimpleNamespace(output_dir=folder, push_to_hub=False)
+            own_files.separate_arguments(arguments)
+        own_files.say_if_moved(arguments.output_dir)
+    assert len(caplog.records) == 1 and "out-bob" in caplog.text
+
+
+def test_any_class_of_a_hooked_module_is_kept_off_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(site.KEEPS_OFF_HUB, "1")
+    library = ModuleType("library")
+    exec("class Model:\n def push_to_hub(self, name): return 'pushed'", vars(library))
+    hooks.separate_pushes(library)
+    assert library.Model().push_to_hub("me/reef") is None

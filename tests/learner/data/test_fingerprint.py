@@ -1,0 +1,28 @@
+"""Two data sets only get the same fingerprint if their rows were read, and are the same."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.integrations.trainers import fingerprint
+
+
+@dataclass
+class Features:
+    input_ids: list[int]
+    label: int | None = None
+
+
+@pytest.mark.parametrize("row", [lambda n: Features([n]), lambda n: {"image": Path(str(n))}])
+def test_halves_of_a_data_set_differ(row: Callable[[int], object]) -> None:
+    first, again, second = (fingerprint([*map(row, range(n, n + 50))]) for n in (0, 0, 50))
+    assert first == again != second
+
+
+def test_rows_of_an_unknown_type_have_no_fingerprint() -> None:
+    assert fingerprint([{"label": 0, "row": SimpleNamespace(ids=[1])}] * 50) == (50, "")
