@@ -71,7 +71,10 @@ def test_run_heals_after_kills_and_a_lost_node(user: User) -> None:
     user.after("a site of two nodes is added", lambda: user.up(text), "pair")
     assert "processes: 2" in user.atoll("logs reef pair")
     user.laptop.run("rm -r reef/.atoll")
-    assert "verified" in user.atoll(f"down reef --site {ON}")
+    lab["node3"].run("mkdir -p .atoll/reef/pair/work && echo 1 >.atoll/reef/pair/work/result")
+    said = user.atoll(f"down reef --site {ON}")
+    assert "verified" in said and "left work/result" in said
+    assert lab["node3"].run("cat reef-pair-*/work/result").strip() == "1"
     assert user.has_learned()
     assert_nothing_is_left(user)
 

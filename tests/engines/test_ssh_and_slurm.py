@@ -94,9 +94,10 @@ def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: 
     assert_clean(b)
     wait_until(lambda: user.status()["health"]["state"] == "healthy", "a run that doesn't miss b")
 
-    # The syncer's place is all that it takes.
+    # The syncer's place is enough to learn of the others.
     user.laptop.run("rm -r reef/.atoll")
-    said = user.atoll("down reef --site ssh://a")
+    others = user.atoll("down reef --site ssh://a", 2).rpartition("this command: ")[2]
+    said = user.atoll(f"down reef --site ssh://a {others}")
     assert "the model is in reef-model, and verified" in said and "can't switch off ssh://" in said
     assert user.has_learned()
     assert_nothing_is_left(user)
@@ -127,7 +128,7 @@ def test_sites_of_two_nodes_end_at_the_cost_limit_with_the_laptop_off(user: User
     user.laptop.set_online(True)
     assert "reached max_cost" in user.atoll("logs reef syncer")
     assert user.atoll("logs reef").count(" over") == 3
-    assert "is over" in user.atoll("up reef.toml")
+    assert "nothing was trained" in user.atoll("up reef.toml")
     user.atoll("down reef --out model")
     assert user.has_learned("model")
     assert_nothing_is_left(user)
