@@ -170,7 +170,7 @@ own() {{
         [ "${{row%% *}}" != "${{copied[${{row#* }}]}}" ] || printf './work/%s\0' "${{row#* ./}}"
     done < <(cd work && printf '%s\0' "${{!copied[@]}}" | stats)
     if [ -e set-up ]; then  # what the first setup has made
-        [ ! -e begun ] || since='-cnewer begun'
+        [ ! -e begun ] || since='-newer begun'  # not what it has moved here, or mounted
         find ./work -xdev ! -type d $since ! -cnewer set-up -print0
     fi
     # Each later setup writes into its Python environment again.

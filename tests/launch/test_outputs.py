@@ -178,7 +178,8 @@ def test_result_that_looks_like_a_file_at_home_comes_home_all_the_same(engine: E
 
 
 @pytest.mark.parametrize(
-    "setup", ["mv ~/labels .", "ln -s ~/labels .", "touch pyvenv.cfg; mv ~/labels lib"]
+    "setup",
+    ["mv ~/labels .", "mv ~/labels/* .", "ln -s ~/labels .", "touch pyvenv.cfg; mv ~/labels lib"],
 )
 def test_data_that_the_setup_has_only_moved_or_linked_survives(engine: Engine, setup: str) -> None:
     (Path.home() / "labels").mkdir()
@@ -202,6 +203,13 @@ def test_what_does_not_fit_above_the_reserve_stays_at_its_site(
     assert texts_in(Path("reef-output/a")) == fit
     (left,) = Path.home().iterdir()
     assert texts_in(left / "work") == too_large and str(left) in said
+
+
+def test_two_results_with_one_name_at_home_both_survive(engine: Engine) -> None:
+    train(engine, "a", {"outside/r": "1", "../r": "2", "outside/s": "3", "../s/t": "4"})
+    assert down(engine, "a")
+    texts = texts_in(Path("reef-output/a")) | texts_in(Path.home())
+    assert sorted(texts.values()) == ["1", "2", "3", "4"]
 
 
 def test_file_in_the_output_folder_is_never_replaced(engine: Engine) -> None:

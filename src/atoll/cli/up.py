@@ -32,7 +32,6 @@ from atoll.launch.experiment import experiment_of, saved_experiment
 from atoll.launch.found_run import found_run
 from atoll.launch.outputs import numbered
 from atoll.launch.up import Launch, LogLostError
-from atoll.node.part import Part, PartState
 from atoll.runs.progress import Progress
 from atoll.runs.run_file import dump
 from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
@@ -185,11 +184,10 @@ def _show(launched: Launch, as_json: bool, opens: bool) -> None:
         what = "goes on at the other sites" if launched.has_remote_parts else "is stopped"
         if launched.has_ended:
             warn(f"run {launched.file.name!r} is over. To fetch its model: {_down(launched)}")
-            _warn_of_cut_off(
-                name for name, part in launched.parts.items() if _is_tied(launched, part)
-            )
         else:
             warn(f"run {launched.file.name!r} {what}; {_next(launched)}")
+        here = launched.places[HERE].states()
+        _warn_of_cut_off(name for name, state in here.items() if state.is_cut_off)
         raise
 
 
@@ -215,18 +213,12 @@ def _print_result(launched: Launch, as_json: bool) -> None:
         print(f"run {file.name!r} is up; {_next(launched)}")
 
 
-def _is_tied(launched: Launch, part: Part) -> bool:
-    """Whether this is a site that was still running, and has been stopped with this command."""
-    state = launched.states.get(part.name, PartState("stopped"))
-    return part.table.on == HERE and not part.is_syncer and state.is_active
-
-
 def _warn_of_cut_off(sites: Iterable[str]) -> None:
     names = ", ".join(sites)
     if names:
         warn(
-            f"the command didn't finish at {names}, so what it saves at its end is missing or "
-            "incomplete. `atoll down` still fetches the run's model"
+            f"the command didn't finish at {names}, so what it saves at its end may be missing "
+            "or incomplete. The run's model isn't affected"
         )
 
 

@@ -35,7 +35,7 @@ from atoll.protocol import AccessError
 from atoll.protocol.invite import Invite
 from atoll.protocol.passes import Role
 from atoll.runs.run_folder import refuse_taken
-from atoll.runs.sites import HERE, SYNCER
+from atoll.runs.sites import SYNCER
 from atoll.runs.watcher import (
     Poll,
     RefusedHereError,
@@ -47,6 +47,7 @@ from atoll.runs.watcher import (
 from atoll.store import StoreError
 from atoll.store.log.identity import delete_run
 from atoll.store.log.reader import has_begun
+from atoll.store.places import something_in, store_at
 
 if TYPE_CHECKING:  # it imports torch
     from atoll.runs.parameters import Parameters
@@ -142,6 +143,9 @@ class Teardown:
             if not discards and not self.problems:
                 output = OutputFolder(run.name, invite.run_id if invite else "", self.say)
                 self._fetch(output, wanted)
+        except KeyboardInterrupt:
+            self.say("stopping the sites, even if they are saving. Repeat this command to fetch")
+            raise
         finally:
             self._stop_all()
         if not self.problems:
@@ -346,7 +350,12 @@ class Teardown:
                     self.kept += remove_part(run.places[on], name, self._nodes.get((name, on)))
         if invite is not None and invite.store and run.syncer_on not in run.left:
             delete_run(invite.store, invite.run_id)
+            found = something_in(store_at(invite.store))
+            if found is not None:
+                self.kept.append(f"left what isn't Atoll's in {invite.store}, such as {found}")
         if not run.left and run.folder.invite.exists():
             others = run.folder.delete()
             if others:
-                self.kept.append(f"left {', '.join(others)} in {run.folder.root} on {HERE}")
+                self.kept.append(
+                    f"left what isn't Atoll's in {run.folder.root}, such as {others[0]}"
+                )

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from shlex import quote
 
 from atoll.core.settings import SettingsError
@@ -62,6 +63,8 @@ class FoundRun:
             others = [folder.root.name for folder in folders_here()]
             where = " or on ".join([str(self.folder.root), *self.found])
             fix = "pass its file, its --dir, or the place of its syncer with --site"
+            if Path(f"{self.name}-output").is_dir():
+                fix = f"it may be down already, see {self.name}-output. If not, {fix}"
             if others:
                 fix += f". The runs here are: {', '.join(others)}"
             raise SettingsError(f"there is no run {self.name!r} in {where}: {fix}")

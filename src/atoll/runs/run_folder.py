@@ -361,7 +361,7 @@ class RunFolder:
             os.close(descriptor)
 
     def delete(self) -> list[str]:
-        """Delete what Atoll has written here. Returns the names of whatever else there is."""
+        """Delete what Atoll has written here. Returns whatever else there is, files first."""
         invite = read_invite(self.invite)
         delete_file(self.run_file)
         if self.root.parent == RUNS:  # anywhere else, it is the user's
@@ -375,7 +375,8 @@ class RunFolder:
         delete_own(self.root, IN_RUN_FOLDER)
         delete_file(self.invite)  # last, so that deleting can be repeated
         delete_if_empty(self.root / "logs")
-        others = sorted(path.name for path in self.root.iterdir())
+        paths = sorted(self.root.rglob("*"), key=lambda path: (path.is_dir(), path))
+        others = [str(path.relative_to(self.root)) for path in paths]
         delete_if_empty(self.root)
         if self.root.parent == RUNS:
             delete_if_empty(RUNS, RUNS.parent)

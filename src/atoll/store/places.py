@@ -31,7 +31,7 @@ def checked_place(address: str) -> str:
     """The absolute form of an address. Raises StoreError if it is neither folder nor bucket."""
     if is_bucket(address):
         return address_of(address).rstrip("/")
-    if "://" in address:
+    if "://" in address or re.match(r"[\w.-]+@[\w.-]+:", address):  # as for scp
         raise UnsuitableStore(
             f"{address!r} can't hold a run: use a folder that all machines share, or a "
             "bucket, such as s3://bucket, gs://bucket or az://account/container"
@@ -44,14 +44,13 @@ def store_at(address: str, disk: Disk | None = None) -> Blobs:
     return BucketBlobs(address) if is_bucket(address) else FolderBlobs(Path(address), disk)
 
 
-def is_empty(blobs: Blobs) -> bool:
-    """Whether a store holds nothing. In a folder, links and other folders count too."""
-    if isinstance(blobs, FolderBlobs):
-        with read_errors(blobs.root):
-            # Atoll's own drafts may be left from a crash, before the first file got its name.
-            names = [path.name for path in blobs.root.iterdir()] if blobs.root.exists() else []
-            return names in ([], [TEMPORARY])
-    return not blobs.names("", most=1)
+def something_in(blobs: Blobs) -> str | None:
+    """A name in a store, unless it is empty. In a folder, links and other folders count too."""
+    if not isinstance(blobs, FolderBlobs):
+        return min(blobs.names("", most=1), default=None)
+    with read_errors(blobs.root):
+        names = {path.name for path in blobs.root.iterdir()} if blobs.root.exists() else set()
+    return min(names - {TEMPORARY}, default=None)  # a crash may have left a draft of ours
 
 
 def copy_folder(folder: Path, address: str) -> None:

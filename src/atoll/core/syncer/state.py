@@ -366,8 +366,13 @@ class SyncerState:
 
     def is_abandoned(self, M: int) -> bool:
         """Whether sites have given up, and no other is left, not even one that is still queued."""
-        has_failed = any(missing.why == GAVE_UP for missing in self.missing.values())
-        return has_failed and self.is_deserted() and len({*self.processes, *self.missing}) >= M
+        knows_all = len({*self.processes, *self.missing}) >= M
+        return self.has_site_given_up and self.is_deserted() and knows_all
+
+    @property
+    def has_site_given_up(self) -> bool:
+        """Whether a missing site's command has failed for good."""
+        return any(missing.why == GAVE_UP for missing in self.missing.values())
 
     def disagreement(self) -> str:
         """How the configs of the learners differ; empty if they don't."""

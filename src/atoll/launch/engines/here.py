@@ -148,6 +148,8 @@ class Here(Engine):
         """Stop the tied parts, the syncer last."""
         # A later `atoll up` may have replaced a part. Then our process has ended.
         ours = [name for name, process in self._tied.items() if process.returncode is None]
+        if set(ours) - {SYNCER}:
+            print(f"stopping the sites here, which may take {STOP_S} s", file=sys.stderr)
         for name in ours:
             if name != SYNCER:
                 self._forget(name)  # so that they all leave at once

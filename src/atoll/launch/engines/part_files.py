@@ -10,6 +10,7 @@ import hashlib
 import os
 import shutil
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from shlex import quote
 from tempfile import TemporaryDirectory
@@ -73,11 +74,11 @@ class PartFiles:
         due = {file: target for file, target in targets.items() if not os.path.lexists(target)}
         here = [file for file, target in targets.items() if target.is_file()]
         same = {file for file in here if digest_of(targets[file]) == digests[file]}
-        if due:
-            self._copy(due, digests)
-        return same | due.keys()
+        return same | self._copy(due, digests) if due else same
 
-    def _copy(self, targets: Mapping[PartFile, Path], digests: Mapping[PartFile, str]) -> None:
+    def _copy(
+        self, targets: Mapping[PartFile, Path], digests: Mapping[PartFile, str]
+    ) -> set[PartFile]:
         """A file only gets its name once it is whole and verified."""
         folder = Path(os.path.commonpath([target.parent for target in targets.values()]))
         num_bytes = sum(file.num_bytes for file in targets)
@@ -91,15 +92,20 @@ class PartFiles:
             TemporaryDirectory(prefix=".atoll-", dir=folder) as drafts,
             self._shell.stream(code, self._name, _joined(file.path for file in targets)) as output,
         ):
-            draft = Path(drafts, "draft")
+            draft, copied = Path(drafts, "draft"), set()
             for file, target in targets.items():
                 _save(output, file, draft)
                 if digest_of(draft) != digests[file]:
                     raise EngineError(
                         f"{file.path} has changed or was damaged on its way: try again"
                     )
-                target.parent.mkdir(parents=True, exist_ok=True)
-                draft.rename(target)
+                # Two files may have the same name here: `../a`, and the command's own `outside/a`.
+                with suppress(FileExistsError, NotADirectoryError):
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    if not os.path.lexists(target):
+                        draft.rename(target)
+                        copied.add(file)
+        return copied
 
     def delete_fetched(self, paths: Iterable[PurePosixPath]) -> None:
         """Delete files whose copies are verified, or aren't wanted."""

@@ -12,17 +12,18 @@ from pathlib import Path
 from atoll.deleting import IN_STORE, delete_own, delete_stored
 from atoll.store.interface import Blobs
 from atoll.store.log import OtherRun, RunExists
-from atoll.store.places import is_bucket, is_empty, store_at
+from atoll.store.places import is_bucket, something_in, store_at
 
 RUN_ID = "run-id"
 
 
 def reserve(blobs: Blobs, run_id: str, place: str) -> None:
     """Reserve an empty store for a run. It is safe to repeat this. Raises RunExists."""
-    if blobs.get(RUN_ID) is None and not is_empty(blobs):
+    found = something_in(blobs)
+    if found is not None and blobs.get(RUN_ID) is None:
         raise RunExists(
-            f"{place} isn't empty, and a run needs a folder of its own: give the run another name, "
-            "or keep it in another place"
+            f"{place} isn't empty (it has {found}), and a run needs a folder of its own: move your "
+            "files elsewhere, or use another name or place for the run"
         )
     if not blobs.create(RUN_ID, run_id.encode()) and blobs.get(RUN_ID) != run_id.encode():
         raise RunExists(f"{place} belongs to another run: use another name or location")
